@@ -48,6 +48,7 @@ class InitOptions:
     is_insecure: bool = False
     has_tls: bool = False
     source: Path | None = None
+    accept_differences: bool = False
     restored: Mapping[str, object] | None = None
     """The keys of `[cluster]` that restored data requires."""
     backup: str | None = None

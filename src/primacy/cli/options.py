@@ -30,6 +30,13 @@ SourceOption = Annotated[
         "--from", help="Start from a copy of this SQLite file or stopped server's data directory."
     ),
 ]
+AcceptDifferencesOption = Annotated[
+    bool,
+    typer.Option(
+        "--accept-differences",
+        help="Import a SQLite file even if views or generated columns would give other results.",
+    ),
+]
 BackupOption = Annotated[
     str | None,
     typer.Option(metavar="URL", help="Back up to this directory, or s3://, gs:// or az:// URL."),

@@ -7,7 +7,7 @@ from typing import Protocol, runtime_checkable
 from primacy.backup.keys import companion, read_companion
 from primacy.config import Config, is_loopback
 from primacy.daemon.adapter import adapter_for
-from primacy.engines.seed import Report
+from primacy.engines.seed import Report, ResultsDiffer
 from primacy.errors import NotFound, Rejected
 from primacy.runtime.files import replace_file, sync_directory
 
@@ -21,7 +21,9 @@ class CopiesSeed(Protocol):
         ...
 
 
-def stage(config: Config, source: Path, report: Report) -> list[str]:
+def stage(
+    config: Config, source: Path, report: Report, *, accept_differences: bool = False
+) -> list[str]:
     """Put a checked copy of `source` at `config.seed_path`, and return warnings about it.
 
     `source` is not modified, and a failure leaves nothing behind. Blocks.
@@ -47,7 +49,12 @@ def stage(config: Config, source: Path, report: Report) -> list[str]:
     seed.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".seed-", dir=seed.parent) as scratch:
         copy = Path(scratch) / seed.name
-        warnings += adapter.copy_seed(config, source, copy, report)
+        try:
+            warnings += adapter.copy_seed(config, source, copy, report)
+        except ResultsDiffer as error:
+            if not accept_differences:
+                raise
+            warnings += error.warnings
         if config.cluster.epoch_floor and companion(source).exists():
             replace_file(companion(seed), [companion(source).read_bytes()])
         copy.rename(seed)

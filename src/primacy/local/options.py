@@ -35,6 +35,8 @@ class ClusterOptions:
     """Serve the etcd v3 API on every node."""
     source: str | Path | None = None
     """A SQLite file or a server's data directory. A new cluster starts from a copy of it."""
+    accept_differences: bool = False
+    """Import a SQLite file even if some of its views or generated columns give other results."""
     backup: str | Path | None = None
     """A directory or storage URL for base backups and the archived log."""
     store: str | None = None

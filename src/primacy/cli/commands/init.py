@@ -27,6 +27,7 @@ from primacy.cli.init_file import (
 )
 from primacy.cli.next_steps import MYSQL_CLIENTS, next_steps
 from primacy.cli.options import (
+    AcceptDifferencesOption,
     BackupOption,
     ExternalStoreOption,
     JsonOption,
@@ -118,6 +119,7 @@ def init(  # noqa: PLR0913 - one parameter per option.
     token: TokenOption = False,
     user: UserOption = "",
     source: SourceOption = None,
+    accept_differences: AcceptDifferencesOption = False,
     backup: BackupOption = None,
     store: ExternalStoreOption = None,
     config: FileOption = None,
@@ -143,6 +145,7 @@ def init(  # noqa: PLR0913 - one parameter per option.
         base_port=base_port,
         listen=listen,
         source=source,
+        accept_differences=accept_differences,
         backup=backup,
         store=store,
         user=user,
@@ -189,8 +192,10 @@ def _create(options: InitOptions, path: Path, problems: list[Problem], *, as_jso
     options = completed(options, path.parent)
     text = rendered(options)
     made = checked(text, path.parent)
-    for warning in stage(made, source, progress_printer()) if source else ():
-        complain(f"note: {warning}")
+    if source:
+        accept = options.accept_differences
+        for warning in stage(made, source, progress_printer(), accept_differences=accept):
+            complain(f"note: {warning}")
     is_new_secret = _write_files(made, path, text, user)
     _print_result(made, path, options, is_new_secret=is_new_secret, as_json=as_json)
 

@@ -13,6 +13,7 @@ from primacy.cli.commands.local_backup import use_archive, warn_unless_archived
 from primacy.cli.commands.local_group import ARCHIVE_WITHIN_S, down_group, member_and_node, up_group
 from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import (
+    AcceptDifferencesOption,
     BackupOption,
     ConsensusOption,
     ExternalStoreOption,
@@ -84,6 +85,7 @@ def up(
         int | None, typer.Option(help="Start a sharded database of this many clusters.")
     ] = None,
     source: SourceOption = None,
+    accept_differences: AcceptDifferencesOption = False,
     backup: BackupOption = None,
     consensus: ConsensusOption = None,
     store: ExternalStoreOption = None,
@@ -105,6 +107,7 @@ def up(
         engine=engine,
         nodes=nodes,
         source=source,
+        accept_differences=accept_differences,
         backup=backup,
         consensus=consensus,
         store=store,
