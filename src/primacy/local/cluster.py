@@ -31,6 +31,7 @@ from primacy.local.readiness import cluster_problems, primary_problems, read_vie
 from primacy.local.relay_network import RelayNetwork
 from primacy.local.resize import resize
 from primacy.local.setup import prepared
+from primacy.local.watchdog import watched
 from primacy.model import NodeId
 from primacy.runtime.files import replace_file
 
@@ -332,11 +333,13 @@ def local_cluster(
     """
     wanted = ClusterOptions(**options)
     with ExitStack() as stack:
+        is_temporary = directory is None
         if directory is None:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-"))
             Path(directory).chmod(0o755)  # Under root, database servers run as another user.
         processes = prepared(Path(directory).resolve(), wanted, partitions=partitions)
         cluster = Cluster(processes, timeout_s=timeout_s)
+        stack.enter_context(watched(Path(directory).resolve(), is_temporary=is_temporary))
         stack.callback(cluster.close)
         cluster.start()
         cluster.resize(wanted.nodes)
