@@ -114,6 +114,15 @@ class SealNote(msgspec.Struct, frozen=True, kw_only=True):
     """The node has errant transactions, so it ranks below equally advanced nodes."""
 
 
+OPEN_TRANSACTION = Finding(
+    "database",
+    "warning",
+    "a long transaction is open, but no other client is waiting to write",
+    "Heartbeats resume when it ends. Shorten it if it is not meant to take this long.",
+)
+"""A primary with this finding accepts writes although it writes no heartbeats."""
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """An agent's report on its database, published on each change and every few seconds."""
 

@@ -6,6 +6,8 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -14,8 +16,11 @@ from alembic.operations import Operations
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 from tests.integration.apps.support import EXAMPLES, lost_commit, pipeline
+from tests.integration.security.support import cli, until
 
+import primacy
 from primacy.integrations.sqlalchemy import transactional
+from primacy.local.processes import processes_under
 
 pytestmark = pytest.mark.integration
 
@@ -118,4 +123,51 @@ def test_django_test_runner(workers):
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert "Ran 6 tests" in done.stderr
+    assert "Ran 8 tests" in done.stderr
+
+
+@pytest.mark.soak
+def test_a_paused_transaction_leaves_the_cluster_healthy():
+    settings = {"cluster": {"lease_ttl_s": 30}}
+    with primacy.local_cluster(partitions=False, settings=settings) as cluster:
+        with closing(primacy.connect(cluster.url)) as connection, connection:
+            connection.execute("CREATE TABLE t (v)")
+            connection.execute("INSERT INTO t VALUES (1)")
+            time.sleep(12)
+            status = cli(cluster, "status")
+        assert [each["is_problem"] for each in status["findings"] if "long" in each["message"]] == [
+            False
+        ]
+
+
+DATABASE_URL = """
+import dj_database_url, django.conf, django.db, environ
+databases = {"default": environ.Env().db()}
+import primacy.integrations.django
+databases["other"] = dj_database_url.config(conn_max_age=60, conn_health_checks=True)
+django.conf.settings.configure(DATABASES=databases)
+for name in databases:
+    with django.db.connections[name].cursor() as cursor:
+        print(cursor.execute("PRAGMA foreign_keys").fetchone())
+"""
+
+
+def test_database_url(cluster):
+    env = os.environ | {"DATABASE_URL": cluster.url + "&foreign_keys=false&timeout_s=20"}
+    output = subprocess.check_output([sys.executable, "-c", DATABASE_URL], env=env, timeout=100)
+    assert output.split() == [b"(0,)", b"(0,)"]
+
+
+@pytest.mark.soak
+def test_a_temporary_cluster_stops_when_its_owner_is_killed():
+    program = (
+        "import os, primacy\nwith primacy.local_cluster(nodes=1) as cluster:"
+        " print(cluster.directory, flush=True); os.kill(os.getpid(), 15)"
+    )
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stdout=subprocess.PIPE, text=True
+    ) as owner:
+        directory = Path(owner.stdout.readline().strip())
+    assert directory.name.startswith("primacy-")
+    until(lambda: not directory.exists())
+    assert processes_under(directory) == []

@@ -6,7 +6,7 @@ from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.model import NodeId, Role
-from primacy.replication.records import NodeStatus
+from primacy.replication.records import OPEN_TRANSACTION, NodeStatus
 
 NO_HEARTBEAT_AFTER_S = 5.0
 """A writable primary writes a heartbeat every second."""
@@ -110,7 +110,7 @@ def _of_primary(snapshot: ClusterStatus, status: NodeStatus) -> Ailment | None:
     if snapshot.durability.epoch != snapshot.epoch:
         return Ailment(f"writes are not enabled yet{blocker}", _SEE_WHY)
     silent_s = _heartbeat_age_s(snapshot, status)
-    if silent_s >= NO_HEARTBEAT_AFTER_S:
+    if silent_s >= NO_HEARTBEAT_AFTER_S and OPEN_TRANSACTION not in status.findings:
         return Ailment(
             f"has written no heartbeat for {silent_s:.0f} s: does a session lock its tables?",
             "End the session or transaction that blocks writes on the primary.",

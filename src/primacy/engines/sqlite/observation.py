@@ -10,6 +10,10 @@ from primacy.engines.api import Observation, Replication, Sending, ServerState
 from primacy.engines.node_state import NodeState
 from primacy.engines.sqlite.control import Receiving, RoleNow, Shown, Upstream, WriteAccess, Writes
 from primacy.model import ORIGIN, Incarnation, Position
+from primacy.replication.records import OPEN_TRANSACTION
+
+HELD_S = 2.5
+"""An open transaction is reported once it has delayed the heartbeat for this long."""
 
 DIRECT_HOPS = 2
 """A direct path has only the primary and this node. A longer one is a cascade."""
@@ -75,6 +79,7 @@ def observation(shown: Shown, known: Known) -> Observation:
         heartbeat_age_s=known.heartbeat_age_s,
         starts=known.notes.starts,
         detail=_detail(shown),
+        findings=(OPEN_TRANSACTION,) if shown.is_held and shown.heartbeat_age_s > HELD_S else (),
     )
 
 
