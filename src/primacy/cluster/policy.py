@@ -56,6 +56,9 @@ class Policy:
     """What log positions, `join_lag_max` and `handover_lag_max` count."""
     join_lag_max: int = 1000
     """The maximum lag at which a replica may join the sync set."""
+    overloaded_for_s: float = 30.0
+    """How long an overloaded primary may leave health checks unanswered. Its clients would
+    overload a successor too."""
     hung_kill_after_s: float = 10.0
     """A server that has not answered for this long is killed and started again."""
     handover_timeout_s: float = 3.0

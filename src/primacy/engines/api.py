@@ -150,6 +150,8 @@ class Observation:
     """Why the server runs with its previous settings instead of the configured ones."""
     has_handed_over: bool = False
     """Whether the server is STOPPED because `stop_for_handover` has shut it down."""
+    is_overloaded: bool = False
+    """Whether a HUNG server is busy with more work than the processors can do."""
     is_copy_useless: bool = False
     """Whether the last failure to start or to replicate had a cause outside the data, such as a
     setting. The node is then not copied, and a finding names the cause."""

@@ -17,12 +17,14 @@ class LivenessTracker:
         self._health_s = health_s
         self._silent_since_s: float | None = None
         """When the current run of failed checks began. None if the last check succeeded."""
+        self.is_overloaded = False
+        """Whether the server was found overloaded during the current run of failed checks."""
         self._heartbeat = 0
         self._heartbeat_at_s = clock.now_s()
 
     def heard(self) -> None:
         """Record that the server answered a health check or has just started."""
-        self._silent_since_s = None
+        self._silent_since_s, self.is_overloaded = None, False
 
     def missed(self) -> None:
         """Record that a health check timed out."""

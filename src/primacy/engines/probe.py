@@ -1,5 +1,6 @@
 """Observes a server, and reports a failure as a STOPPED or HUNG state instead of raising."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
@@ -7,6 +8,7 @@ from primacy.engines.api import Observation, ServerState
 from primacy.engines.liveness import LivenessTracker
 from primacy.engines.process import ServerProcess
 from primacy.errors import PrimacyError
+from primacy.runtime.activity import is_overloaded
 
 Silent = Callable[[ServerState, str], Observation]
 
@@ -40,7 +42,10 @@ async def look(
             progress = process.start_findings(watching.clock.now_s())
             return replace(seen, findings=(*seen.findings, *progress))
         watching.missed()
-        return silent(ServerState.HUNG, error.what)
+        if not watching.is_overloaded and (guarded := process.guarded) is not None:
+            pid = guarded.database.name.pid
+            watching.is_overloaded = await asyncio.to_thread(is_overloaded, pid)
+        return replace(silent(ServerState.HUNG, error.what), is_overloaded=watching.is_overloaded)
     watching.heard()
     process.answered()
     return seen

@@ -1,5 +1,6 @@
 """Measures the work of a process and its children, to tell a long operation from a stuck one."""
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -7,6 +8,7 @@ from typing import NamedTuple
 PROGRESS_BYTES = 1 << 20
 PROGRESS_TICKS = 50
 """Half a second of processor time. An idle server takes a while to use as much as either limit."""
+RUNNABLE_PER_CPU = 2
 
 
 class Activity(NamedTuple):
@@ -42,6 +44,21 @@ def activity(pid: int) -> Activity:
             counters = Path(f"/proc/{each}/io").read_bytes().split()
             io_bytes += int(counters[1]) + int(counters[3])
     return Activity(io_bytes, cpu_ticks)
+
+
+def is_overloaded(pid: int) -> bool:
+    """Whether far more threads of a process tree want a processor than there are processors."""
+    room = RUNNABLE_PER_CPU * len(os.sched_getaffinity(0))
+    pending = [pid]
+    while pending and room >= 0:
+        pending += children(each := pending.pop())
+        with suppress(OSError):
+            for thread in Path(f"/proc/{each}/task").iterdir():
+                with suppress(OSError):
+                    room -= (thread / "stat").read_bytes().rpartition(b")")[2].startswith(b" R")
+                if room < 0:
+                    break
+    return room < 0
 
 
 class ProgressWatch:

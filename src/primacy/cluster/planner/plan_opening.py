@@ -118,7 +118,8 @@ def make_able(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
             return act(Start(as_primary=True, reason=f"this node may be primary of epoch {epoch}"))
         case ServerState.HUNG:
             is_paused = view.store.pause is not None  # No successor would be elected.
-            if is_paused or view.state_for_s < policy.lease_ttl_s / 3:
+            grace_s = policy.overloaded_for_s if view.engine.is_overloaded else 0.0
+            if is_paused or view.state_for_s < max(grace_s, policy.lease_ttl_s / 3):
                 return wait("the database does not answer", look_again_s=policy.lease_ttl_s / 10)
             return act(
                 GiveUp(

@@ -95,6 +95,12 @@ def test_primary_does_not_step_down_while_elections_are_paused() -> None:
     assert not isinstance(plan(replace(stuck, store=paused), POLICY).action, do.GiveUp)
 
 
+def test_overloaded_primary_gets_more_time_to_answer() -> None:
+    busy = primary(engine=seen(A, state=ServerState.HUNG, is_overloaded=True))
+    assert plan(replace(busy, state_for_s=20.0), POLICY).action is None
+    assert isinstance(plan(replace(busy, state_for_s=31.0), POLICY).action, do.GiveUp)
+
+
 def test_first_node_of_new_cluster_does_not_claim_with_full_disk() -> None:
     nodes = {node: status(node, state="stopped", received=ORIGIN) for node in (A, B, C)}
     stopped = Observation(state=ServerState.STOPPED, incarnation=INC[C])
