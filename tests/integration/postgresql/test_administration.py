@@ -237,6 +237,21 @@ def test_a_setting_of_alter_system_that_prevents_a_start_is_set_aside(cluster):
 
 
 @soak
+def test_settings_of_alter_system_that_stop_clients_are_undone_or_named(cluster):
+    primary = cluster.wait_until_ready()
+    admin(cluster, primary, "ALTER SYSTEM SET default_transaction_read_only = on")
+    admin(cluster, primary, "ALTER SYSTEM SET session_preload_libraries = 'absent'")
+    admin(cluster, primary, "SELECT pg_reload_conf()")
+    eventually(lambda: "prevented logins" in findings(cluster))
+    remedy = "ALTER SYSTEM RESET default_transaction_read_only"
+    eventually(lambda: remedy in findings(cluster))
+    assert command(cluster, "status").returncode == 1
+    admin(cluster, primary, remedy)
+    admin(cluster, primary, "SELECT pg_reload_conf()")
+    assert write_is_replicated(cluster)
+
+
+@soak
 def test_a_replica_that_was_promoted_by_hand_rejoins(cluster):
     node = cluster.replicas[0]
     with suppress(Exception):  # The agent ends the server as soon as it notices.

@@ -7,7 +7,14 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.integration.postgresql.conftest import admin, command, eventually, query, start_cluster
+from tests.integration.postgresql.conftest import (
+    admin,
+    command,
+    eventually,
+    findings,
+    query,
+    start_cluster,
+)
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -45,6 +52,7 @@ def test_no_segment_or_timeline_is_missing_with_a_command_that_refuses_to_overwr
         write_segments(cluster, 5)
         for node in [cluster.primary, *cluster.replicas] * 2:
             admin(cluster, node, "CHECKPOINT")
+        eventually(lambda: "archive_command keeps failing" in findings(cluster))
         old = cluster.kill()
         eventually(lambda: cluster.primary != old)
         cluster.start(old)

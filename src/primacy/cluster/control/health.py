@@ -45,7 +45,8 @@ def health_problems(
             if status.state != "running" or status.is_read_only:
                 found.append(f"{node} is primary but writes are disabled: {status.doing}")
         elif not status.is_healthy_replica or status.following_epoch != primary.epoch:
-            found.append(f"{node}: {status.error or status.doing or status.state}")
+            cause = status.error or next((f.message for f in status.findings if f.is_problem), "")
+            found.append(f"{node}: {cause or status.doing or status.state}")
         elif node in belong and not durability.names(node, status.incarnation):
             found.append(f"{node} is not in the sync set")
         elif node in belong and not status.acknowledges:

@@ -27,7 +27,7 @@ from primacy.model import Finding
 from primacy.runtime.files import replace_file
 
 SLOT = "primacy_archive_command"
-FAILING_AFTER_S = 60.0
+FAILING_AFTER_S, HANGING_AFTER_S = 10.0, 120.0
 GAP_SHOWN_S = 86_400.0
 
 _ARCHIVER = """
@@ -70,7 +70,9 @@ class ArchiveQueue:
         self._failed = 0
         self._deferred: dict[str, int] = {}
         """The files that failed, each with the number of successes at that time."""
-        self._failing_since_s: float | None = None
+        self._archived, self._advanced_s = 0, 0.0
+        """The number of archived files, and when it last rose or nothing was waiting."""
+        self._timeline = 0
 
     async def mirror(self, upstream: Pool) -> None:
         """On a standby, copy the upstream's record and retain the WAL that it has not archived."""
@@ -94,6 +96,8 @@ class ArchiveQueue:
             return []
         before = await asyncio.to_thread(self._read)
         record, is_changed, gap = await asyncio.to_thread(self._advance, before, archiver, flushed)
+        if record.writer != self._timeline:
+            self._timeline, self._advanced_s = record.writer, server.clock.now_s()
         if gap:
             self._notices.add(
                 f"the WAL in {gap} may be missing from the archive of archive_command, because this"
@@ -109,12 +113,13 @@ class ArchiveQueue:
 
     def _findings(self, archiver: Archiver) -> list[Finding]:
         now_s = self._server.clock.now_s()
-        is_failing = archiver.failing and (self._status / f"{archiver.failing}.ready").exists()
-        self._failing_since_s = (self._failing_since_s or now_s) if is_failing else None
-        if now_s - (self._failing_since_s or now_s) < FAILING_AFTER_S:
+        if archiver.archived != self._archived or not any(self._status.glob("*.ready")):
+            self._archived, self._advanced_s = archiver.archived, now_s
+        if now_s - self._advanced_s < (FAILING_AFTER_S if archiver.failing else HANGING_AFTER_S):
             return []
-        message = f"archive_command keeps failing for {archiver.failing}, so WAL accumulates"
-        return [Finding("database", "critical", message, "The server's log shows the cause.")]
+        how = "keeps failing" if archiver.failing else "does not finish"
+        remedy = "Repair the command or its archive. The server's log shows its errors."
+        return [Finding("database", "critical", f"archive_command {how}, so WAL piles up", remedy)]
 
     def _advance(
         self, record: Record | None, archiver: Archiver, flushed: int

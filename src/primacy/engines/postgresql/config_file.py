@@ -6,7 +6,7 @@ parameter `primacy.role`, so reading that parameter shows what the server has ac
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -206,8 +206,14 @@ def is_managed(settings: PostgresSettings, name: str) -> bool:
 
 def remove_overrides(settings: PostgresSettings, pgdata: Path) -> list[str]:
     """Undo ALTER SYSTEM for reserved and configured parameters, and return their names."""
+    return reset_overrides(settings, pgdata, lambda name: is_managed(settings, name))
+
+
+def reset_overrides(
+    settings: PostgresSettings, pgdata: Path, is_unwanted: Callable[[str], bool]
+) -> list[str]:
     lines = _override_lines(pgdata)
-    removed = [name for name, _, _ in lines if is_managed(settings, name)]
+    removed = [name for name, _, _ in lines if is_unwanted(name)]
     if removed:
         kept = [line for name, _, line in lines if name not in removed]
         replace_file(pgdata / OVERRIDES_NAME, kept, owner=settings.owner)

@@ -7,6 +7,7 @@ from primacy.engines.postgresql import catalog, risks, slots
 from primacy.engines.postgresql.archive_queue import ArchiveQueue
 from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, remove_overrides
 from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.login_settings import check_login_settings
 from primacy.engines.postgresql.notices import listed
 from primacy.engines.postgresql.parameters import STANDBY_MINIMUMS
 from primacy.engines.postgresql.repairs import Repairs
@@ -72,6 +73,7 @@ class Maintenance:
         steps: dict[str, tuple[Step, float]] = {
             "choose a database": (self._choose_database, 0),
             "check the slots": (lambda: self._tidy_slots(sample), 0),
+            "check the settings": (lambda: check_login_settings(self._server), 5),
             "limit the retained WAL": (self._adjust_retention, 60),
         }
         if sample.in_recovery:

@@ -47,7 +47,8 @@ class Observer:
         server = self._server
         if server.has_handed_over:
             seen = self.from_files(ServerState.STOPPED, "the server has handed over")
-            return replace(seen, has_handed_over=True)
+            end = max(seen.received, server.wal.position(server.wal_end))
+            return replace(seen, received=end, applied=end, has_handed_over=True)
         seen = await look(
             self._directory.state(),
             server.process,
@@ -121,7 +122,7 @@ class Observer:
         target = self._standby.target
         if sample.startup.wait == "RecoveryPause":
             remedy = f"On {self._server.settings.node}, run: SELECT pg_wal_replay_resume()"
-            yield Finding("database", "warning", "its replay is paused", remedy)
+            yield Finding("database", "warning", "its replay is paused", remedy, is_problem=True)
         if target is None or sample.is_streaming:
             return
         if target.obstacle and target.failures >= ATTACH_FAILURES_SHOWN:

@@ -1,0 +1,63 @@
+"""Checks the server-wide settings that stop clients but not the agent, which overrides them."""
+
+import asyncio
+import re
+
+from primacy.engines.postgresql.config_file import overrides, reset_overrides
+from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.notices import listed
+from primacy.engines.postgresql.server import Server
+from primacy.errors import Unavailable
+from primacy.model import Finding
+
+_LIBRARIES = ("session_preload_libraries", "local_preload_libraries")
+_READ_ONLY = "default_transaction_read_only"
+_APPLY_PREVIOUS = "Remove it from postgresql.settings, and restart the agent."
+
+
+async def check_login_settings(server: Server) -> list[Finding]:
+    altered = await asyncio.to_thread(overrides, server.layout.pgdata)
+    values, found = {**altered, **server.settings.parameters}, []
+    for name in _LIBRARIES:
+        if not (error := await _load_error(server, name, str(values.get(name, "")))):
+            continue
+        message = f"nobody can log in because of {name}: {error}"
+        if name not in altered:
+            found.append(Finding("database", "critical", message, _APPLY_PREVIOUS, is_problem=True))
+            continue
+        # Nobody could log in to reset it.
+        removed = await asyncio.to_thread(
+            reset_overrides, server.settings, server.layout.pgdata, name.__eq__
+        )
+        await server.configure()
+        server.notices.add(
+            f"ALTER SYSTEM was undone for {listed(removed)}, which prevented logins: {error}",
+            "Install the library on every node before you set it.",
+        )
+    if re.fullmatch("on|true|yes|1", str(values.get(_READ_ONLY)), re.IGNORECASE):
+        remedy = f"On {server.settings.node}, run: ALTER SYSTEM RESET {_READ_ONLY}, and reload."
+        found.append(
+            Finding(
+                "database",
+                "critical" if server.role.is_primary else "warning",
+                f"{_READ_ONLY} is on, so clients cannot write while this node is the primary",
+                remedy if _READ_ONLY in altered else _APPLY_PREVIOUS,
+                is_problem=server.role.is_primary,
+            )
+        )
+    return found
+
+
+async def _load_error(server: Server, name: str, libraries: str) -> str:
+    """Return why a library in the list cannot be loaded, or an empty string."""
+    for library in filter(None, (each.strip(' "') for each in libraries.split(","))):
+        is_plugin = name == _LIBRARIES[1] and "/" not in library
+        path = (f"$libdir/plugins/{library}" if is_plugin else library).replace("'", "''")
+        try:  # The library stays in the session, so that must not be one of the agent's usual ones.
+            with peer_pool(server.settings, server.settings.node) as sql:
+                await sql.value(f"LOAD '{path}'")
+        except Unavailable as error:
+            if "could not access file" not in error.what and "library" not in error.what:
+                raise
+            return error.what.removeprefix("PostgreSQL: ")
+    return ""
