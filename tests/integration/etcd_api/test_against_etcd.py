@@ -6,11 +6,15 @@ import json
 import random
 import re
 import shlex
+import socket
 import subprocess
 import time
 from contextlib import closing, contextmanager
 
+import h2.connection
+import h2.events
 import pytest
+from hyperframe.frame import GoAwayFrame
 from tests.ports import free_addresses
 from tests.servers import program
 
@@ -165,12 +169,46 @@ def test_random_json_transactions_get_the_same_answers(both):
         assert ours == theirs
 
 
+def test_limits_that_kubernetes_meets_are_those_of_etcd(both):
+    for ctl in both:
+        assert ctl("put large", "x" * 1_570_000) == "OK\n"
+        lease = ctl.post("lease/grant", {"TTL": 600})[1]["ID"]
+        for batch in range(11):
+            puts = [{"key": b"events/%d/%d" % (batch, n), "lease": lease} for n in range(100)]
+            assert ctl.post("kv/txn", {"success": [{"request_put": p} for p in puts]})[0] == 200
+        ctl.post("lease/revoke", {"ID": lease})
+        assert ctl("get events/ --prefix") + ctl("del large") == "1\n"
+
+
+def test_call_in_progress_is_answered_after_goaway(both):
+    fields = {":method": "POST", ":scheme": "http", ":path": "/etcdserverpb.KV/Put"}
+    fields |= {":authority": "etcd", "content-type": "application/grpc", "te": "trailers"}
+    for ctl in both:
+        host, port = ctl.url.split("//")[1].split(":")
+        client, events = h2.connection.H2Connection(), []
+        client.initiate_connection()
+        with socket.create_connection((host, port), timeout=60) as sock:
+            client.send_headers(1, list(fields.items()))
+            sock.sendall(client.data_to_send() + GoAwayFrame(0).serialize())
+            client.send_data(1, b"\0\0\0\0\x06\x0a\x01g\x12\x01v", end_stream=True)
+            while not any(isinstance(each, h2.events.StreamEnded) for each in events):
+                sock.sendall(client.data_to_send())
+                data = sock.recv(65536)
+                assert data
+                events += client.receive_data(data)
+        assert ctl("get g") + ctl("del g") == "g\nv\n1\n"
+
+
+def test_snapshot_points_to_backups(both, tmp_path):
+    assert "primacy backup" in both[0](f"snapshot save {tmp_path}/snapshot.db")
+
+
 def test_unsupported_and_invalid_requests_are_explained(both):
     ctl = both[0]
     assert "UserList is not supported" in ctl("user list")
     assert "permission denied" in ctl("put cluster/primary x")
     assert "permission denied" in ctl("put sharding/map x")
-    assert "too large" in ctl("put big", "x" * 1_500_000)
+    assert "too large" in ctl("put big", "x" * 1_600_000)
     assert ctl("get cluster/ --prefix") == ""
     assert ctl.url in ctl("member list")
     assert ", true, false, " in ctl("endpoint status")

@@ -193,11 +193,13 @@ def rejected(what: str, hint: str) -> Failure:
     return Failure(Refusal.REJECTED, what, hint)
 
 
-def problem_with(body: Body, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> Failure | None:
+def problem_with(
+    body: Body, *, ttl_min_s: float = LEASE_TTL_MIN_S, value_bytes_max: int = VALUE_BYTES_MAX
+) -> Failure | None:
     """Validate a request. Return a `Failure` if it can never succeed, and otherwise None."""
     match body:
         case Commit():
-            return _problem_with_txn(body.txn)
+            return _problem_with_txn(body.txn, value_bytes_max)
         case Grant(ttl_s):
             if ttl_min_s <= ttl_s <= LEASE_TTL_MAX_S:
                 return None
@@ -221,7 +223,7 @@ def problem_with_range(op: Range) -> Failure | None:
     return None
 
 
-def _problem_with_txn(txn: Txn) -> Failure | None:
+def _problem_with_txn(txn: Txn, value_bytes_max: int) -> Failure | None:
     parts = len(txn.compares) + len(txn.then) + len(txn.otherwise)
     if parts > TXN_PARTS_MAX:
         return rejected(f"a transaction has {parts} parts", f"At most {TXN_PARTS_MAX}: split it.")
@@ -231,7 +233,7 @@ def _problem_with_txn(txn: Txn) -> Failure | None:
             return problem
         weight += len(compare.operand) if isinstance(compare.operand, bytes) else 0
     for op in (*txn.then, *txn.otherwise):
-        if (problem := _problem_with_op(op)) is not None:
+        if (problem := _problem_with_op(op, value_bytes_max)) is not None:
             return problem
         weight += len(op.value) if isinstance(op, Put) else 0
     if weight > TXN_BYTES_MAX:
@@ -250,13 +252,13 @@ def _problem_with_compare(compare: Compare) -> Failure | None:
     return problem_with_range(Range(compare.key))
 
 
-def _problem_with_op(op: Op) -> Failure | None:
+def _problem_with_op(op: Op, value_bytes_max: int) -> Failure | None:
     match op:
         case Put():
             key, value = op.key, op.value
-            if len(value) > VALUE_BYTES_MAX:
+            if len(value) > value_bytes_max:
                 return rejected(
-                    f"the value of {key!r} has {len(value)} bytes", f"At most {VALUE_BYTES_MAX}."
+                    f"the value of {key!r} has {len(value)} bytes", f"At most {value_bytes_max}."
                 )
             return problem_with_range(Range(key))
         case Delete(key, is_prefix):

@@ -61,6 +61,7 @@ from primacy.coordination.embedded.keyspace import (
     weight_of,
 )
 from primacy.coordination.embedded.leases import LEASES_MAX, LeaseRecord, LeaseTable
+from primacy.coordination.embedded.limits import LEVEL_KEY, Limits, limits_at
 from primacy.coordination.embedded.sessions import Sessions
 from primacy.coordination.embedded.snapshot_chunks import Restorer, pieces_of
 from primacy.errors import InvariantBroken
@@ -91,6 +92,14 @@ class Kv:
     @property
     def size_bytes(self) -> int:
         return self._keys.size_bytes
+
+    @property
+    def limits(self) -> Limits:
+        return limits_at(self._keys.get(LEVEL_KEY))
+
+    def problem_with(self, body: Body) -> Failure | None:
+        """Validate a request against the limits in force."""
+        return problem_with(body, ttl_min_s=self.ttl_min_s, value_bytes_max=self.limits.value_bytes)
 
     def has_applied(self, write: Write) -> bool:
         return self._sessions.has_answer(write)
@@ -142,7 +151,7 @@ class Kv:
         return applied
 
     def _execute(self, index: LogIndex, body: Body) -> Applied:
-        problem = problem_with(body, ttl_min_s=self.ttl_min_s)
+        problem = self.problem_with(body)
         if problem is not None:
             return Applied(problem)
         match body:
@@ -221,7 +230,7 @@ class Kv:
         for lease, keys in of_lease.items():
             if self.leases.get(lease) is None:
                 return _lease_lost(lease)
-            if not self.leases.has_capacity_for(lease, dict.fromkeys(keys)):
+            if not self.leases.has_capacity_for(lease, dict.fromkeys(keys), self.limits.lease_keys):
                 return rejected(f"lease {lease} has too many keys", "Spread them over leases.")
         if len(self._keys) + len(puts) > KEYS_MAX:
             return rejected(f"the store holds {KEYS_MAX} keys", "Delete some first.")

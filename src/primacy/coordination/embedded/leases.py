@@ -17,7 +17,7 @@ from primacy.model import LogIndex
 
 LEASES_MAX = 10_000
 LEASE_KEYS_MAX = 1000
-"""The limit on keys per lease, since they are all deleted in one revision."""
+"""The keys of a lease are all deleted in one revision. See `limits` for the higher limit."""
 
 HEAP_SLACK = 64
 """The heap is rebuilt when its stale entries outnumber the leases by more than this."""
@@ -72,9 +72,11 @@ class LeaseTable:
     def detach(self, lease: LeaseId, key: str) -> None:
         self._keys[lease].pop(key, None)
 
-    def has_capacity_for(self, lease: LeaseId, keys: Iterable[str]) -> bool:
+    def has_capacity_for(
+        self, lease: LeaseId, keys: Iterable[str], keys_max: int = LEASE_KEYS_MAX
+    ) -> bool:
         held = self._keys[lease]
-        return len(held) + sum(1 for key in keys if key not in held) <= LEASE_KEYS_MAX
+        return len(held) + sum(1 for key in keys if key not in held) <= keys_max
 
 
 class LeaseStamps:

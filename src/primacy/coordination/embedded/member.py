@@ -46,7 +46,6 @@ from primacy.coordination.embedded.commands import (
     StatusRead,
     Write,
     encoded,
-    problem_with,
     problem_with_range,
 )
 from primacy.coordination.embedded.kv import Kv
@@ -284,7 +283,7 @@ class StoreMember:
                 if problem is not None or is_serializable:
                     return problem
             case Write() as write:
-                problem = problem_with(write.body, ttl_min_s=self.kv.ttl_min_s)
+                problem = self.kv.problem_with(write.body)
                 if problem is not None:
                     return problem
             case RenewLease() | OpenSession():

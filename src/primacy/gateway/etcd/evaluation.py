@@ -11,12 +11,12 @@ from typing import TypeVar
 from primacy.coordination.api import (
     NO_LEASE,
     TXN_PARTS_MAX,
-    VALUE_BYTES_MAX,
     Delete,
     Put,
     Txn,
     unchanged,
 )
+from primacy.coordination.embedded.limits import RAISED
 from primacy.gateway.etcd.failures import Failure, invalid, unsupported
 from primacy.gateway.etcd.history import Version
 from primacy.gateway.etcd.keys import RESERVED, Span, deletes_for, is_deleted_by, to_text
@@ -115,7 +115,7 @@ class Evaluation:
             raise Failure.VALUE_PROVIDED.error()
         if request.ignore_lease and lease:
             raise Failure.LEASE_PROVIDED.error()
-        if len(value) > VALUE_BYTES_MAX:
+        if len(value) > RAISED.value_bytes:
             raise Failure.TOO_LARGE.error()
         if key in self._changed or any(each.has(key) for each in self._deleted):
             raise Failure.DUPLICATE_KEY.error()

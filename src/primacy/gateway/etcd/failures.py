@@ -41,6 +41,16 @@ def unsupported(what: str) -> GRPCError:
     return GRPCError(Status.UNIMPLEMENTED, f"primacy: {what} is not supported")
 
 
+def no_such_call(path: str) -> GRPCError:
+    if not path.lower().endswith("maintenance/snapshot"):
+        return unsupported(path[:200])
+    return GRPCError(
+        Status.UNIMPLEMENTED,
+        "primacy: etcd snapshots are not supported. primacy's own backups include these keys:"
+        " see `primacy backup --help` and `primacy restore --help`",
+    )
+
+
 def invalid(what: str) -> GRPCError:
     return GRPCError(Status.INVALID_ARGUMENT, f"primacy: {what}")
 

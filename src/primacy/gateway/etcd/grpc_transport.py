@@ -14,9 +14,11 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from grpclib.const import Cardinality, Handler
 from grpclib.encoding.base import CodecBase
+from grpclib.protocol import H2Protocol
 from grpclib.server import Server, Stream
+from hyperframe.frame import GoAwayFrame
 
-from primacy.gateway.etcd.failures import Failure, invalid, unsupported
+from primacy.gateway.etcd.failures import Failure, invalid, no_such_call, unsupported
 from primacy.gateway.etcd.messages import Message
 from primacy.gateway.etcd.service import REQUEST_BYTES_MAX, Method, Service
 from primacy.net.tls import Identity
@@ -42,9 +44,22 @@ class _Routes(dict[str, Handler]):
 
     def get(self, path: str, _default: Any = None) -> Handler:
         async def refuse(_stream: object) -> None:
-            raise unsupported(path[:200])
+            raise no_such_call(path)
 
         return super().get(path) or Handler(refuse, Cardinality.STREAM_STREAM, None, None)
+
+
+class _Protocol(H2Protocol):
+    """Finishes the calls in progress after a graceful GOAWAY, and lets the client hang up.
+
+    h2 would refuse to send anything more, and grpclib would cancel the calls.
+    """
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        handlers = self.connection._connection._frame_dispatch_table  # noqa: SLF001 - no hook.
+        terminate = handlers[GoAwayFrame]
+        handlers[GoAwayFrame] = lambda frame: terminate(frame) if frame.error_code else ([], [])
 
 
 class GrpcConnection(Server):
@@ -59,7 +74,8 @@ class GrpcConnection(Server):
             self._mapping[f"/etcdserverpb.{method.rpc}"] = handler
 
     def protocol(self) -> asyncio.Protocol:
-        return self._protocol_factory()
+        made = self._protocol_factory()
+        return _Protocol(made.handler, made.config, made.h2_config)
 
     async def _call(self, method: Method, stream: Stream[Message, Message]) -> None:
         async with aclosing(self._requests(method, stream)) as requests:

@@ -11,7 +11,7 @@ from google.protobuf import json_format
 from grpclib import GRPCError, Status
 
 from primacy.errors import Unavailable
-from primacy.gateway.etcd.failures import Failure, invalid, unsupported
+from primacy.gateway.etcd.failures import Failure, invalid, no_such_call
 from primacy.gateway.etcd.messages import Message
 from primacy.gateway.etcd.service import (
     REQUEST_BYTES_MAX,
@@ -60,7 +60,7 @@ async def _call(
     path = _PATH_PREFIX.sub("", request.path)
     method = next((each for each in service.methods if each.json_path == path), None)
     if method is None or request.method != "POST":
-        raise unsupported(f"{request.method} {request.path[:200]}")
+        raise no_such_call(f"{request.method} {request.path}")
     if "Origin" in request.headers or request.transport is None:
         raise Failure.DENIED.error()  # A web page must not write to a store on loopback.
     unary = web.Response(content_type="application/json")
