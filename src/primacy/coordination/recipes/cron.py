@@ -6,8 +6,8 @@ change when a tick starts, but never start it twice.
 
 import re
 import uuid
-from collections.abc import AsyncGenerator, Callable
-from datetime import UTC, datetime
+from collections.abc import AsyncGenerator, Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -33,13 +33,17 @@ _ALIASES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-_EVERY = re.compile(r"@every +([1-9][0-9]{0,5})([smh])")
-_UNIT_S = {"s": 1, "m": 60, "h": 3600}
-_HINT = "Use five cron fields, six with seconds first, an alias such as @daily, or '@every 30s'."
+_EVERY = re.compile(r"@every +(?:[0-9]{1,6}[smhd]){1,4}")
+_UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+_HINT = "Use five cron fields, six with seconds first, an alias such as @daily, or '@every 1h30m'."
 
 
 class Schedule:
-    """A cron expression in a time zone. Raises `Rejected` if it is invalid."""
+    """A cron expression in a time zone. Raises `Rejected` if it is invalid.
+
+    When the clocks change, a time of day that occurs twice fires the first time, and one that is
+    skipped fires when the gap ends. A schedule for every hour follows the time that has elapsed.
+    """
 
     def __init__(self, text: str, timezone: str = "UTC") -> None:
         if len(text) > SCHEDULE_CHARS_MAX:
@@ -54,15 +58,41 @@ class Schedule:
 
     def after(self, time_s: float) -> int:
         """Return the first tick after `time_s`. Both are in seconds since 1970."""
-        if every := _EVERY.fullmatch(self._text):
-            period_s = int(every[1]) * _UNIT_S[every[2]]
+        if self._text.startswith("@"):
+            period_s = self._period_s()
             return (int(time_s) // period_s + 1) * period_s
         try:
-            ticks = CronSim(self._text, datetime.fromtimestamp(time_s, self._zone))
-            return next(int(each.timestamp()) for each in ticks if each.timestamp() > time_s)
+            return next(each for each in self._ticks_near(time_s) if each > time_s)
         except (CronSimError, ValueError, StopIteration) as error:
-            reason = str(error).lower() or "it never matches"
-            raise Rejected(f"invalid schedule {self._text!r}: {reason}", hint=_HINT) from error
+            raise self._invalid(str(error).lower() or "it never matches") from error
+
+    def _period_s(self) -> int:
+        if not _EVERY.fullmatch(self._text):
+            raise self._invalid(
+                "it is not a known alias, or @every with a duration in d, h, m or s"
+            )
+        parts = re.findall(r"([0-9]+)([smhd])", self._text)
+        if not (period_s := sum(int(count) * _UNIT_S[unit] for count, unit in parts)):
+            raise self._invalid("the duration is zero")
+        return period_s
+
+    def _ticks_near(self, time_s: float) -> Iterator[int]:
+        now = datetime.fromtimestamp(time_s, self._zone)
+        times_of_day = CronSim(self._text, now.replace(tzinfo=None))
+        minute, hour = self._text.split()[-5:-3]
+        if len(times_of_day.hours) == 24 and "*" in (minute[0], hour[0]):
+            return (int(each.timestamp()) for each in CronSim(self._text, now))
+        return map(self._first_occurrence_s, times_of_day)
+
+    def _first_occurrence_s(self, local: datetime) -> int:
+        while True:
+            time_s = int(local.replace(tzinfo=self._zone, fold=0).timestamp())
+            if datetime.fromtimestamp(time_s, self._zone).replace(tzinfo=None) == local:
+                return time_s
+            local = local.replace(second=0) + timedelta(minutes=1)
+
+    def _invalid(self, reason: str) -> Rejected:
+        return Rejected(f"invalid schedule {self._text!r}: {reason}", hint=_HINT)
 
 
 class Tick(NamedTuple):
