@@ -5,6 +5,8 @@ an interrupted action is reported as `OutcomeUnknown` instead of being run again
 """
 
 import hashlib
+import inspect
+import traceback
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -52,7 +54,7 @@ class IdempotencyStore:
 
         Raises `Rejected` if the key was used with another `request`, and `OutcomeUnknown` if an
         earlier action crashed or raised. An action that did nothing can raise `Unavailable` or
-        `Rejected`, which frees the key.
+        `Rejected`, which frees the key. An error from a primacy call inside it does not.
         """
         await self._purge_if_due()
         digest, record_key = hashlib.sha256(request).digest(), self._key("records", key)
@@ -67,8 +69,9 @@ class IdempotencyStore:
             await held.write(self._put(record_key, self._keep_s, digest))
             try:
                 result = await action()
-            except (Unavailable, Rejected):
-                await held.write(Delete(record_key))
+            except (Unavailable, Rejected) as error:
+                if not _comes_from_primacy(error):
+                    await held.write(Delete(record_key))
                 raise
             finished = self._put(record_key, self._keep_s, digest, bytes(memoryview(result)))
             try:
@@ -106,6 +109,21 @@ class IdempotencyStore:
             batch = expired[start : start + PURGE_BATCH]
             guards = tuple(unchanged(item.key, item.mod) for item in batch)
             await store.txn(Txn(guards, tuple(Delete(item.key) for item in batch)))
+
+
+def _comes_from_primacy(error: Exception) -> bool:
+    """Whether an action's error came out of a call to primacy, and not from the action itself.
+
+    An error that only passes through one of primacy's `with` blocks is still the action's own.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)][1:]
+    for frame in frames:
+        is_primacy = frame.f_globals.get("__name__", "").partition(".")[0] == "primacy"
+        is_generator = frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
+        is_exit = is_generator or frame.f_code.co_name in ("__exit__", "__aexit__")
+        if is_primacy and (frame is frames[-1] or not is_exit):
+            return True
+    return False
 
 
 def _decoded(item: KeyValue) -> _Record:

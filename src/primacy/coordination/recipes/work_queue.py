@@ -41,6 +41,8 @@ class QueueLeader:
         self._items, self._attempts = prefix + "items/", prefix + "attempts/"
         self._ready: deque[KeyValue] = deque()
         self._read_revision = 0
+        self._next_attempt = 0
+        """The number for the first ready item, kept in case `take` is cancelled."""
         self._taking = asyncio.Lock()
 
     async def take(self) -> WorkItem:
@@ -49,9 +51,11 @@ class QueueLeader:
             while not self._ready:
                 await self._refill()
             item_id = self._ready[0].key.removeprefix(self._items)
-            earlier = await retried(lambda: get(self._store, self._attempts + item_id))
-            attempt = int(earlier.value) + 1 if earlier else 1
-            await self._held.write(Put(self._attempts + item_id, b"%d" % attempt))
+            if not self._next_attempt:
+                earlier = await retried(lambda: get(self._store, self._attempts + item_id))
+                self._next_attempt = int(earlier.value) + 1 if earlier else 1
+            await self._held.write(Put(self._attempts + item_id, b"%d" % self._next_attempt))
+            attempt, self._next_attempt = self._next_attempt, 0
             return WorkItem(item_id, self._ready.popleft().value, self.token, attempt)
 
     async def finish(self, item: WorkItem) -> None:
