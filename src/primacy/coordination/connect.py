@@ -2,6 +2,7 @@
 
 import importlib
 import random
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import ModuleType
@@ -52,7 +53,25 @@ async def open_locks(url: str | StoreUrl, kind: Kind = "locks") -> AsyncIterator
             yield backend
 
 
+def _import_thread_pools() -> None:
+    """Let client libraries be imported in a thread that has outlived the main thread.
+
+    They import `ThreadPoolExecutor`, whose module then fails to register its exit hook. Calling the
+    hook at once leaves it in the state that it would have had after an earlier import.
+    """
+    try:
+        importlib.import_module("concurrent.futures.thread")
+    except RuntimeError:
+        names = vars(threading)
+        register, names["_register_atexit"] = names["_register_atexit"], lambda hook: hook()
+        try:
+            importlib.import_module("concurrent.futures.thread")
+        finally:
+            names["_register_atexit"] = register
+
+
 def _backend(url: StoreUrl) -> ModuleType:
+    _import_thread_pools()
     try:
         return importlib.import_module(f"primacy.coordination.backends.{url.scheme}")
     except ModuleNotFoundError as error:

@@ -66,7 +66,7 @@ class Contender:
         """
         while True:
             line = await read_all(self._store, self._prefix)  # The first may be on the last page.
-            place = sorted(line.items, key=_by_create)
+            place = sorted(_contenders(line, self._prefix), key=_by_create)
             ours = next((n for n, item in enumerate(place) if item.key == self.key), None)
             if ours is None:
                 raise LeaseLost(
@@ -97,7 +97,7 @@ class Contender:
 async def first_in_line(store: Store, prefix: str) -> tuple[KeyValue | None, Revision]:
     """Read the holder linearizably, and return it with the revision of the read."""
     line = await read_all(store, prefix)
-    return min(line.items, key=_by_create, default=None), line.revision
+    return min(_contenders(line, prefix), key=_by_create, default=None), line.revision
 
 
 async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
@@ -117,6 +117,11 @@ async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
                         break  # One new read covers all the changes.
         except Compacted:
             continue
+
+
+def _contenders(line: RangeResult, prefix: str) -> list[KeyValue]:
+    """Leave out deeper keys. On etcd, those of the lock `a/1` are under the prefix of `a`."""
+    return [item for item in line.items if "/" not in item.key[len(prefix) :]]
 
 
 def _by_create(item: KeyValue) -> tuple[int, str]:

@@ -1,7 +1,7 @@
 """The contract between `primacy.lock` and the service that keeps the lock.
 
 A backend makes single attempts in the service's own format. Retries, renewal and the holder's
-deadline are implemented once, in `holding`.
+deadline are implemented once, in `acquisition` and `holding`.
 """
 
 import math
@@ -15,10 +15,14 @@ import msgspec
 
 from primacy.clock import Clock
 from primacy.coordination.api import LEASE_TTL_MAX_S
-from primacy.errors import LeaseLost, Rejected
+from primacy.errors import LeaseLost, Rejected, Unavailable
 
 POLL_S = 0.25
 NAME_BYTES_MAX = 200
+
+
+class Busy(Unavailable):
+    """The service answered with an error that it documents as temporary."""
 
 
 class LockGuarantee(Enum):

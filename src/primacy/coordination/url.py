@@ -127,6 +127,8 @@ def parse_url(text: str) -> StoreUrl:
     if found is None or not text.isprintable():
         raise Rejected("the store URL is malformed", hint=_FORM)
     name, authority, path, query = found.groups("")
+    if (plain := name.removesuffix("s")) in SCHEMES and name not in SCHEMES:
+        raise Rejected(f"{name}:// is not a store URL", hint=f"Write {plain}://HOST?tls=true.")
     if name not in SCHEMES:
         raise Rejected(
             f"{name}:// is not a store URL",

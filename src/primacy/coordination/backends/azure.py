@@ -1,6 +1,5 @@
 """Azure Blob Storage locks: a lease on a blob, with the token counted in the blob's metadata."""
 
-import asyncio
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -13,6 +12,7 @@ from azure.storage.blob import BlobLeaseClient, ContainerClient
 
 from primacy.clock import Clock
 from primacy.coordination.lock_backend import (
+    Busy,
     Candidate,
     Holder,
     LockBackend,
@@ -22,6 +22,7 @@ from primacy.coordination.lock_backend import (
 )
 from primacy.coordination.url import StoreUrl
 from primacy.errors import OutcomeUnknown, Rejected
+from primacy.net.threads import in_new_thread
 
 REPLY_S = 5.0
 _REFUSED = object()
@@ -51,12 +52,13 @@ async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
 
 async def _call(method: Callable[..., Any], *arguments: object, **options: object) -> Any:
     try:
-        return await asyncio.to_thread(method, *arguments, **options)
+        return await in_new_thread(method, *arguments, **options)
     except exceptions.HttpResponseError as error:
         status, code = error.status_code or 400, getattr(error, "error_code", None)
         if status in (409, 412) or code == "BlobNotFound":
             return _REFUSED
-        kind = OutcomeUnknown if status >= 500 or status in (408, 429) else Rejected
+        failed = OutcomeUnknown if status >= 500 or status == 408 else Rejected
+        kind = Busy if status in (429, 503) else failed
         reason = str(error).partition("\n")[0]
         raise kind(f"Azure refused the request: {reason}", hint=_HINT) from error
     except exceptions.AzureError as error:

@@ -1,7 +1,8 @@
 """Consul: session locks on the keys that `consul lock` uses, and a `Store` in one key.
 
-Sessions have no health checks, which could end them before their TTL. The token is the key's
-`ModifyIndex`, because `LockIndex` starts again when `consul lock` deletes the key.
+Sessions have no health checks, but Consul still ends them when their agent leaves the cluster. The
+holder may be unable to find that out, so the lock delay covers its whole lease. The token is the
+key's `ModifyIndex`, because `LockIndex` starts again when the key is deleted.
 """
 
 from base64 import b64decode
@@ -27,7 +28,8 @@ from primacy.coordination.url import StoreUrl
 LOCK_FLAGS = 0x2DDCCBC058A50C18
 """Marks a key as a lock for Consul's own client."""
 SUFFIX = "/.lock"
-LOCK_DELAY_S = 2
+LOCK_DELAY_MAX_S = 60
+"""Consul's limit, and therefore the longest lease that the lock delay can cover."""
 BLOCK_S = 2
 
 
@@ -68,6 +70,12 @@ class _Key:
         reply = await self._http.request("PUT", self._path, params=params, data=data)
         return reply.json() is True
 
+    async def unlock(self, session: str) -> None:
+        """End a session and delete the key that it holds, without a lock delay."""
+        while (entry := await self.get()).get("Session") == session:
+            await self._http.request("DELETE", self._path, params={"cas": entry["ModifyIndex"]})
+        await self._http.request("PUT", f"/v1/session/destroy/{session}", is_repeatable=True)
+
     async def read(self) -> tuple[bytes | None, str | None]:
         entry = await self.get()
         if not entry:
@@ -85,6 +93,8 @@ class _Locks(PathLockBackend):
     def __init__(self, http: Http, clock: Clock) -> None:
         self._http = http
         self._clock = clock
+        if "lock_delay_s" not in http.url.options:
+            self.ttl_max_s = LOCK_DELAY_MAX_S
 
     def candidate(self, request: LockRequest) -> Candidate:
         return _Candidate(request, self._clock, self._http)
@@ -102,8 +112,9 @@ class _Locks(PathLockBackend):
         return [key[start:].removesuffix(SUFFIX) for key in keys if key.endswith(SUFFIX, start)]
 
     async def break_lock(self, name: str) -> None:
-        if session := (await _Key(self._http, name + SUFFIX).get()).get("Session"):
-            await self._http.request("PUT", f"/v1/session/destroy/{session}", is_repeatable=True)
+        key = _Key(self._http, name + SUFFIX)
+        if session := (await key.get()).get("Session"):
+            await key.unlock(session)
 
 
 class _Candidate(Candidate):
@@ -119,7 +130,8 @@ class _Candidate(Candidate):
             body = {
                 "Name": f"primacy {self.request.name}",
                 "TTL": f"{self.ttl_s:g}s",
-                "LockDelay": f"{self._http.url.options.get('lock_delay_s', LOCK_DELAY_S)}s",
+                "LockDelay": f"{self._http.url.options.get('lock_delay_s', int(self.ttl_s))}s",
+                "Behavior": "delete",
                 "Checks": [],
                 "NodeChecks": [],
             }
@@ -142,8 +154,7 @@ class _Candidate(Candidate):
 
     async def release(self) -> None:
         if self._session:
-            await self._key.put(b"", release=self._session, flags=LOCK_FLAGS)  # No lock delay.
-            await self._http.request("PUT", f"/v1/session/destroy/{self._session}")
+            await self._key.unlock(self._session)
 
     async def _renew_session(self) -> bool:
         path = f"/v1/session/renew/{self._session}"

@@ -4,7 +4,6 @@ That client replaces and deletes lock items, so the token is counted in a separa
 written in the same transaction as the lock.
 """
 
-import asyncio
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
@@ -16,20 +15,32 @@ from botocore.session import Session
 
 from primacy.clock import Clock
 from primacy.coordination.backends.heartbeat import HeartbeatLocks, Record
-from primacy.coordination.lock_backend import LockBackend
+from primacy.coordination.lock_backend import Busy, LockBackend
 from primacy.coordination.url import StoreUrl
 from primacy.errors import OutcomeUnknown, Rejected
+from primacy.net.threads import in_new_thread
 
 REPLY_S = 5.0
 COUNTER_PREFIX = "primacy:token:"
 _CONFLICTS = ("ConditionalCheckFailed", "TransactionCanceled", "TransactionConflict")
-_THROTTLED = ("ProvisionedThroughputExceeded", "Throttling", "RequestLimitExceeded")
+_THROTTLED = (
+    "ProvisionedThroughputExceeded",
+    "Throttling",
+    "RequestLimitExceeded",
+    "LimitExceeded",
+    "TransactionInProgress",
+)
+_UNREACHABLE = (
+    exceptions.ConnectionError,
+    exceptions.HTTPClientError,
+    exceptions.CredentialRetrievalError,
+)
 _HINT = "Check the region, the credentials, and that the table has the string partition key `key`."
 
 
 @asynccontextmanager
 async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
-    with closing(await asyncio.to_thread(_client, url)) as client:
+    with closing(await in_new_thread(_client, url)) as client:
         yield _Locks(url, client, clock)
 
 
@@ -50,6 +61,14 @@ def _client(url: StoreUrl) -> Any:
         raise Rejected(f"cannot use {url}: {error}", hint=_HINT) from error
 
 
+def _code_of(error: Any) -> str:
+    """Return the code of an error. For a cancelled transaction, that is the code of its cause."""
+    causes = [each.get("Code", "None") for each in error.response.get("CancellationReasons", ())]
+    causes = [each for each in causes if each != "None"]
+    conflicts = [each for each in causes if each.startswith(_CONFLICTS)]
+    return str([*conflicts, *causes, error.response["Error"].get("Code", "")][0])
+
+
 class _Locks(HeartbeatLocks):
     def __init__(self, url: StoreUrl, client: Any, clock: Clock) -> None:
         super().__init__(clock)
@@ -60,15 +79,17 @@ class _Locks(HeartbeatLocks):
     async def _call(self, method: str, **arguments: object) -> Any:
         """Return the reply, or None if a condition failed."""
         try:
-            return await asyncio.to_thread(getattr(self._client, method), **arguments)
+            return await in_new_thread(getattr(self._client, method), **arguments)
         except exceptions.ClientError as error:
-            code = error.response["Error"].get("Code", "")
+            code = _code_of(error)
             if code.startswith(_CONFLICTS):
                 return None
+            if code.startswith(_THROTTLED):
+                raise Busy(f"{self._url} is throttling requests: {code}", hint="Retry.") from error
             status = error.response["ResponseMetadata"]["HTTPStatusCode"]
-            kind = OutcomeUnknown if status >= 500 or code.startswith(_THROTTLED) else Rejected
+            kind = OutcomeUnknown if status >= 500 else Rejected
             raise kind(f"{self._url} refused the request: {error}", hint=_HINT) from error
-        except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
+        except _UNREACHABLE as error:
             raise OutcomeUnknown(f"{self._url} is unavailable: {error}", hint="Retry.") from error
         except exceptions.BotoCoreError as error:
             raise Rejected(f"cannot use {self._url}: {error}", hint=_HINT) from error

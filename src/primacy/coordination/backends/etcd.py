@@ -72,6 +72,8 @@ class EtcdStore:
         self._http = http
         self._clock = clock
         self._token = ""
+        self._probe_key = f"{http.url.prefix}primacy"
+        """The key that was last read, since the user may have no right to any other."""
         http.authorization = self._authorization
 
     async def range(
@@ -80,13 +82,16 @@ class EtcdStore:
         op = Range(key, is_prefix)
         check_request(op)
         request = messages.range_request(op) | {"serializable": is_serializable}
-        return messages.range_result(await self._call("kv/range", request))
+        reply = await self._call("kv/range", request)
+        self._probe_key = key or self._probe_key
+        return messages.range_result(reply)
 
     async def txn(self, txn: Txn) -> TxnResult:
         check_request(Commit(txn))
         request = messages.txn_request(txn)
         is_read = all(isinstance(op, Range) for op in (*txn.then, *txn.otherwise))
         reply = await self._call("kv/txn", request, is_repeatable=is_read)
+        self._probe_key = txn.compares[0].key if txn.compares else self._probe_key
         return messages.txn_result(request, reply)
 
     async def grant(self, ttl_s: float) -> Lease:
@@ -161,7 +166,14 @@ class EtcdStore:
 
     async def _probe(self) -> Json:
         """Return the header of a linearizable read."""
-        reply = await self._call("kv/range", messages.span(f"{self._http.url.prefix}primacy"))
+        try:
+            reply = await self._call(
+                "kv/range", messages.span(self._probe_key) | {"count_only": True}
+            )
+        except Rejected as error:
+            if "permission denied" not in error.what:
+                raise
+            reply = await self._call("kv/txn", {})  # It needs no rights, and follows the read.
         return dict(reply["header"])
 
     async def _authorization(self) -> str:

@@ -3,7 +3,6 @@
 The service allows about one write per second to an object, which sets the shortest TTL.
 """
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -19,6 +18,7 @@ from primacy.coordination.backends.http import Http, open_http
 from primacy.coordination.lock_backend import LockBackend
 from primacy.coordination.url import StoreUrl
 from primacy.errors import Rejected, Unavailable
+from primacy.net.threads import in_new_thread
 
 ENDPOINT = "https://storage.googleapis.com"
 SCOPE = "https://www.googleapis.com/auth/devstorage.read_write"
@@ -28,9 +28,10 @@ SUFFIX = ".lock"
 @asynccontextmanager
 async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
     async with open_http(url, url.options.get("endpoint", ENDPOINT)) as http:
+        http.use_proxy_of_environment()
         if not url.secret("token") and http.base.startswith("https:"):
             credentials = _DefaultCredentials()
-            http.authorization = lambda: asyncio.to_thread(credentials.header)
+            http.authorization = lambda: in_new_thread(credentials.header)
         yield _Locks(http, clock)
 
 

@@ -4,6 +4,8 @@ After a failure it moves to the next host. A request that may have arrived is se
 the caller has marked it as repeatable.
 """
 
+import socket
+import urllib.request
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -11,9 +13,12 @@ from typing import Any
 
 import aiohttp
 import msgspec
+from aiohttp.abc import AbstractResolver, ResolveResult
 
+from primacy.coordination.lock_backend import Busy
 from primacy.coordination.url import StoreUrl
 from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.net.threads import resolve
 
 CONNECT_S = 2.0
 REPLY_S = 5.0
@@ -47,9 +52,17 @@ class Http:
         self.url = url
         self.session = session
         self.base = bases[0]
+        self.proxy: str | None = None
         self.authorization: Callable[[], Awaitable[str]] = self._bearer_token
         self._bases = bases
         self._reply_s = REPLY_S if len(bases) == 1 else FAILOVER_REPLY_S
+
+    def use_proxy_of_environment(self) -> None:
+        """Follow HTTPS_PROXY and NO_PROXY, as the SDKs of the clouds do."""
+        scheme, _, rest = self.base.partition("://")
+        proxy = urllib.request.getproxies().get(scheme)
+        if proxy and not urllib.request.proxy_bypass(rest.partition("/")[0]):
+            self.proxy = proxy if "://" in proxy else f"http://{proxy}"
 
     async def _bearer_token(self) -> str:
         token = self.url.secret("token")
@@ -78,7 +91,8 @@ class Http:
         """Return a successful reply or one with a status in `accept`; otherwise raise."""
         timeout = aiohttp.ClientTimeout(total=self._reply_s + wait_s, sock_connect=CONNECT_S)
         arguments |= {"headers": await self.headers(), "timeout": timeout, "allow_redirects": False}
-        problem = ""
+        arguments["proxy"] = self.proxy
+        problem, kind = "", Unavailable
         for _ in self._bases:
             base, may_have_arrived = self.base, True
             try:
@@ -87,7 +101,7 @@ class Http:
                     return reply
                 if reply.status < 500 and reply.status not in (408, 429):
                     raise self.refusal(reply)
-                problem = reply.summary
+                problem, kind = reply.summary, Busy
             except aiohttp.ClientConnectorCertificateError as error:
                 raise Rejected(
                     f"the certificate of {base} is not trusted: {error.certificate_error}",
@@ -103,7 +117,7 @@ class Http:
                     f"{self.url} did not confirm a write: {problem}",
                     hint="Read again to see whether it took effect.",
                 )
-        raise Unavailable(f"{self.url} is unavailable: {problem}", hint=UNREACHABLE_HINT)
+        raise kind(f"{self.url} is unavailable: {problem}", hint=UNREACHABLE_HINT)
 
     async def _send(self, method: str, target: str, arguments: dict[str, Any]) -> Reply:
         body = bytearray()
@@ -121,11 +135,32 @@ class Http:
         )
 
 
+class _Resolver(AbstractResolver):
+    """Looks names up without the event loop's executor."""
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[ResolveResult]:
+        found = [
+            (ip, socket.AF_INET6 if ":" in ip else socket.AF_INET) for ip in await resolve(host)
+        ]
+        return [
+            ResolveResult(hostname=host, host=ip, port=port, family=its, proto=0, flags=0)
+            for ip, its in found
+            if family in (its, socket.AF_UNSPEC)
+        ]
+
+    async def close(self) -> None:
+        """There is nothing to release."""
+
+
 @asynccontextmanager
 async def open_http(url: StoreUrl, endpoint: str = "") -> AsyncIterator[Http]:
     """Connect to `endpoint`, or to the hosts of the URL."""
     scheme = "https" if url.uses_tls else "http"
     bases = [endpoint.rstrip("/")] if endpoint else [f"{scheme}://{each}" for each in url.hosts]
-    connector = aiohttp.TCPConnector(ssl=url.ssl_context() if url.uses_tls else True, limit=0)
+    connector = aiohttp.TCPConnector(
+        ssl=url.ssl_context() if url.uses_tls else True, limit=0, resolver=_Resolver()
+    )
     async with aiohttp.ClientSession(connector=connector) as session:
         yield Http(url, bases, session)

@@ -4,6 +4,7 @@ The token is the Lease's `leaseTransitions`. The store is a Secret because a clu
 includes password hashes.
 """
 
+import os
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -45,7 +46,11 @@ def _with_pod_defaults(url: StoreUrl) -> StoreUrl:
     if url.members:
         return url
     files = {"tls_ca": f"{SERVICE_ACCOUNT}/ca.crt", "token_file": f"{SERVICE_ACCOUNT}/token"}
-    members = {"api": Address("kubernetes.default.svc", 443)}
+    # The API server's certificate is valid for this address, but need not be for the DNS name.
+    environment = os.environ  # noqa: TID251 - this is how a pod finds the API server.
+    host = environment.get("KUBERNETES_SERVICE_HOST") or "kubernetes.default.svc"
+    port = environment.get("KUBERNETES_SERVICE_PORT", "")
+    members = {"api": Address(host, int(port) if port.isdecimal() else 443)}
     return replace(url, members=members, options={**files, **url.options})
 
 
@@ -83,18 +88,27 @@ class _Objects:
 class _Secret:
     def __init__(self, objects: _Objects) -> None:
         self._objects = objects
+        self._last: Any = None
+        """The Secret as it was last read. A write keeps all that others have added to it."""
 
     async def read(self) -> tuple[bytes | None, str | None]:
-        found = await self._objects.get(OBJECT_NAME)
+        found = self._last = await self._objects.get(OBJECT_NAME)
         if found is None:
             return None, None
         data = b64decode(found.get("data", {}).get("state", ""))
         return data, found["metadata"]["resourceVersion"]
 
     async def swap(self, version: str | None, data: bytes) -> bool:
-        metadata = {"resourceVersion": version} if version else {}
-        state = b64encode(data).decode()
-        return await self._objects.put(OBJECT_NAME, metadata, data={"state": state})
+        state = {"state": b64encode(data).decode()}
+        if not version:
+            return await self._objects.put(OBJECT_NAME, {}, data=state)
+        secret = self._last
+        if secret is None or secret["metadata"]["resourceVersion"] != version:
+            secret = await self._objects.get(OBJECT_NAME)
+        if secret is None or secret["metadata"]["resourceVersion"] != version:
+            return False
+        fields = {"type": secret["type"], "data": secret.get("data", {}) | state}
+        return await self._objects.put(OBJECT_NAME, secret["metadata"], **fields)
 
 
 class _Leases(HeartbeatLocks):

@@ -1,5 +1,8 @@
 """Redis locks: `SET NX PX` on the key that redis-py's `Lock` uses, and a counter for the token.
 
+A lock's counter expires a day after its last use. A new one starts from the highest token of any
+lock, which is kept in one shared key.
+
 Redis replicates asynchronously. A failover, an eviction, or a restart without `appendfsync always`
 can lose the lock or the counter, which gives two holders or a repeated token.
 """
@@ -10,10 +13,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from redis import exceptions
-from redis.asyncio import Redis
+from redis.asyncio import Connection, ConnectionPool, Redis, SSLConnection
 
 from primacy.clock import Clock
 from primacy.coordination.lock_backend import (
+    Busy,
     Candidate,
     Holder,
     LockBackend,
@@ -22,18 +26,39 @@ from primacy.coordination.lock_backend import (
     value_in,
 )
 from primacy.coordination.url import StoreUrl
-from primacy.errors import OutcomeUnknown, Rejected
+from primacy.errors import OutcomeUnknown, PrimacyError, Rejected
+from primacy.net.threads import on_first_address
 
 REPLY_S = 5.0
 COUNTER_PREFIX = "primacy:token:"
+COUNTER_KEPT_MS = 86_400_000
 
-# KEYS are the lock and its counter. ARGV are the owner and the TTL in milliseconds.
+_TEMPORARY = re.compile(
+    r"\b(BUSY|NOREPLICAS|MISCONF|OOM|LOADING|MASTERDOWN|TRYAGAIN|CLUSTERDOWN)\b"
+    r"|OutOfMemoryError|BusyLoadingError|MasterDownError|TryAgainError|ClusterDownError"
+)
+"""Error codes, and the classes that redis-py puts in their place."""
+_REDIS_PY_OWNER = re.compile("[0-9a-f]{32}")
+
+# KEYS are the lock and its counter. ARGV are the owner and the TTL in milliseconds. A counter
+# stays for ever if it has no expiry already, or if the user may not use the shared key.
 _IF_OWNER = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return false end "
+_KEEP_COUNTER = f"""if (tonumber(redis.pcall('pttl', KEYS[2])) or 0) > 0 then
+  redis.call('pexpire', KEYS[2], {COUNTER_KEPT_MS} + ARGV[2])
+end """
 _ACQUIRE = f"""redis.call('set', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 {_IF_OWNER}
 redis.call('pexpire', KEYS[1], ARGV[2])
-return redis.call('incr', KEYS[2])"""
-_RENEW = _IF_OWNER + "return redis.call('pexpire', KEYS[1], ARGV[2])"
+local highest = redis.pcall('get', '{COUNTER_PREFIX}') or '0'
+if type(highest) == 'table' then return redis.call('incr', KEYS[2]) end
+redis.call('set', KEYS[2], highest, 'NX', 'PX', {COUNTER_KEPT_MS})
+{_KEEP_COUNTER}
+local token = redis.call('incr', KEYS[2])
+if token > tonumber(highest) then
+  redis.call('set', '{COUNTER_PREFIX}', redis.call('get', KEYS[2]))
+end
+return token"""
+_RENEW = _IF_OWNER + _KEEP_COUNTER + "return redis.call('pexpire', KEYS[1], ARGV[2])"
 _RELEASE = _IF_OWNER + "return redis.call('del', KEYS[1])"
 
 
@@ -43,7 +68,15 @@ async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
         raise Rejected("the path is not a database number", hint="Write redis://HOST:PORT/0.")
     if url.uses_tls:
         url.ssl_context()  # Report unreadable files clearly.
-    async with Redis(
+    tls = {
+        "ssl_check_hostname": True,
+        "ssl_ca_certs": url.options.get("tls_ca"),
+        "ssl_certfile": url.options.get("tls_cert"),
+        "ssl_keyfile": url.options.get("tls_key", url.options.get("tls_cert")),
+    }
+    base = SSLConnection if url.uses_tls else Connection
+    pool = ConnectionPool(
+        connection_class=type(base.__name__, (_Resolving, base), {}),
         host=url.hosts[0].host,
         port=url.hosts[0].port,
         db=int(url.path or 0),
@@ -54,13 +87,31 @@ async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
         retry=None,
         decode_responses=True,
         encoding_errors="replace",
-        ssl=url.uses_tls,
-        ssl_check_hostname=True,
-        ssl_ca_certs=url.options.get("tls_ca"),
-        ssl_certfile=url.options.get("tls_cert"),
-        ssl_keyfile=url.options.get("tls_key", url.options.get("tls_cert")),
-    ) as client:
+        **(tls if url.uses_tls else {}),
+    )
+    async with Redis.from_pool(pool) as client:
         yield _Locks(url, client, clock)
+
+
+class _Resolving:
+    """Makes a redis-py connection look its host up without the event loop's executor."""
+
+    host: str
+
+    async def _connect(self) -> None:
+        connect = super()._connect  # type: ignore[misc]  # It is a mixin.
+
+        async def connect_to(address: str) -> None:
+            self._address = address
+            await connect()
+
+        await on_first_address(self.host, connect_to)
+
+    def _connection_arguments(self) -> dict[str, object]:
+        arguments = dict(super()._connection_arguments())  # type: ignore[misc]  # It is a mixin.
+        if "ssl" in arguments:
+            arguments["server_hostname"] = self.host
+        return arguments | {"host": self._address}
 
 
 class _Locks(LockBackend):
@@ -70,27 +121,40 @@ class _Locks(LockBackend):
         self._url = url
         self._client = client
         self._clock = clock
+        self._was_primary = False
 
     async def call(self, *command: str | int) -> Any:
         try:
-            return await self._client.execute_command(*command)
-        except (exceptions.AuthenticationError, exceptions.ResponseError) as error:
-            raise Rejected(
+            reply = await self._client.execute_command(*command)
+        except (exceptions.RedisError, OSError) as error:
+            if self._was_primary and isinstance(error, exceptions.ReadOnlyError):
+                await self._client.connection_pool.disconnect()  # The name may lead elsewhere now.
+                raise Busy(f"{self._url} has become a replica", hint="Retry.") from error
+            raise self._translated(error) from error
+        self._was_primary |= command[0] == "EVAL"
+        return reply
+
+    def _translated(self, error: Exception) -> PrimacyError:
+        if _TEMPORARY.search(f"{type(error).__name__} {error}"):
+            return Busy(f"{self._url} cannot serve requests now: {error}", hint="Retry.")
+        if isinstance(error, exceptions.AuthenticationError | exceptions.ResponseError):
+            return Rejected(
                 f"{self._url} refused the request: {error}",
                 hint="Check the credentials, and that the server is a primary.",
-            ) from error
-        except (exceptions.RedisError, OSError) as error:
-            raise OutcomeUnknown(
-                f"{self._url} is unavailable: {error}", hint="Check that Redis is running."
-            ) from error
+            )
+        return OutcomeUnknown(
+            f"{self._url} is unavailable: {error}", hint="Check that Redis is running."
+        )
 
     def candidate(self, request: LockRequest) -> Candidate:
         return _Candidate(request, self._clock, self)
 
     async def holder(self, name: str) -> Holder | None:
         owner, token = await self.call("MGET", name, COUNTER_PREFIX + name)
-        if owner is None or token is None:
-            return None  # Without a counter, the key could be any application's data.
+        if owner is None:
+            return None
+        if token is None:  # Without a counter, the key could be any application's data.
+            return Holder(name, owner, None) if _REDIS_PY_OWNER.fullmatch(owner) else None
         return Holder(name, value_in(owner), None if value_in(owner) == owner else int(token))
 
     async def names(self) -> list[str]:
@@ -98,7 +162,7 @@ class _Locks(LockBackend):
         while True:
             pattern = f"{COUNTER_PREFIX}*"
             cursor, keys = await self.call("SCAN", cursor, "MATCH", pattern, "COUNT", 1000)
-            names += [key.removeprefix(COUNTER_PREFIX) for key in keys]
+            names += [key.removeprefix(COUNTER_PREFIX) for key in keys if key != COUNTER_PREFIX]
             if not cursor:
                 return names
 

@@ -2,23 +2,27 @@
 
 Each candidate has its own session, and its token is the zxid that created its node. A follower
 reports session activity to the leader with a delay, so only two thirds of the timeout are trusted.
+A lock's parent nodes are containers. The last contender deletes them, or else the server does.
 """
 
 import asyncio
 import logging
+import posixpath
 import re
 import threading
 import uuid
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from typing import Any
 
 from kazoo import exceptions
 from kazoo.client import KazooClient
-from kazoo.security import make_digest_acl
+from kazoo.protocol.serialization import Create2
+from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 from primacy.clock import Clock
 from primacy.coordination.backends.object_store import OBJECT_NAME, object_store
+from primacy.coordination.cleanup import in_background
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock_backend import (
     Candidate,
@@ -29,14 +33,17 @@ from primacy.coordination.lock_backend import (
     PathLockBackend,
 )
 from primacy.coordination.url import StoreUrl
-from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
 
 REPLY_S = 10.0
 CLOSE_S = 5.0
 CONNECT_POLL_S = 0.02
 STORE_TTL_S = 3.0
 """A silent server is abandoned after about this long. The store keeps nothing in its session."""
-LISTED_NODES_MAX = 10_000
+LISTED_NODES_MAX = 200_000
+LISTED_AT_ONCE = 256
+CONTAINER_MARK = b"primacy"
+"""The data of the containers that primacy creates, which a client cannot otherwise recognise."""
 
 _CONTENDER = re.compile(r"(lock-|__r?lock__)\d{10}$")
 _LOG = logging.getLogger(__name__)
@@ -67,6 +74,18 @@ def _setter(event: asyncio.Event) -> Callable[..., None]:
             loop.call_soon_threadsafe(event.set)
 
     return set_event
+
+
+class _CreateContainer(Create2):  # type: ignore[misc]  # kazoo has no annotations.
+    """A request of ZooKeeper 3.5 that kazoo lacks."""
+
+    type = 19
+
+    @classmethod
+    def send(cls, client: Any, path: str) -> Any:
+        result, acl = client.handler.async_result(), client.default_acl or OPEN_ACL_UNSAFE
+        client._call(cls(path, CONTAINER_MARK, acl, 4), result)  # noqa: SLF001 - no public way.
+        return result
 
 
 class _Session:
@@ -107,6 +126,10 @@ class _Session:
         client.start_async()
         return client
 
+    @property
+    def is_connected(self) -> bool:
+        return bool(self._client and self._client.connected)
+
     async def call(self, send: Callable[[Any], Any]) -> Any:
         """Return the result of a kazoo request, or None if the node is not as it requires."""
         client = self._client = self._client or self._start()
@@ -119,7 +142,12 @@ class _Session:
                 result.rawlink(_setter(done))
                 await done.wait()
             return result.get_nowait()
-        except (exceptions.NoNodeError, exceptions.NodeExistsError, exceptions.BadVersionError):
+        except (
+            exceptions.NoNodeError,
+            exceptions.NodeExistsError,
+            exceptions.BadVersionError,
+            exceptions.NotEmptyError,
+        ):
             return None
         except (
             exceptions.NoAuthError,
@@ -157,6 +185,9 @@ class _Session:
         await self.check(path)
         names = filter(_CONTENDER.search, await self.children(path))
         return [f"{path}/{each}" for each in sorted(names, key=lambda name: name[-10:])]
+
+    async def delete(self, path: str, version: int = -1) -> bool:
+        return await self.call(lambda client: client.delete_async(path, version)) is not None
 
     async def aclose(self) -> None:
         client, self._client = self._client, None
@@ -215,29 +246,43 @@ class _Locks(PathLockBackend):
         return None
 
     async def names(self) -> list[str]:
-        names, paths = [], [""]
-        for path in paths:
-            for child in await self._session.children(self._root + path):
-                if _CONTENDER.search(child):
-                    names.append(path)
-                else:
-                    paths.append(f"{path}/{child}".lstrip("/"))
-            if len(paths) > LISTED_NODES_MAX:
+        names, unread, count = [], [""], 0
+        while unread:
+            paths, unread = unread[:LISTED_AT_ONCE], unread[LISTED_AT_ONCE:]
+            for path, children in zip(paths, await self._children_of(paths), strict=True):
+                others = [each for each in children if not _CONTENDER.search(each)]
+                names += [path] if len(others) < len(children) else []
+                unread += [f"{path}/{each}".lstrip("/") for each in others]
+                count += len(others)
+            if count > LISTED_NODES_MAX:
                 raise Rejected(
                     f"{self._url} has over {LISTED_NODES_MAX} nodes", hint="Use a longer path."
                 )
         return names
 
+    async def _children_of(self, paths: list[str]) -> list[list[str]]:
+        async def children(path: str) -> list[str]:
+            try:
+                return await self._session.children(self._root + path)
+            except Rejected:
+                if not path:
+                    raise
+                return []  # Another user's part of the tree.
+
+        async with AsyncExitStack() as stack:
+            reads = [await stack.enter_async_context(in_background(children(p))) for p in paths]
+            return [await each for each in reads]
+
     async def break_lock(self, name: str) -> None:
         if queue := await self._session.queue(self._root + name):
-            await self._session.call(lambda client: client.delete_async(queue[0]))
+            await self._session.delete(queue[0])
 
 
 class _Candidate(Candidate):
     def __init__(self, request: LockRequest, clock: Clock, url: StoreUrl) -> None:
         super().__init__(request, clock)
         self._session = _Session(url, request.ttl_s, clock)
-        self._path = f"/{url.prefix}{request.name}"
+        self._root, self._path = f"/{url.path}", f"/{url.prefix}{request.name}"
         self._stem = f"{self._path}/_c_{uuid.UUID(request.nonce)}-lock-"
         self._node = self._predecessor = ""
         self._changed = asyncio.Event()
@@ -248,7 +293,8 @@ class _Candidate(Candidate):
             queue = await self._session.queue(self._path)
             if own := [each for each in queue if each.startswith(self._stem)]:
                 break
-            await self._session.call(self._create)
+            if await self._session.call(self._create) is None:
+                await self._create_parent(self._path)
         self._node, self.ttl_s = own[0], self._session.ttl_s
         if place := queue.index(self._node):
             self._predecessor = queue[place - 1]
@@ -259,7 +305,16 @@ class _Candidate(Candidate):
 
     def _create(self, client: Any) -> Any:
         value = self.request.value.encode()
-        return client.create_async(self._stem, value, ephemeral=True, sequence=True, makepath=True)
+        return client.create_async(self._stem, value, ephemeral=True, sequence=True)
+
+    async def _create_parent(self, path: str) -> None:
+        """Start with the deepest node, because the user may have no rights higher up."""
+        if path == self._root:
+            await self._session.call(lambda client: client.ensure_path_async(path))
+            return
+        created = await self._session.call(lambda client: _CreateContainer.send(client, path))
+        if created is None and await self._session.get(path) is None:
+            await self._create_parent(posixpath.dirname(path))
 
     async def wait(self) -> None:
         self._changed.clear()
@@ -273,4 +328,20 @@ class _Candidate(Candidate):
             raise self.lost()
 
     async def release(self) -> None:
-        await self._session.aclose()
+        try:
+            if self._session.is_connected:
+                with suppress(PrimacyError):
+                    await self._delete_nodes()
+        finally:
+            await self._session.aclose()
+
+    async def _delete_nodes(self) -> None:
+        if self._node:
+            await self._session.delete(self._node)
+        path = self._path
+        while path != self._root and (found := await self._session.get(path)):
+            data, stat = found
+            if data != CONTAINER_MARK or stat.numChildren:
+                return
+            await self._session.delete(path, stat.version)
+            path = posixpath.dirname(path)

@@ -26,6 +26,7 @@ from primacy.model import Address
 from primacy.net.batching import BatchWriter
 from primacy.net.network import connect
 from primacy.net.tcp import set_options
+from primacy.net.threads import on_first_address
 from primacy.net.tls import Tls
 from primacy.wire import FrameDecoder, encode_frame
 
@@ -237,7 +238,9 @@ async def connected(
     tls = credentials.tls if credentials else None
     try:
         async with asyncio.timeout(within_s * (2 if tls else 1)):  # TLS adds a round trip.
-            await connect(address, connection, tls)
+            await on_first_address(
+                address.host, lambda ip: connect(Address(ip, address.port), connection, tls)
+            )
     except ssl.SSLCertVerificationError as error:
         reason = getattr(error, "verify_message", error.strerror)
         raise Untrusted(

@@ -1,0 +1,54 @@
+"""Ends tasks and finishes cleanup, even if the caller is cancelled or a library ignores that."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+CANCEL_AGAIN_S = 0.05
+HURRIED_S = 1.0
+"""How long cleanup may continue once its caller has been cancelled."""
+
+
+async def stop(task: "asyncio.Task[Any]") -> None:
+    """Cancel a task until it ends. `asyncio.wait_for` in Python 3.11 can swallow a cancellation."""
+    cancelled = None
+    while task.cancel():
+        try:
+            await asyncio.wait([task], timeout=CANCEL_AGAIN_S)
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None:
+        raise cancelled
+
+
+async def finish(work: Callable[[], Coroutine[Any, Any, None]], *, within_s: float) -> None:
+    """Run repeatable cleanup for up to `within_s`. A cancellation is raised after it."""
+    loop = asyncio.get_running_loop()
+    until_s, task, cancelled = loop.time() + within_s, loop.create_task(work()), None
+    while (task.cancelled() or not task.done()) and loop.time() < until_s:
+        if task.cancelled():  # Programs cancel all tasks when they shut down.
+            task = loop.create_task(work())
+        try:
+            await asyncio.wait([task], timeout=until_s - loop.time())
+        except asyncio.CancelledError as error:
+            until_s, cancelled = min(until_s, loop.time() + HURRIED_S), error
+    await stop(task)
+    if cancelled is not None:
+        raise cancelled
+    if not task.cancelled():
+        task.result()
+
+
+@asynccontextmanager
+async def in_background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+    """Run a task during a block. Unlike a task group, this does not wrap the block's errors."""
+    task = asyncio.get_running_loop().create_task(work)
+    try:
+        yield task
+    finally:
+        await stop(task)
+        if not task.cancelled():
+            task.result()
