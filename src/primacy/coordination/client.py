@@ -1,20 +1,21 @@
 """`primacy.lock` and `primacy.election`, for both blocking and asyncio programs."""
 
 import asyncio
+import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import replace
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from typing import Any
 
 from primacy.clock import SystemClock
+from primacy.coordination.acquisition import AlreadyHeld, Caller
 from primacy.coordination.connect import open_locks
-from primacy.coordination.holding import HeldLock, LockOptions, hold
+from primacy.coordination.holding import HeldLock, LockOptions, hold_for
 from primacy.coordination.lock_backend import Holder
+from primacy.coordination.loop_thread import LoopThread
+from primacy.coordination.loss_notice import LossNotice, ThreadLost
 from primacy.coordination.store_locks import Kind
 from primacy.coordination.url import parse_url
-from primacy.errors import Rejected
 
 
 def lock(
@@ -36,9 +37,10 @@ def lock(
         value: Text that identifies the holder in listings. The default is HOST:PID.
         on_lost: Called in the background, with the reason, if the lock is lost.
 
-    Entering raises `Conflict` if the lock is still taken after `timeout_s`, `Unavailable` if the
-    store cannot be reached, and `Rejected` for invalid arguments or credentials. Leaving raises
-    `LeaseLost` if the lock was lost during the block. Cancellation releases the lock.
+    Entering raises `Conflict` if the lock is still taken after `timeout_s` or the caller already
+    holds it, `Unavailable` if the store cannot be reached, and `Rejected` for invalid arguments or
+    credentials. Leaving raises `LeaseLost` if the lock was lost during the block. Cancellation and
+    Ctrl-C release the lock.
     """
     return LockContext(url, "locks", LockOptions(name, ttl_s, timeout_s, value, on_lost))
 
@@ -67,25 +69,48 @@ class LockContext:
         self._url = parse_url(url)
         self._kind = kind
         self._options = options
-        self._in_use = threading.Lock()
-        self._stack = ExitStack()
-        self._async_stack = AsyncExitStack()
+        self._entries: dict[int, ExitStack | AsyncExitStack] = {}
+        """The open block by process id, because a forked child inherits its parent's."""
+        self._held: HeldLock[Any] | None = None
 
     def __enter__(self) -> HeldLock[threading.Event]:
-        return self._stack.enter_context(self._hold_on_thread())
+        stack = ExitStack()
+        self._claim(stack)
+        try:
+            self._held = held = stack.enter_context(self._hold_on_thread())
+            return held
+        except BaseException:
+            del self._entries[os.getpid()]
+            stack.close()
+            raise
 
     def __exit__(self, *error: Any) -> None:
-        self._stack.pop_all().__exit__(*error)
+        if isinstance(stack := self._entries.pop(os.getpid(), None), ExitStack):
+            stack.__exit__(*error)
+        else:
+            self._leave_inherited(error[0])
 
     async def __aenter__(self) -> HeldLock[asyncio.Event]:
-        return await self._async_stack.enter_async_context(self._hold(self._options))
+        stack, caller = AsyncExitStack(), Caller.current(is_blocking=False)
+        self._claim(stack)
+        try:
+            held, _ = await stack.enter_async_context(self._hold(caller))
+        except BaseException:
+            del self._entries[os.getpid()]
+            raise
+        self._held = held
+        return held
 
     async def __aexit__(self, *error: Any) -> None:
-        await self._async_stack.pop_all().__aexit__(*error)
+        if isinstance(stack := self._entries.pop(os.getpid(), None), AsyncExitStack):
+            await stack.__aexit__(*error)
+        else:
+            self._leave_inherited(error[0])
 
     def leader(self) -> Holder | None:
-        """Return the current leader or holder, without contending."""
-        return asyncio.run(self.leader_async())
+        """Return the current leader or holder, without contending. Blocks the calling thread."""
+        with LoopThread(self.leader_async) as reading:
+            return reading.result()
 
     async def leader_async(self) -> Holder | None:
         """The same as `leader`, for asyncio."""
@@ -93,52 +118,47 @@ class LockContext:
             backend.check_name(self._options.name)
             return await backend.holder(self._options.name)
 
-    @asynccontextmanager
-    async def _hold(self, options: LockOptions) -> AsyncIterator[HeldLock[asyncio.Event]]:
-        if not self._in_use.acquire(blocking=False):
-            raise Rejected(
-                f"this object is already being used to hold {options.name!r}",
+    def _claim(self, stack: ExitStack | AsyncExitStack) -> None:
+        if self._entries.setdefault(os.getpid(), stack) is not stack:
+            raise AlreadyHeld(
+                f"this object is already being used to hold {self._options.name!r}",
                 hint="Locks are not re-entrant. Create one for each thread or task.",
             )
-        try:
-            async with (
-                open_locks(self._url, self._kind) as backend,
-                hold(backend, options, SystemClock()) as held,
-            ):
-                yield held
-                held.check()
-        finally:
-            self._in_use.release()
+
+    def _leave_inherited(self, error_type: type[BaseException] | None) -> None:
+        """A forked child leaves the block, but the lock remains its parent's to release."""
+        held = self._held
+        if error_type is None and held is not None and held.keeper.state.is_inherited:
+            held.check()
+
+    @asynccontextmanager
+    async def _hold(
+        self, caller: Caller
+    ) -> AsyncIterator[tuple[HeldLock[asyncio.Event], LossNotice]]:
+        async with (
+            open_locks(self._url, self._kind) as backend,
+            hold_for(caller, backend, self._options, SystemClock()) as (held, notice),
+        ):
+            yield held, notice
+            held.check()
 
     @contextmanager
     def _hold_on_thread(self) -> Iterator[HeldLock[threading.Event]]:
-        acquired: Future[HeldLock[threading.Event]] = Future()
-        lost, finished = threading.Event(), asyncio.Event()
-
-        def report(reason: str) -> None:
-            lost.set()
-            if self._options.on_lost is not None:
-                self._options.on_lost(reason)
+        caller = Caller.current(is_blocking=True)
+        acquired: list[tuple[HeldLock[asyncio.Event], LossNotice]] = []
 
         async def keep() -> None:
-            async with self._hold(replace(self._options, on_lost=report)) as held:
-                acquired.set_result(HeldLock(held.name, held.token, lost, held.keeper))
-                await finished.wait()
+            async with self._hold(caller) as entered:
+                acquired.append(entered)
+                await keeping.pause()
 
-        def run() -> None:
-            with asyncio.Runner(loop_factory=lambda: loop) as runner:
-                runner.run(asyncio.wait([task]))
-                if not task.cancelled() and (error := task.exception()) and not acquired.done():
-                    acquired.set_exception(error)
-
-        loop = asyncio.new_event_loop()
-        task = loop.create_task(keep())
-        thread = threading.Thread(target=run, name="primacy-lock", daemon=True)
-        thread.start()
-        try:
-            yield acquired.result()
-        finally:
-            with suppress(RuntimeError):  # The loop is closed if acquiring failed.
-                loop.call_soon_threadsafe(finished.set if acquired.done() else task.cancel)
-            thread.join()
-        task.result()
+        keeping = LoopThread(keep)
+        with keeping:
+            keeping.wait_for_pause()
+            held, notice = acquired[0]
+            try:
+                yield HeldLock(held.name, held.token, ThreadLost(notice), held.keeper)
+            finally:
+                keeping.resume()
+                notice.await_delivery()
+            keeping.result()

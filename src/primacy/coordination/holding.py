@@ -4,24 +4,23 @@ import asyncio
 import math
 import os
 import socket
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from primacy.clock import Clock
+from primacy.coordination.acquisition import Acquisition, Caller, registered
 from primacy.coordination.api import LEASE_TTL_MAX_S, Lease, LeaseId
-from primacy.coordination.lease_keeper import LeaseKeeper
-from primacy.coordination.lock_backend import POLL_S, Candidate, LockBackend, LockRequest
-from primacy.errors import Conflict, LeaseLost, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.coordination.cleanup import in_background as in_background
+from primacy.coordination.lease_keeper import LeaseKeeper, ignore_deadline
+from primacy.coordination.lock_backend import Candidate, Holder, LockBackend, LockRequest
+from primacy.coordination.loss_notice import LossNotice
+from primacy.errors import LeaseLost, Rejected, Unavailable
 
 E = TypeVar("E")
 
 VALUE_BYTES_MAX = 1024
-FIRST_CONTACT_S = 4.0
-"""How long to retry a service that has never answered, unless there is a timeout."""
-OUTAGE_S = 60.0
-"""How long a waiter retries a service that has stopped answering."""
 RELEASE_S = 5.0
 HURRIED_RELEASE_S = 1.0
 
@@ -77,11 +76,16 @@ class HeldLock(Generic[E]):
         """Whether the lease is still valid. It reads the clock, so it is right after a pause."""
         return self.keeper.is_held
 
+    @property
+    def lost_reason(self) -> str | None:
+        """Why the lock was lost, or None if it was not."""
+        return self.keeper.lost_reason
+
     def check(self) -> None:
         """Raise `LeaseLost` unless the lock is still held."""
         if not self.is_held:
             raise LeaseLost(
-                f"{self.name!r} is no longer held: {self.keeper.lost_reason or 'its lease ended'}",
+                f"{self.name!r} is no longer held: {self.lost_reason or 'it was released'}",
                 hint="Another process may hold it now. Stop, then acquire it again.",
             )
 
@@ -94,88 +98,61 @@ class HeldLock(Generic[E]):
 
 @asynccontextmanager
 async def hold(
-    backend: LockBackend, options: LockOptions, clock: Clock
+    backend: LockBackend,
+    options: LockOptions,
+    clock: Clock,
+    *,
+    on_extended: Callable[[float], None] = ignore_deadline,
 ) -> AsyncIterator[HeldLock[asyncio.Event]]:
-    """Hold a lock during a block. If it cannot be released, it expires."""
+    """Hold a lock during a block. If it cannot be released, it expires.
+
+    `on_extended` receives the first deadline and each later one.
+    """
+    caller = Caller.current(is_blocking=False)
+    async with hold_for(caller, backend, options, clock, on_extended) as (held, _):
+        yield held
+
+
+@asynccontextmanager
+async def hold_for(
+    caller: Caller,
+    backend: LockBackend,
+    options: LockOptions,
+    clock: Clock,
+    on_extended: Callable[[float], None] = ignore_deadline,
+) -> AsyncIterator[tuple[HeldLock[asyncio.Event], LossNotice]]:
+    """Like `hold`, on behalf of a caller that may be on another thread."""
     backend.check_name(options.name)
     value = f"{socket.gethostname()}:{os.getpid()}" if options.value is None else options.value
     ttl_s = backend.supported_ttl_s(options.ttl_s)
     candidate = backend.candidate(LockRequest(options.name, value, ttl_s))
-    loop = asyncio.get_running_loop()
-
-    def report(reason: str) -> None:
-        if options.on_lost is not None:
-            loop.call_soon(options.on_lost, reason)  # The loop logs its exceptions.
-
-    release_s = RELEASE_S
+    acquisition, release_s = Acquisition(backend, candidate, caller, clock), RELEASE_S
     try:
-        token, sent_at_s = await _acquire(candidate, options.timeout_s, clock)
-        lease = Lease(LeaseId(token), candidate.ttl_s)
+        token, sent_at_s = await acquisition.acquire(options.timeout_s)
         keeper = LeaseKeeper(
-            _Renewals(candidate), lease, clock, sent_at_boottime_s=sent_at_s, on_lost=report
+            _Renewals(candidate),
+            Lease(LeaseId(token), candidate.ttl_s),
+            clock,
+            sent_at_boottime_s=sent_at_s,
+            on_extended=on_extended,
+            on_lost=lambda _: notice.wake(),
         )
-        async with in_background(keeper.run()):
-            try:
-                yield HeldLock(options.name, token, keeper.lost, keeper)
-            finally:
-                release_s = RELEASE_S if keeper.is_held else HURRIED_RELEASE_S
-                keeper.abandon()
+        loop = None if caller.is_blocking else asyncio.get_running_loop()
+        notice: LossNotice = LossNotice(keeper.state, keeper.ttl_s, options.on_lost, loop)
+        with registered(caller, Holder(options.name, value, token), keeper.state):
+            async with in_background(keeper.run()):
+                try:
+                    yield HeldLock(options.name, token, keeper.lost, keeper), notice
+                finally:
+                    release_s = RELEASE_S if keeper.is_held else HURRIED_RELEASE_S
+                    keeper.abandon()
+                    notice.deliver()
+                    notice.wake()
     except (asyncio.CancelledError, Unavailable):
         release_s = HURRIED_RELEASE_S
         raise
     finally:
-        async with in_background(_release(candidate, clock)) as releasing:
-            await asyncio.wait([releasing], timeout=release_s)
-
-
-@asynccontextmanager
-async def in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[asyncio.Task[None]]:
-    """Run a task during a block. Unlike a task group, this does not wrap the block's errors."""
-    task = asyncio.get_running_loop().create_task(work)
-    try:
-        yield task
-    finally:
-        while task.cancel():  # Some client libraries swallow a cancellation.
-            await asyncio.wait([task], timeout=RELEASE_S)
-        if not task.cancelled():
-            task.result()
-
-
-async def _acquire(
-    candidate: Candidate, timeout_s: float | None, clock: Clock
-) -> tuple[int, float]:
-    """Return the token and the time from which its lease counts."""
-    name = candidate.request.name
-    taken = Conflict(f"the lock {name} was not free within {timeout_s} s", hint="Try again later.")
-    failure: PrimacyError = Unavailable("the store did not answer in time", hint="Try again.")
-    give_up_s = clock.now_s() + (timeout_s or FIRST_CONTACT_S)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s or None):
-            while clock.now_s() < give_up_s:
-                sent_at_s = clock.boottime_s()
-                try:
-                    token = await candidate.acquire()
-                    if token is None:
-                        if timeout_s == 0 and not candidate.is_holder_unconfirmed:
-                            raise Conflict(f"another process holds {name}", hint=taken.hint)
-                        failure = taken
-                        with suppress(Unavailable, OutcomeUnknown, LeaseLost):
-                            await candidate.wait()
-                    elif clock.boottime_s() - sent_at_s < candidate.ttl_s / 2:
-                        return token, sent_at_s
-                    give_up_s = clock.now_s() + OUTAGE_S
-                except (Unavailable, OutcomeUnknown, LeaseLost) as error:
-                    failure = Unavailable(error.what, hint="The lock was not acquired. Try again.")
-                    await clock.sleep(POLL_S)
-    raise failure
-
-
-async def _release(candidate: Candidate, clock: Clock) -> None:
-    with suppress(Rejected, Conflict):
-        while True:
-            with suppress(Unavailable, OutcomeUnknown):
-                return await candidate.release()
-            await clock.sleep(POLL_S)
+        await acquisition.release(within_s=release_s)
 
 
 class _Renewals:

@@ -6,7 +6,8 @@ ends the lease only after that deadline.
 
 The lease is lost for good when the deadline passes or the store reports its end. Blocks inside
 `guarding()` are then cancelled; the holder must stop any other work. Replies that arrive after a
-loss, `release` or `abandon` are ignored.
+loss, `release` or `abandon` are ignored. `is_held`, `lost` and `guarding()` follow the deadline
+even if `run` has been cancelled or has failed.
 """
 
 import asyncio
@@ -16,7 +17,8 @@ from typing import Protocol
 
 from primacy.clock import Clock
 from primacy.coordination.api import Lease, LeaseId, Store
-from primacy.errors import LeaseLost, PrimacyError
+from primacy.coordination.lease_state import LOOK_S, AsyncLost, LeaseState
+from primacy.errors import InvariantBroken, LeaseLost, PrimacyError
 
 RENEWALS_PER_TTL = 8
 TRUSTED_SHARE = 0.95
@@ -24,12 +26,6 @@ TRUSTED_SHARE = 0.95
 
 ATTEMPTS_MAX = 8
 """The limit on renewals in flight: one TTL's worth, as an older one cannot extend the lease."""
-
-LOOK_S = 1.0
-"""The longest sleep between clock checks.
-
-Timers stop while a host is suspended, but the lease keeps running out.
-"""
 
 
 class Leases(Protocol):
@@ -82,10 +78,12 @@ class LeaseKeeper:
         self._on_lost = on_lost
         self._over = asyncio.Event()
         self._scopes: dict[asyncio.Timeout, asyncio.Task[object] | None] = {}
-        self._deadline_s = self._deadline_from(sent_at_boottime_s)
-        self.lost = asyncio.Event()
-        self.lost_reason: str | None = None
-        on_extended(self._deadline_s)
+        self._timer: asyncio.TimerHandle | None = None
+        self._obstacle = "the task that renews it was cancelled or has not run"
+        self.state = LeaseState(clock, self._deadline_from(sent_at_boottime_s))
+        self.state.explain(self._expiry())
+        self.lost: asyncio.Event = AsyncLost(self.state)
+        on_extended(self.deadline_boottime_s)
 
     @classmethod
     async def acquire(  # noqa: PLR0913 - the constructor's arguments.
@@ -132,25 +130,41 @@ class LeaseKeeper:
     @property
     def deadline_boottime_s(self) -> float:
         """The time until which the lease is certain to be valid. It never decreases."""
-        return self._deadline_s
+        return self.state.deadline_boottime_s
 
     @property
     def is_held(self) -> bool:
         """Whether the holder may act now. Permanently false once lost or released."""
-        return not self._over.is_set() and self._clock.boottime_s() < self._deadline_s
+        return self.state.is_held
+
+    @property
+    def obstacle(self) -> str:
+        """The last failure of a renewal since the last extension, or an empty string."""
+        return self._obstacle
+
+    @property
+    def lost_reason(self) -> str | None:
+        return self.state.lost_reason
 
     async def run(self) -> None:
         """Renew eight times per TTL until the lease is lost or released.
 
         Cancelling this does not release the lease, which lasts until its TTL expires.
         """
+        self._note_obstacle("")
+        try:
+            await self._renew_until_over()
+        finally:
+            self._note_obstacle("the task that renews it was cancelled or failed")
+
+    async def _renew_until_over(self) -> None:
         every_s = self.ttl_s / RENEWALS_PER_TTL
         attempts: set[asyncio.Task[None]] = set()
         async with asyncio.TaskGroup() as tasks:
             while not self._over.is_set():
-                left_s = self._deadline_s - self._clock.boottime_s()
-                if left_s <= 0:
-                    self._lose(f"no renewal was confirmed for {TRUSTED_SHARE * self.ttl_s:.2f} s")
+                left_s = self.state.left_s
+                if left_s <= 0 or not self.is_held:
+                    self._lose(self._expiry())
                     break
                 if len(attempts) < ATTEMPTS_MAX and self._may_renew():
                     attempt = tasks.create_task(self._attempt(), name=f"renew-{self.lease}")
@@ -168,12 +182,12 @@ class LeaseKeeper:
                 async with asyncio.timeout(slept_s):
                     await self._over.wait()
             except TimeoutError:
-                left_s = self._deadline_s - self._clock.boottime_s()
-                pause_s = min(pause_s - slept_s, left_s)
+                pause_s = min(pause_s - slept_s, self.state.left_s)
 
     def abandon(self) -> None:
         """Stop renewing, ignore late replies, and leave the lease to expire."""
         if not self._over.is_set():
+            self.state.release()
             self._end(spared=asyncio.current_task() if self._scopes else None)
 
     async def release(self) -> None:
@@ -199,6 +213,7 @@ class LeaseKeeper:
         try:
             async with scope:
                 self._scopes[scope] = asyncio.current_task()
+                self._watch_deadline()
                 yield
         except TimeoutError as error:
             if scope.expired():
@@ -206,9 +221,21 @@ class LeaseKeeper:
             raise
         finally:
             self._scopes.pop(scope, None)
-        was_let_go = self._over.is_set() and not self.lost.is_set()
+            if not self._scopes and self._timer is not None:
+                self._timer.cancel()
+        was_let_go = self._over.is_set() and self.lost_reason is None
         if not (was_let_go or self.is_held):
             raise self._loss()
+
+    def _watch_deadline(self) -> None:
+        """Cancel the guarded blocks at the deadline, without relying on `run`."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.is_held:
+            pause_s = min(self.state.left_s, LOOK_S)
+            self._timer = asyncio.get_running_loop().call_later(pause_s, self._watch_deadline)
+        else:
+            self._lose(self._expiry())
 
     async def _attempt(self) -> None:
         sent_at_s = self._clock.boottime_s()
@@ -217,19 +244,31 @@ class LeaseKeeper:
                 await self._store.renew(self.lease)
         except LeaseLost as error:
             self._lose(error.what)
-        except (PrimacyError, TimeoutError):
-            return  # A later attempt may still succeed before the deadline.
+        except InvariantBroken:
+            raise
+        except Exception as error:  # noqa: BLE001 - a later attempt may still succeed in time.
+            self._note_obstacle(error.what if isinstance(error, PrimacyError) else repr(error))
         else:
             self._extend(sent_at_s)
 
     def _extend(self, sent_at_s: float) -> None:
         """Extend the deadline, unless it has already passed and the holder has had to stop."""
         deadline_s = self._deadline_from(sent_at_s)
-        is_late = self._clock.boottime_s() >= self._deadline_s
-        if self._over.is_set() or is_late or deadline_s <= self._deadline_s:
+        if not self.is_held or deadline_s <= self.deadline_boottime_s:
             return
-        self._deadline_s = deadline_s
+        self.state.extend(deadline_s)
+        self._note_obstacle("")
         self._on_extended(deadline_s)
+
+    def _note_obstacle(self, obstacle: str) -> None:
+        if obstacle != self._obstacle and self.is_held:
+            self._obstacle = obstacle
+            self.state.explain(self._expiry())
+
+    def _expiry(self) -> str:
+        trusted_s = TRUSTED_SHARE * self.ttl_s
+        silence = f"its deadline has passed, as no renewal was confirmed for {trusted_s:.2f} s"
+        return f"{silence} ({self._obstacle})" if self._obstacle else silence
 
     def _deadline_from(self, sent_at_s: float) -> float:
         return sent_at_s + TRUSTED_SHARE * self.ttl_s - self._margin_s
@@ -237,10 +276,10 @@ class LeaseKeeper:
     def _lose(self, reason: str) -> None:
         if self._over.is_set():
             return
-        self.lost_reason = reason
+        self.state.lose(reason)
         self.lost.set()
         self._end(spared=None)
-        self._on_lost(reason)
+        self._on_lost(self.lost_reason or reason)
 
     def _end(self, *, spared: asyncio.Task[object] | None) -> None:
         """Cancel the guarded blocks, except those of `spared`, the task that is releasing."""

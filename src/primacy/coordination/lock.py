@@ -8,8 +8,10 @@ Each waiter uses one lease, and locks are not re-entrant.
 import asyncio
 from contextlib import AbstractAsyncContextManager, suppress
 from types import TracebackType
+from weakref import WeakValueDictionary
 
 from primacy.clock import Clock
+from primacy.coordination.acquisition import NESTED_WAIT_S, AlreadyHeld
 from primacy.coordination.contention import Contender, line_prefix
 from primacy.coordination.guarantees import EXCLUSION, DeclaredStore, require
 from primacy.coordination.lease_keeper import LeaseKeeper
@@ -18,7 +20,6 @@ from primacy.errors import (
     LeaseLost,
     OutcomeUnknown,
     PrimacyError,
-    Rejected,
     Unavailable,
 )
 from primacy.model import Revision
@@ -27,6 +28,10 @@ DEFAULT_TTL_S = 5.0
 
 RELEASE_WITHIN_S = LAST_WORD_S = 1.0  # The second name is kept for programs written for 0.1.0.
 """How long a cancelled holder tries to release, so that the next one need not wait a whole TTL."""
+
+_Owner = tuple[int, str, "asyncio.Task[object] | None"]
+"""The id of a store, a prefix in it, and a task."""
+_WON: WeakValueDictionary[_Owner, "Claim"] = WeakValueDictionary()
 
 
 class Claim:
@@ -46,6 +51,7 @@ class Claim:
         self._keeper: LeaseKeeper | None = None
         self._contender: Contender | None = None
         self._token: Revision | None = None
+        self._owner: _Owner = (id(store), prefix, None)
         self._is_won = False
         """A waiter must not use its token, which is already higher than the holder's."""
 
@@ -69,17 +75,20 @@ class Claim:
     async def take(self, *, is_patient: bool = True) -> None:
         """Wait until the claim is won.
 
-        Raises `Unavailable`, with nothing held, if the store does not respond. Raises `Rejected` if
+        Raises `Unavailable`, with nothing held, if the store does not respond. Raises `Conflict` if
         the claim is already in use, since replacing its lease would leak the first one.
         """
         if self._is_in_use:
-            raise Rejected(
+            raise AlreadyHeld(
                 f"this claim on {self._prefix} is already in use",
                 hint="Locks are not re-entrant. Create one for each task.",
             )
+        self._owner = (id(self._store), self._prefix, asyncio.current_task())
         self._is_in_use = True
         self._is_won = False
         try:
+            if is_patient:
+                await self._refuse_nesting()
             while not self._is_won:
                 with suppress(LeaseLost):  # Only a place in the queue was lost. Queue again.
                     await self._wait_in_line(is_patient=is_patient)
@@ -87,6 +96,14 @@ class Claim:
         except BaseException:
             self._is_in_use = False
             raise
+        _WON[self._owner] = self
+
+    async def _refuse_nesting(self) -> None:
+        if (outer := _WON.get(self._owner)) is not None and outer.is_held:
+            await self._clock.sleep(NESTED_WAIT_S)
+            if outer.is_held:
+                hint = "Locks are not re-entrant."
+                raise AlreadyHeld(f"this task already holds {self._prefix}", hint=hint)
 
     async def _wait_in_line(self, *, is_patient: bool) -> None:
         self._token = None
@@ -132,6 +149,8 @@ class Claim:
 
     async def give_up(self) -> None:
         """Leave the queue and revoke the lease, or let it expire if the store is unreachable."""
+        if _WON.get(self._owner) is self:
+            del _WON[self._owner]
         try:
             await self._leave()
         finally:

@@ -1,6 +1,5 @@
 """Ephemeral keys, which vanish with their owner, and sequential keys, which are numbered."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from primacy.coordination.api import (
     absent,
     unchanged,
 )
+from primacy.coordination.cleanup import finish
 from primacy.coordination.contention import line_prefix
 from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.coordination.recipes.operations import CLOCK, background, get, retried
@@ -58,8 +58,7 @@ async def leased(store: Store, ttl_s: float) -> AsyncIterator[LeaseId]:
             yield keeper.lease
     finally:
         with suppress(Unavailable, OutcomeUnknown):  # The lease then expires.
-            async with background(keeper.release()) as release:
-                await asyncio.wait([release], timeout=RELEASE_WITHIN_S)
+            await finish(keeper.release, within_s=RELEASE_WITHIN_S)
 
 
 async def create(store: Store, key: str, value: bytes, lease: LeaseId) -> HeldKey | None:

@@ -1,12 +1,12 @@
 """The store operations and task handling that several recipes share."""
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TypeVar
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import KeyValue, Store
+from primacy.coordination.cleanup import in_background
 from primacy.errors import Compacted, OutcomeUnknown, Unavailable
 from primacy.model import Revision
 
@@ -14,6 +14,8 @@ T = TypeVar("T")
 
 CLOCK = SystemClock()
 RETRY_S = 0.2
+
+background = in_background
 
 
 async def get(store: Store, key: str) -> KeyValue | None:
@@ -35,16 +37,3 @@ async def next_change(store: Store, prefix: str, after: int) -> None:
             async for batch in watch:
                 if batch.changes:
                     return
-
-
-@asynccontextmanager
-async def background(work: Coroutine[object, object, T]) -> AsyncIterator[asyncio.Task[T]]:
-    """Run `work` during the block. Unlike a TaskGroup, this leaves exceptions unwrapped."""
-    task = asyncio.get_running_loop().create_task(work)
-    try:
-        yield task
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
-        if not task.cancelled():
-            task.result()

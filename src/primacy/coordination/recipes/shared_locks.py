@@ -3,15 +3,21 @@
 Each contender creates an ephemeral key and looks only at the keys created before its own.
 """
 
+import asyncio
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
+from primacy.coordination.acquisition import NESTED_WAIT_S, AlreadyHeld
 from primacy.coordination.api import Store
 from primacy.coordination.contention import line_prefix
 from primacy.coordination.recipes.cache import snapshots
 from primacy.coordination.recipes.keys import DEFAULT_TTL_S, HeldKey, ephemeral_key, lost
+from primacy.coordination.recipes.operations import CLOCK
 from primacy.errors import Conflict, Rejected
+
+_TASKS: dict[str, "asyncio.Task[object] | None"] = {}
+"""The task that holds each of this process's keys."""
 
 
 @asynccontextmanager
@@ -23,14 +29,25 @@ async def in_turn(
     may_enter: Callable[[list[bytes]], bool] = lambda earlier: not earlier,
 ) -> AsyncIterator[HeldKey]:
     """Queue under `prefix` until `may_enter` accepts the values of the earlier contenders."""
+    task = asyncio.current_task()
     async with ephemeral_key(store, prefix + uuid.uuid4().hex, value, ttl_s=ttl_s) as held:
         async with snapshots(store, prefix) as states:
             async for items in states:
                 if held.key not in items:
                     raise lost(held.key)
-                if may_enter([each.value for each in items.values() if each.create < held.token]):
+                earlier = [each for each in items.values() if each.create < held.token]
+                if may_enter([each.value for each in earlier]):
                     break
-        yield held
+                if not may_enter([each.value for each in earlier if _TASKS.get(each.key) is task]):
+                    await CLOCK.sleep(NESTED_WAIT_S)
+                    raise AlreadyHeld(
+                        f"this task already holds {prefix}", hint="It is not reentrant."
+                    )
+        _TASKS[held.key] = task
+        try:
+            yield held
+        finally:
+            del _TASKS[held.key]
 
 
 class ReadWriteLock:

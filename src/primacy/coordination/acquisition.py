@@ -1,0 +1,198 @@
+"""Waits for a lock on any backend, and gives up the place in its queue or the lock itself."""
+
+import asyncio
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from primacy.clock import Clock
+from primacy.coordination.cleanup import HURRIED_S, finish, stop
+from primacy.coordination.lease_state import LeaseState
+from primacy.coordination.lock_backend import POLL_S, Busy, Candidate, Holder, LockBackend
+from primacy.errors import Conflict, LeaseLost, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+
+FIRST_CONTACT_S = 4.0
+"""How long to retry a service that has never answered, unless there is a timeout."""
+OUTAGE_S = 60.0
+"""How long a waiter retries a service that has stopped answering or is busy."""
+RECOVERY_S = 10.0
+"""How long after an outage a refusal is retried. A restarted service loads its accounts late."""
+NESTED_WAIT_S = 2.0
+"""How long a task on an open store waits for a lock that it holds, before it gets `AlreadyHeld`.
+
+The limit of such a wait is an enclosing `asyncio.timeout`, which cannot be seen from inside.
+"""
+
+
+class AlreadyHeld(Conflict, Rejected):
+    """The caller would wait for itself."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Caller:
+    """The thread or greenlet that enters a lock, and its task."""
+
+    thread: int
+    task: "asyncio.Task[object] | None"
+    is_blocking: bool
+    enclosing: frozenset["Caller"]
+    """The holders in its context. A web framework lends one thread to many contexts."""
+
+    @classmethod
+    def current(cls, *, is_blocking: bool) -> "Caller":
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:
+            task = None
+        enclosing = frozenset(each for each, _ in _HELD.copy().values()) & _ENTERED.get()
+        caller = cls(threading.get_ident(), task, is_blocking, enclosing)
+        _ENTERED.set(enclosing | {caller})
+        return caller
+
+    def suspends(self, holder: "Caller") -> bool:
+        """Whether `holder` cannot go on while this caller waits."""
+        if self.thread != holder.thread:
+            return False
+        if holder.task is None:
+            return holder in self.enclosing
+        return self.is_blocking or self.task is holder.task
+
+
+_HELD: dict[LeaseState, tuple[Caller, Holder]] = {}
+"""The locks that this process holds."""
+_ENTERED: ContextVar[frozenset[Caller]] = ContextVar("entered", default=frozenset())
+
+
+@contextmanager
+def registered(caller: Caller, holder: Holder, state: LeaseState) -> Iterator[None]:
+    """Record a held lock, so that a nested attempt to acquire it is recognised."""
+    _HELD[state] = caller, holder
+    try:
+        yield
+    finally:
+        del _HELD[state]
+
+
+class Acquisition:
+    """One wait for a lock. Call `release` afterwards, however `acquire` ended."""
+
+    def __init__(
+        self, backend: LockBackend, candidate: Candidate, caller: Caller, clock: Clock
+    ) -> None:
+        self._backend, self._candidate = backend, candidate
+        self._caller, self._clock = caller, clock
+        self._name = candidate.request.name
+        self._task: asyncio.Task[tuple[int, float]] | None = None
+        self._is_idle = asyncio.Event()
+        """Set unless a request that could take the lock is in flight."""
+        self._is_idle.set()
+        self._is_abandoned = False
+        self._pid = os.getpid()
+        self._failure: PrimacyError = Unavailable(
+            "the store did not answer in time", hint="Try again."
+        )
+
+    async def acquire(self, timeout_s: float | None) -> tuple[int, float]:
+        """Return the token and the time from which its lease counts.
+
+        The attempts run in another task, so that no client library can hold up a timeout or a
+        cancellation.
+        """
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + timeout_s if timeout_s else None
+        while self._task is None or self._task.cancelled():  # The program may cancel any task.
+            self._task = loop.create_task(self._attempts(timeout_s))
+            await asyncio.wait([self._task], timeout=until_s and until_s - loop.time())
+        if not self._task.done():
+            raise self._failure
+        return self._task.result()
+
+    async def release(self, *, within_s: float) -> None:
+        """Release the lock or leave the queue. What cannot be released in time expires."""
+        if os.getpid() != self._pid:
+            return  # A forked child must leave its parent's lock alone.
+        self._is_abandoned = True
+        try:
+            if not self._is_idle.is_set():  # The request in flight could overtake the release.
+                await finish(self._until_idle, within_s=HURRIED_S)
+        finally:
+            try:
+                await self._stop_attempts()
+            finally:
+                await finish(self._release, within_s=within_s)
+
+    async def _until_idle(self) -> None:
+        await self._is_idle.wait()
+
+    async def _stop_attempts(self) -> None:
+        if self._task is not None:
+            await stop(self._task)
+            if not self._task.cancelled():
+                self._task.exception()  # It was raised already, or came too late to matter.
+
+    async def _release(self) -> None:
+        with suppress(Rejected, Conflict):
+            while True:
+                with suppress(Unavailable, OutcomeUnknown):
+                    return await self._candidate.release()
+                await self._clock.sleep(POLL_S)
+
+    async def _attempts(self, timeout_s: float | None) -> tuple[int, float]:
+        clock = self._clock
+        give_up_s = clock.now_s() + (timeout_s or FIRST_CONTACT_S)
+        has_answered, recovered_s = False, 0.0
+        while clock.now_s() < give_up_s and not self._is_abandoned:
+            sent_at_s = clock.boottime_s()
+            try:
+                if (token := await self._attempt()) is None:
+                    await self._wait_for_turn(timeout_s)
+                elif clock.boottime_s() - sent_at_s < self._candidate.ttl_s / 2:
+                    return token, sent_at_s
+                has_answered, give_up_s = True, max(give_up_s, clock.now_s() + OUTAGE_S)
+                continue
+            except (Unavailable, OutcomeUnknown, LeaseLost) as error:
+                self._failure = Unavailable(
+                    error.what, hint="The lock was not acquired. Try again."
+                )
+                if isinstance(error, Busy) and timeout_s is None and not has_answered:
+                    has_answered, give_up_s = True, clock.now_s() + OUTAGE_S
+                recovered_s = clock.now_s() + RECOVERY_S if has_answered else 0.0
+            except Rejected as error:
+                if isinstance(error, AlreadyHeld) or clock.now_s() >= recovered_s:
+                    raise
+            await clock.sleep(POLL_S)
+        raise self._failure
+
+    async def _attempt(self) -> int | None:
+        self._is_idle.clear()
+        try:
+            return await self._candidate.acquire()
+        finally:
+            self._is_idle.set()
+
+    async def _wait_for_turn(self, timeout_s: float | None) -> None:
+        name, hint = self._name, "Try again later."
+        if timeout_s == 0 and not self._candidate.is_holder_unconfirmed:
+            raise Conflict(f"another process holds {name}", hint=hint)
+        if timeout_s is None:
+            await self._refuse_nesting()
+        self._failure = Conflict(f"the lock {name} was not free within {timeout_s} s", hint=hint)
+        with suppress(Unavailable, OutcomeUnknown, LeaseLost):
+            await self._candidate.wait()
+
+    async def _refuse_nesting(self) -> None:
+        """Ask the service who holds the lock, because different URLs can lead to the same one."""
+        enclosing = [
+            holder
+            for state, (caller, holder) in _HELD.copy().items()
+            if holder.name == self._name and self._caller.suspends(caller)
+            if state.is_held and not state.is_inherited
+        ]
+        if enclosing and await self._backend.holder(self._name) in enclosing:
+            raise AlreadyHeld(
+                f"this thread or task already holds {self._name}",
+                hint="Locks are not re-entrant. Pass the held lock on instead.",
+            )

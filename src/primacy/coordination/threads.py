@@ -1,0 +1,75 @@
+"""Operating system threads and a flag to wait for, which also work under gevent and after a fork.
+
+gevent turns `threading.Thread` into a greenlet. An event loop cannot run in one: other greenlets
+would see it as their running loop, and any of them could keep it from renewing a lease.
+"""
+
+import math
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from primacy.clock import SystemClock
+
+POLL_FIRST_S, POLL_MAX_S = 0.001, 0.02
+BLOCK_MAX_S = 1.0
+
+_CLOCK = SystemClock()
+
+
+def _gevent() -> Any:
+    """Return the gevent package if it has patched threads, and otherwise None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["gevent"] if monkey and monkey.is_module_patched("threading") else None
+
+
+def start_thread(work: Callable[[], None], name: str) -> None:
+    """Run `work` on a daemon thread of the operating system."""
+    gevent = _gevent()
+    if gevent is None:
+        threading.Thread(target=work, name=name, daemon=True).start()
+        return
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            gevent.get_hub().destroy(destroy_loop=True)  # Each thread has one, with open files.
+
+    gevent.monkey.get_original("_thread", "start_new_thread")(run, ())
+
+
+def new_mutex() -> threading.Lock:
+    """Return a lock of the operating system. Under gevent, never block on it."""
+    gevent = _gevent()
+    if gevent is None:
+        return threading.Lock()
+    mutex: threading.Lock = gevent.monkey.get_original("_thread", "allocate_lock")()
+    return mutex
+
+
+class Flag:
+    """Is set once, by any thread. Waiting for it lets other greenlets run."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._unset, self._setter = new_mutex(), new_mutex()
+        self._unset.acquire()
+
+    def set(self) -> None:
+        self.is_set = True
+        if self._setter.acquire(blocking=False):
+            self._unset.release()
+
+    def wait(self, timeout_s: float = math.inf) -> bool:
+        """Return whether the flag was set in time."""
+        until_s, pause_s = _CLOCK.now_s() + timeout_s, POLL_FIRST_S
+        while not self.is_set and (left_s := until_s - _CLOCK.now_s()) > 0:
+            if _gevent() is not None:
+                time.sleep(min(left_s, pause_s))  # noqa: TID251 - it switches greenlets.
+                pause_s = min(2 * pause_s, POLL_MAX_S)
+            elif self._unset.acquire(timeout=min(left_s, BLOCK_MAX_S)):
+                self._unset.release()
+        return self.is_set
