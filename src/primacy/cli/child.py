@@ -1,59 +1,209 @@
-"""Starts and stops the user's command for `primacy lock` and `primacy elect`."""
+"""Runs the user's command for `primacy lock`, `elect` and `cron`, under a guard process.
+
+The guard stops the command in time even if this process is killed or suspended. If the guard is
+killed or suspended instead, this process does. See docs/protocols/guard.md.
+"""
 
 import asyncio
-import ctypes
+import json
+import math
 import os
-import signal
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from signal import SIGCONT, SIGKILL
+from typing import Any
 
-PR_SET_PDEATHSIG = 1
+import primacy
+from primacy.cli.format import complain
+from primacy.cli.signals import has_terminal
+from primacy.clock import SystemClock
+from primacy.engines.guardchild import become_subreaper
+from primacy.engines.guardcommand import IS_LINUX, LOOK_S
+from primacy.errors import Rejected
+from primacy.runtime.process_tree import descendants, kill_together, signal_each
+from primacy.runtime.processes import ProcessName, children, family, process_start_time
+
 TOKEN_VARIABLE = "PRIMACY_TOKEN"
+GRACE_S = 10.0
+GUARD_LATE_S = 0.02
+"""How long after the time for SIGKILL this process steps in for a guard that has not acted."""
+
+_CLOCK = SystemClock()
+_RUNNING: set["Command"] = set()
 
 
-async def start(command: list[str], token: int | None) -> asyncio.subprocess.Process:
-    """Start the command in its own session. On Linux it is killed if this process dies."""
-    libc = ctypes.CDLL(None, use_errno=True)
+class Command:
+    """One run of a command. Times are on CLOCK_BOOTTIME."""
 
-    def die_with_parent() -> None:
-        if hasattr(libc, "prctl"):
-            libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    def __init__(self, argv: list[str], *, grace_s: float) -> None:
+        """`grace_s` is the longest time between SIGTERM and SIGKILL."""
+        self._argv, self._grace_s = argv, grace_s
+        self._term_at_s = self._kill_at_s = self._kill_limit_s = math.inf
+        self._is_stopping = self._has_started = False
+        self._channel: socket.socket | None = None
+        self._guard = ProcessName(0, 0)
+        self._strangers: list[ProcessName] = []
+        """Children that are not the command's, such as those of a shell that executed primacy."""
 
-    return await asyncio.create_subprocess_exec(
-        "env",
-        *(["-u", TOKEN_VARIABLE] if token is None else [f"{TOKEN_VARIABLE}={token}"]),
-        *command,
-        start_new_session=True,
-        preexec_fn=die_with_parent,
-    )
+    @staticmethod
+    def any_has_started() -> bool:
+        return any(each._has_started for each in _RUNNING)  # noqa: SLF001 - the same class.
+
+    def set_deadline(self, *, term_at_s: float, kill_at_s: float) -> None:
+        """Set when the command gets SIGTERM and SIGKILL, unless later times are set before."""
+        self._term_at_s, self._kill_at_s = term_at_s, kill_at_s
+        self._send_times()
+
+    def stop(self, within_s: float = math.inf) -> None:
+        """Send SIGTERM now, and SIGKILL after the grace period or `within_s`. Thread-safe."""
+        limit_s = _CLOCK.boottime_s() + min(within_s, self._grace_s)
+        self._is_stopping, self._kill_limit_s = True, min(self._kill_limit_s, limit_s)
+        self._send_times()
+
+    async def run(self, variables: Mapping[str, str | None]) -> int | None:
+        """Return the exit code as a shell reports it, or None if the command had to be stopped.
+
+        `variables` change its environment. Returns only when all of its processes have exited, and
+        a cancellation stops them before it propagates.
+        """
+        channel, guard = self._start_guard()
+        _RUNNING.add(self)
+        task = asyncio.get_running_loop().create_task(self._supervise(channel, guard, variables))
+        cancelled = None
+        try:
+            while not task.done():
+                try:
+                    await asyncio.wait([task], timeout=self._stand_in_for_guard())
+                except asyncio.CancelledError as error:
+                    cancelled = error
+                    self.stop()
+        finally:
+            _RUNNING.discard(self)
+            self._channel = None
+            channel.close()
+        code = task.result()
+        if cancelled is not None:
+            raise cancelled
+        return code if code is None or code >= 0 else 128 - code
+
+    def _start_guard(self) -> tuple[socket.socket, "subprocess.Popen[bytes]"]:
+        if IS_LINUX:
+            become_subreaper()
+            self._strangers = children(os.getpid())
+        ours, theirs = socket.socketpair()
+        with theirs:
+            theirs.set_inheritable(True)
+            module = "primacy.engines.guardcommand"
+            needed = {k: v for k, v in _environment().items() if k == "LD_LIBRARY_PATH"}
+            guard = subprocess.Popen(
+                [sys.executable, "-S", "-P", "-m", module, str(theirs.fileno())],
+                env=needed | {"PYTHONPATH": str(Path(primacy.__file__).resolve().parent.parent)},
+                close_fds=False,  # The command gets the files that its caller opened for it.
+            )
+        ours.setblocking(False)  # noqa: FBT003 - as above.
+        self._guard = ProcessName(guard.pid, process_start_time(guard.pid) or 0)
+        return ours, guard
+
+    async def _supervise(
+        self,
+        channel: socket.socket,
+        guard: "subprocess.Popen[bytes]",
+        variables: Mapping[str, str | None],
+    ) -> int | None:
+        loop, buffer = asyncio.get_running_loop(), b""
+        outcome: dict[str, Any] = {}
+        with suppress(OSError):  # The guard has died.
+            await loop.sock_sendall(channel, _line(self._order(variables)))
+            self._channel = channel
+            self._send_times()
+        with suppress(OSError):
+            while chunk := await loop.sock_recv(channel, 1 << 16):
+                *lines, buffer = (buffer + chunk).split(b"\n")
+                for report in map(json.loads, lines):
+                    outcome |= report
+                    self._note(report)
+        guard.wait()
+        if "exit_code" in outcome:
+            return None if outcome["exit_code"] is None else int(outcome["exit_code"])
+        complain("the command's guard has died, so the command is being killed")
+        while IS_LINUX and kill_together(self._orphans):
+            await _CLOCK.sleep(LOOK_S)
+        return -SIGKILL
+
+    def _order(self, variables: Mapping[str, str | None]) -> dict[str, object]:
+        environment = {**_environment(), **variables}
+        return self._times() | {
+            "program": _as_bytes(shutil.which(self._argv[0]) or self._argv[0]),
+            "argv": [*map(_as_bytes, self._argv)],
+            "variables": [
+                (_as_bytes(k), _as_bytes(v)) for k, v in environment.items() if v is not None
+            ],
+            "joins_job": IS_LINUX and has_terminal(),
+            "grace_s": self._grace_s,
+        }
+
+    def _note(self, report: dict[str, Any]) -> None:
+        self._has_started |= "started" in report
+        if pids := ", ".join(map(str, report.get("unreachable", ()))):
+            complain(f"this user cannot stop the command's processes {pids}. Waiting for them.")
+
+    def _times(self) -> dict[str, object]:
+        return {
+            "term_at_s": 0 if self._is_stopping else self._term_at_s,
+            "kill_at_s": min(self._kill_at_s, self._kill_limit_s),
+        }
+
+    def _send_times(self) -> None:
+        if (channel := self._channel) is not None:
+            with suppress(OSError):  # The guard is dead or suspended, which `run` deals with.
+                channel.send(_line(self._times()))
+
+    def _stand_in_for_guard(self) -> float:
+        """Kill the command if its guard is late. Return the time until the next check."""
+        left_s = min(self._kill_at_s, self._kill_limit_s) + GUARD_LATE_S - _CLOCK.boottime_s()
+        if left_s > 0 or not IS_LINUX:
+            return min(left_s, 10 * LOOK_S) if left_s > 0 else LOOK_S
+        self.stop(0)
+        if running := family(self._guard, with_session=False):
+            kill_together(lambda: {*family(self._guard, with_session=False)} - {self._guard})
+            signal_each([each for each in running if each == self._guard], SIGCONT)
+        return LOOK_S
+
+    def _orphans(self) -> set[ProcessName]:
+        """Return the processes that this one has inherited from the dead guard."""
+        others = [*self._strangers, *(each._guard for each in _RUNNING)]  # noqa: SLF001 - as above.
+        spared = {name for each in others for name in family(each, with_session=False)}
+        return {each for each in descendants() if each.started >= self._guard.started} - spared
 
 
-async def stop(process: asyncio.subprocess.Process, *, within_s: float) -> None:
-    """Send SIGTERM to the command's process group, and SIGKILL after at most `within_s`."""
-    if process.returncode is not None:
-        return
-    _signal(process, signal.SIGTERM)
-    try:
-        async with asyncio.timeout(within_s):
-            await process.wait()
-    except TimeoutError:
-        pass  # It is killed below.
-    finally:
-        _signal(process, signal.SIGKILL)
-        await process.wait()
+def check_program(command: list[str]) -> None:
+    """Reject a command that cannot be run, before any lock is acquired for it."""
+    if not command:
+        raise Rejected("no command was given", hint="Write: primacy elect NAME -- COMMAND")
+    if shutil.which(command[0]) is None:
+        raise Rejected(
+            f"{command[0]} is not an executable program", hint="Check its path and permissions."
+        )
 
 
-def _signal(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
-    try:
-        os.killpg(process.pid, number)
-    except ProcessLookupError:
-        return  # The whole group has already exited.
+def _environment() -> dict[str, str]:
+    """Return this process's environment, without the locale that Python may have added to it."""
+    found = dict(os.environ)  # noqa: TID251 - it is passed on, not interpreted.
+    with suppress(OSError):
+        if b"\0LC_CTYPE=" not in b"\0" + Path("/proc/self/environ").read_bytes():
+            found.pop("LC_CTYPE", None)
+    return found
 
 
-def cancel_on_sigterm() -> None:
-    task = asyncio.current_task()
-    if task is not None:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+def _as_bytes(text: str) -> str:
+    """Write each byte as one character, so that it passes through JSON in any locale."""
+    return os.fsencode(text).decode("latin-1")
 
 
-def exit_code(returned: int) -> int:
-    """The exit code as a shell reports it: 128 plus the signal number for a killed command."""
-    return returned if returned >= 0 else 128 - returned
+def _line(message: dict[str, object]) -> bytes:
+    return json.dumps(message).encode() + b"\n"

@@ -1,22 +1,25 @@
 """`primacy cron`: start a command once per tick of a schedule, on one of several hosts."""
 
 import asyncio
+import signal
+from collections.abc import Callable
 from contextlib import aclosing
 from datetime import UTC, datetime
+from functools import partial
 from typing import Annotated
 
 import typer
 
-from primacy.cli import child
-from primacy.cli.commands.lock import CommandArgument, check_program, run_until_terminated
+from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command, check_program
+from primacy.cli.commands.lock import CommandArgument, GraceOption
 from primacy.cli.format import complain, complain_json
 from primacy.cli.options import ConfigOption, JsonOption
+from primacy.cli.signals import run_until_terminated
 from primacy.cli.store_option import OpeningStore, StoreOption, chosen_store
 from primacy.clock import SystemClock
 from primacy.coordination.recipes.cron import Schedule, Tick, claimed_ticks
 
 RUNNING_MAX = 32
-STOP_WITHIN_S = 5.0
 
 
 def cron(  # noqa: PLR0913 - one parameter per option.
@@ -25,6 +28,7 @@ def cron(  # noqa: PLR0913 - one parameter per option.
     name: Annotated[str, typer.Argument(help="The job's name, the same on all hosts.")],
     command: CommandArgument,
     timezone: Annotated[str, typer.Option(help="Time zone of the schedule.")] = "UTC",
+    grace_s: GraceOption = None,
     store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
@@ -35,12 +39,18 @@ def cron(  # noqa: PLR0913 - one parameter per option.
     """
     parsed = Schedule(schedule, timezone)
     check_program(command)
-    work = _run_ticks(chosen_store(store, config), name, parsed, command, as_json=as_json)
+    new_run = partial(Command, command, grace_s=GRACE_S if grace_s is None else grace_s)
+    work = _run_ticks(chosen_store(store, config), name, parsed, new_run, as_json=as_json)
     raise typer.Exit(run_until_terminated(work))
 
 
 async def _run_ticks(
-    opening: OpeningStore, name: str, schedule: Schedule, command: list[str], *, as_json: bool
+    opening: OpeningStore,
+    name: str,
+    schedule: Schedule,
+    new_run: Callable[[], Command],
+    *,
+    as_json: bool,
 ) -> int:
     def report(detail: object, **fields: str | int) -> None:
         if as_json:
@@ -50,15 +60,13 @@ async def _run_ticks(
 
     async def run(tick: Tick) -> None:
         time = tick.time.isoformat()
-        process = await child.start([f"PRIMACY_TICK={time}", *command], tick.token)
         try:
             report("started", tick=time, token=tick.token)
-            report("finished", tick=time, exit_code=child.exit_code(await process.wait()))
+            code = await new_run().run({"PRIMACY_TICK": time, TOKEN_VARIABLE: str(tick.token)})
+            report("finished", tick=time, exit_code=128 + signal.SIGTERM if code is None else code)
         finally:
-            await child.stop(process, within_s=STOP_WITHIN_S)
             slots.release()
 
-    child.cancel_on_sigterm()
     slots = asyncio.Semaphore(RUNNING_MAX)
     async with (
         opening as store,

@@ -1,26 +1,25 @@
 """`primacy lock` and `primacy elect`: run a command only while holding a lock or a leadership.
 
-When renewals fail, the command gets SIGTERM and then SIGKILL before the lease can end. On Linux it
-is also killed if primacy is. Processes that it starts in another session are not stopped. After a
-host freeze it may run past the lease, so what it writes to must check `PRIMACY_TOKEN`.
+When renewals fail or primacy itself does, all of the command's processes get SIGTERM and then
+SIGKILL before the lease can end. After a host freeze they may run past the lease, so what they
+write to must check `PRIMACY_TOKEN`.
 """
 
 import asyncio
-import shutil
-import signal
-from collections.abc import Coroutine
-from contextlib import AbstractAsyncContextManager
-from typing import Annotated, Any, Literal, Protocol
+from dataclasses import dataclass, replace
+from typing import Annotated, Literal
 
 import typer
 
-from primacy.cli import child
+from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command, check_program
 from primacy.cli.commands.peer_election import USAGE, Participant, parse_peers
 from primacy.cli.format import complain, complain_json
 from primacy.cli.options import ConfigOption, JsonOption
+from primacy.cli.signals import run_until_terminated
 from primacy.cli.store_option import OpeningLocks, StoreOption, chosen_locks
-from primacy.clock import Clock, SystemClock
-from primacy.coordination.holding import LockOptions, hold
+from primacy.clock import SystemClock
+from primacy.coordination.holding import HeldLock, LockOptions, hold
+from primacy.coordination.lock_backend import LockBackend
 from primacy.errors import LeaseLost, Rejected, Unavailable
 
 TERM_SHARE = 0.35
@@ -30,8 +29,9 @@ By then five renewals have failed, but there is still time to stop cleanly.
 """
 KILL_SHARE = 0.05
 """SIGKILL is sent when this fraction of the lease remains, leaving time for it to act."""
-
-EXIT_TERMINATED = 128 + signal.SIGTERM
+BROKEN_GRACE_S = 1.0
+"""The time between SIGTERM and SIGKILL when the service reports that the lock is gone."""
+GRACE_MAX_S = 86_400.0
 
 TtlOption = Annotated[
     float, typer.Option("--ttl", min=1.0, max=3600.0, help="Length of the lease in seconds.")
@@ -39,14 +39,21 @@ TtlOption = Annotated[
 CommandArgument = Annotated[list[str], typer.Argument(help="The command to run, after --.")]
 
 
-class Held(Protocol):
-    """A lock that is held, or an election that is won."""
+def _checked_grace(grace_s: float | None) -> float | None:
+    if grace_s is not None and not 0 <= grace_s <= GRACE_MAX_S:
+        raise typer.BadParameter(f"use 0 to {GRACE_MAX_S:g} seconds")
+    return grace_s
 
-    @property
-    def token(self) -> int: ...
-    @property
-    def deadline_boottime_s(self) -> float: ...
-    def guarding(self) -> AbstractAsyncContextManager[None]: ...
+
+GraceOption = Annotated[
+    float | None,
+    typer.Option(
+        "--grace",
+        callback=_checked_grace,
+        help="Seconds between SIGTERM and SIGKILL when the command is stopped."
+        " The default is 10, or the lease if that is longer.",
+    ),
+]
 
 
 def lock(  # noqa: PLR0913 - one parameter per option.
@@ -61,6 +68,7 @@ def lock(  # noqa: PLR0913 - one parameter per option.
     no_wait: Annotated[
         bool, typer.Option("--no-wait", "-n", help="Exit with code 1 if the lock is taken.")
     ] = False,
+    grace_s: GraceOption = None,
     store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
@@ -69,8 +77,8 @@ def lock(  # noqa: PLR0913 - one parameter per option.
     opening = chosen_locks(store, config, "locks")
     check_program(command)
     waits_s = 0.0 if no_wait else within_s or None
-    work = _locked(opening, LockOptions(name, ttl_s, waits_s), command, is_json=as_json)
-    raise typer.Exit(run_until_terminated(work))
+    work = _locked(opening, _Job(LockOptions(name, ttl_s, waits_s), command, grace_s, as_json))
+    raise typer.Exit(run_until_terminated(work, child_has_keyboard=Command.any_has_started))
 
 
 def elect(  # noqa: PLR0913 - one parameter per option.
@@ -100,6 +108,7 @@ def elect(  # noqa: PLR0913 - one parameter per option.
     is_insecure: Annotated[
         bool, typer.Option("--insecure", help="Allow --peers on non-loopback addresses.")
     ] = False,
+    grace_s: GraceOption = None,
     store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
@@ -113,7 +122,7 @@ def elect(  # noqa: PLR0913 - one parameter per option.
         name, *command = arguments
         check_program(command)
         opening = chosen_locks(store, config, "elections")
-        work = _elected(opening, LockOptions(name, ttl_s), command, is_json=as_json)
+        work = _elected(opening, _Job(LockOptions(name, ttl_s), command, grace_s, as_json))
     elif store is not None:
         raise Rejected("--store cannot be combined with --algorithm, --id or --peers", hint=USAGE)
     elif algorithm is None or node_id is None or not peers:
@@ -121,95 +130,69 @@ def elect(  # noqa: PLR0913 - one parameter per option.
     else:
         check_program(arguments)
         addresses = parse_peers(",".join(peers), is_insecure=is_insecure)
-        work = Participant(algorithm, node_id, addresses, timeout_s, as_json).run(arguments)
-    raise typer.Exit(run_until_terminated(work))
-
-
-def check_program(command: list[str]) -> None:
-    """Reject a command that cannot be run, before any lock is acquired for it."""
-    if not command:
-        raise Rejected("no command was given", hint="Write: primacy elect NAME -- COMMAND")
-    if shutil.which(command[0]) is None:
-        raise Rejected(
-            f"{command[0]} is not an executable program", hint="Check its path and permissions."
+        work = Participant(algorithm, node_id, addresses, timeout_s, as_json).run(
+            arguments, grace_s
         )
+    raise typer.Exit(run_until_terminated(work, child_has_keyboard=Command.any_has_started))
 
 
-def run_until_terminated(
-    work: Coroutine[Any, Any, int],
-) -> int:
-    try:
-        return asyncio.run(work)
-    except asyncio.CancelledError:
-        return EXIT_TERMINATED
+@dataclass(frozen=True, slots=True)
+class _Job:
+    options: LockOptions
+    argv: list[str]
+    grace_s: float | None
+    is_json: bool
+
+    async def run(self, backend: LockBackend, announcement: str) -> int | str:
+        """Run the command under the lock. Return its exit code, or why it had to be stopped."""
+        default_s = max(GRACE_S, self.options.ttl_s)
+        command = Command(self.argv, grace_s=default_s if self.grace_s is None else self.grace_s)
+        held: HeldLock[asyncio.Event] | None = None
+
+        def extend(deadline_s: float) -> None:
+            if held is not None:
+                command.set_deadline(
+                    term_at_s=deadline_s - TERM_SHARE * held.ttl_s,
+                    kill_at_s=deadline_s - KILL_SHARE * held.ttl_s,
+                )
+
+        options = replace(self.options, on_lost=lambda _: command.stop(BROKEN_GRACE_S))
+        async with hold(backend, options, SystemClock(), on_extended=extend) as acquired:
+            held = acquired
+            extend(held.deadline_boottime_s)
+            self._announce(announcement, held.token)
+            code = await command.run({TOKEN_VARIABLE: str(held.token)})
+            if code is not None:
+                return code
+            return held.lost_reason or held.keeper.obstacle or "its lease was not renewed in time"
+
+    def _announce(self, what: str, token: int) -> None:
+        """Report the acquisition on stderr, because stdout belongs to the command."""
+        if self.is_json:
+            complain_json({"detail": what, "token": token})
+        else:
+            complain(f"{what}, token {token}")
 
 
-async def _locked(
-    opening: OpeningLocks, options: LockOptions, command: list[str], *, is_json: bool
-) -> int:
-    child.cancel_on_sigterm()
-    clock, name = SystemClock(), options.name
-    async with opening as backend, hold(backend, options, clock) as held:
-        _tell(f"lock {name} is held", held, is_json=is_json)
-        code = await run_while_held(held, command, ttl_s=held.ttl_s, clock=clock)
-    if code is None:
-        raise LeaseLost(f"the lock {name} was lost and the command stopped", hint="Run it again.")
-    return code
+async def _locked(opening: OpeningLocks, job: _Job) -> int:
+    name = job.options.name
+    async with opening as backend:
+        outcome = await job.run(backend, f"lock {name} is held")
+    if isinstance(outcome, str):
+        what = f"the lock {name} was lost and the command stopped: {outcome}"
+        raise LeaseLost(what, hint="Run it again.")
+    return outcome
 
 
-async def _elected(
-    opening: OpeningLocks, options: LockOptions, command: list[str], *, is_json: bool
-) -> int:
-    child.cancel_on_sigterm()
-    clock, name = SystemClock(), options.name
+async def _elected(opening: OpeningLocks, job: _Job) -> int:
+    name = job.options.name
     async with opening as backend:
         while True:
             try:
-                async with hold(backend, options, clock) as held:
-                    _tell(f"election {name} is won", held, is_json=is_json)
-                    code = await run_while_held(held, command, ttl_s=held.ttl_s, clock=clock)
+                outcome = await job.run(backend, f"election {name} is won")
             except Unavailable as error:
                 complain(f"{error.what}. Retrying.")
                 continue
-            if code is not None:
-                return code
-            complain(f"lost election {name} and stopped the command. Campaigning again.")
-
-
-async def run_while_held(
-    held: Held, command: list[str], *, ttl_s: float, clock: Clock
-) -> int | None:
-    """Run the command and return its exit code, or None if it was stopped for an expiring lease.
-
-    Cancellation stops the command before it propagates.
-    """
-    process = await child.start(command, held.token)
-
-    def left_s(share: float) -> float:
-        return held.deadline_boottime_s - clock.boottime_s() - share * ttl_s
-
-    try:
-        async with held.guarding():
-            while left_s(TERM_SHARE) > 0:
-                try:
-                    async with asyncio.timeout(left_s(TERM_SHARE)):
-                        return child.exit_code(await process.wait())
-                except TimeoutError:
-                    continue  # Check whether a renewal has moved the deadline.
-    except LeaseLost:
-        if process.returncode is not None:
-            return child.exit_code(
-                process.returncode
-            )  # The command finished while this process was stalled.
-        # Otherwise it is killed below, without a grace period.
-    finally:
-        await child.stop(process, within_s=max(0.0, left_s(KILL_SHARE)))
-    return None
-
-
-def _tell(what: str, held: Held, *, is_json: bool) -> None:
-    """Report the acquisition on stderr, because stdout belongs to the command."""
-    if is_json:
-        complain_json({"detail": what, "token": held.token})
-    else:
-        complain(f"{what}, token {held.token}")
+            if isinstance(outcome, int):
+                return outcome
+            complain(f"lost election {name} and stopped the command: {outcome}. Campaigning again.")

@@ -6,9 +6,11 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Literal
 
-from primacy.cli import child
+from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command
 from primacy.cli.format import complain, complain_json
+from primacy.clock import SystemClock
 from primacy.config.rules import is_loopback
+from primacy.coordination.cleanup import in_background
 from primacy.coordination.peer_election import (
     PEERS_MAX,
     PeerElection,
@@ -19,6 +21,13 @@ from primacy.errors import Rejected
 from primacy.telemetry import Event
 
 USAGE = "For example: --algorithm bully --id 1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002"
+
+TERM_SHARE, KILL_SHARE = 0.6, 0.7
+"""When the command of a suspended process is signalled, as fractions of the timeout.
+
+Peers can start an election after three quarters of it.
+"""
+EXTENSIONS_PER_TIMEOUT = 16
 
 
 def parse_peers(text: str, *, is_insecure: bool) -> dict[int, str]:
@@ -50,9 +59,9 @@ class Participant:
     timeout_s: float
     is_json: bool
 
-    async def run(self, command: list[str]) -> int:
-        """Run `command` whenever this process leads, and return its exit code when it exits."""
-        child.cancel_on_sigterm()
+    async def run(self, argv: list[str], grace_s: float | None = None) -> int:
+        """Run the command whenever this process leads, and return its exit code when it exits."""
+        grace_s = GRACE_S if grace_s is None else grace_s
         reported: deque[str] = deque(maxlen=PEERS_MAX)
 
         def warn(event: Event) -> None:
@@ -66,23 +75,33 @@ class Participant:
         )
         async with joined as election, asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(self._report(election))
-            while (code := await self._lead_once(election, command)) is None:
+            while (code := await self._lead_once(election, Command(argv, grace_s=grace_s))) is None:
                 self._print("no longer the leader; the command was stopped")
             reporting.cancel()
             return code
 
-    async def _lead_once(self, election: PeerElection, command: list[str]) -> int | None:
+    async def _lead_once(self, election: PeerElection, command: Command) -> int | None:
+        clock = SystemClock()
+
+        async def extend() -> None:
+            while True:
+                now_s = clock.boottime_s()
+                command.set_deadline(
+                    term_at_s=now_s + TERM_SHARE * self.timeout_s,
+                    kill_at_s=now_s + KILL_SHARE * self.timeout_s,
+                )
+                await clock.sleep(self.timeout_s / EXTENSIONS_PER_TIMEOUT)
+
+        async def stop_when_deposed() -> None:
+            await election.deposed()
+            command.stop(self.timeout_s)
+
         await election.elected()
-        process = await child.start(command, token=None)
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                waits = [tasks.create_task(process.wait()), tasks.create_task(election.deposed())]
-                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-                for wait in waits:
-                    wait.cancel()
-            return None if process.returncode is None else child.exit_code(process.returncode)
-        finally:
-            await child.stop(process, within_s=self.timeout_s)
+        async with in_background(extend()), in_background(stop_when_deposed()) as deposed:
+            code = await command.run({TOKEN_VARIABLE: None})
+            if code is None:  # After a suspension, first hear whether the peers have moved on.
+                await asyncio.wait([deposed], timeout=self.timeout_s)
+        return code
 
     async def _report(self, election: PeerElection) -> None:
         async for leader in election.changes():

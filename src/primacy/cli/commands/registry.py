@@ -8,10 +8,10 @@ from typing import Annotated
 import msgspec
 import typer
 
-from primacy.cli import child
-from primacy.cli.commands.lock import TtlOption, run_until_terminated
+from primacy.cli.commands.lock import TtlOption
 from primacy.cli.format import say, say_json
 from primacy.cli.options import ConfigOption, JsonOption
+from primacy.cli.signals import run_until_terminated
 from primacy.cli.store_option import OpeningStore, StoreOption, chosen_store
 from primacy.coordination.api import Store
 from primacy.coordination.recipes.checks import http_check, tcp_check
@@ -137,7 +137,6 @@ def _report(instance: Instance, state: str, *, as_json: bool) -> None:
 
 def _run(opening: OpeningStore, work: Callable[[Store], Awaitable[None]]) -> None:
     async def run() -> int:
-        child.cancel_on_sigterm()
         async with opening as store:
             await work(store)
         return 0

@@ -1,0 +1,65 @@
+"""Turns signals into the cancellation of a long-running command, so that it can clean up."""
+
+import asyncio
+import os
+import signal
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+STOPPING = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM")
+KEYBOARD_POLL_S = 0.05
+
+
+def has_terminal() -> bool:
+    with suppress(OSError):
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+        return True
+    return False
+
+
+def run_until_terminated(
+    work: Coroutine[Any, Any, int], *, child_has_keyboard: Callable[[], bool] | None = None
+) -> int:
+    """Return the exit code of `work`, or 128 plus the number of the signal that cancelled it.
+
+    While `child_has_keyboard` is true, Ctrl-C and Ctrl-\\ are left to the child, which also
+    gets them. Signals that the caller ignores, as `nohup` does, stay ignored.
+    """
+    numbers = {signal.Signals[name] for name in STOPPING}
+    numbers -= {each for each in numbers - {signal.SIGTERM} if _is_ignored(each)}
+    polled = set()
+    if child_has_keyboard and has_terminal() and hasattr(signal, "sigtimedwait"):
+        polled = numbers & {signal.SIGINT, signal.SIGQUIT}  # A handler cannot tell who sent them.
+    received: list[int] = []
+
+    async def run() -> int:
+        loop = asyncio.get_running_loop()
+        task = loop.create_task(work)
+
+        def stop(number: int) -> None:
+            if not received:
+                received.append(number)
+                task.cancel()
+
+        for number in numbers:
+            loop.add_signal_handler(number, stop, number)
+        while not task.done():
+            was_childs = bool(child_has_keyboard and child_has_keyboard())
+            await asyncio.wait([task], timeout=KEYBOARD_POLL_S if polled else None)
+            while polled and (sent := signal.sigtimedwait(polled, 0)):
+                if sent.si_pid or not was_childs:
+                    stop(sent.si_signo)
+        return task.result()
+
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, polled)
+    try:
+        return asyncio.run(run())
+    except asyncio.CancelledError:
+        return 128 + (received or [signal.SIGTERM])[0]
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _is_ignored(number: int) -> bool:
+    return signal.getsignal(number) == signal.SIG_IGN

@@ -1,0 +1,211 @@
+"""The guard of a command that `primacy lock`, `elect` or `cron` runs.
+
+Run as `python -S -P -m primacy.engines.guardcommand FD`, where FD is a socket to primacy; see
+docs/protocols/guard.md. Like the database's guard, it uses one thread and the standard library.
+
+It is the subreaper of the command and has a session of its own, so nothing that a terminal or a
+shell sends to the job reaches it. It exits once every process of the command has.
+"""
+
+import errno
+import fcntl
+import json
+import math
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from primacy.engines.guardchild import become_subreaper, bind_to_parent
+from primacy.runtime.process_tree import descendants, kill_together, reap_children, signal_each
+
+IS_LINUX = sys.platform == "linux"
+"""Elsewhere, only the command's process group can be found."""
+LOOK_S = 0.1
+"""The longest sleep, because timeouts do not count the time for which a host is suspended."""
+EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
+
+_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+class CommandGuard:
+    """Sends SIGTERM and then SIGKILL to all of the command's processes, at the times it is given.
+
+    It also stops them when primacy dies, and stops those that the command leaves behind.
+    """
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel, self._buffer, self._is_orphaned = channel, b"", False
+        self._order: dict[str, Any] = {}
+        """The fields of all messages so far. Later ones replace the two times."""
+        self._pid = 0
+        self._exit_codes: dict[int, int] = {}
+        self._grace_ends_s = math.inf
+        self._is_interrupted = self._has_warned = False
+        self._wakeup, writer = os.pipe()
+        os.set_blocking(writer, False)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
+
+    def run(self) -> None:
+        while not (self._order or self._is_orphaned):
+            self._receive(LOOK_S)
+        if self._is_orphaned or not self._start():
+            self._report(exit_code=None)
+            return
+        while reap_children(self._exit_codes, of=self._pid) or self._has_group():
+            self._receive(min(LOOK_S, self._judge()))
+        self._report(exit_code=None if self._is_interrupted else self._exit_codes[self._pid])
+
+    def _start(self) -> bool:
+        """Start the command once the guard is out of the job, unless its time is already up."""
+        if IS_LINUX:
+            become_subreaper()
+        gate, opener = os.pipe()
+        guard_pid, self._pid = os.getpid(), os.fork()
+        if self._pid == 0:
+            os.close(opener)
+            _become_command(self._order, gate, guard_pid)
+        os.setsid()
+        if IS_LINUX and not self._order["joins_job"]:
+            _kill_group_at_exit(self._pid)
+        self._receive(0)
+        if self._is_orphaned or _now_s() >= self._order["term_at_s"]:
+            os.close(opener)
+            os.waitpid(self._pid, 0)
+            return False
+        os.write(opener, b"!")
+        self._report(started=self._pid)
+        return True
+
+    def _receive(self, within_s: float) -> None:
+        """Wait for a message or the exit of a child, and read everything that is pending."""
+        poll = select.poll()
+        poll.register(self._wakeup, select.POLLIN)
+        if not self._is_orphaned:
+            poll.register(self._channel, select.POLLIN)
+        if self._wakeup in dict(poll.poll(math.ceil(1000 * within_s))):
+            os.read(self._wakeup, 4096)
+        while not self._is_orphaned:
+            try:
+                chunk = self._channel.recv(1 << 16)
+            except BlockingIOError:
+                return
+            except OSError:
+                chunk = b""
+            self._is_orphaned = not chunk
+            *lines, self._buffer = (self._buffer + chunk).split(b"\n")
+            for line in lines:
+                self._order |= json.loads(line)
+
+    def _judge(self) -> float:
+        """Send the signals that are due, and return the time until the next one."""
+        now_s, has_exited = _now_s(), self._pid in self._exit_codes
+        is_stopping = self._grace_ends_s < math.inf
+        if not is_stopping:
+            if not (has_exited or self._is_orphaned or now_s >= self._order["term_at_s"]):
+                return float(self._order["term_at_s"] - now_s)
+            self._is_interrupted = not has_exited
+            self._grace_ends_s = now_s + self._order["grace_s"]
+        left_s = float(min(self._grace_ends_s, self._order["kill_at_s"]) - now_s)
+        if left_s <= 0:
+            self._kill()
+            return LOOK_S
+        if not is_stopping:
+            self._terminate()
+        return left_s
+
+    def _terminate(self) -> None:
+        """Send SIGTERM once. Processes that the cleanup itself starts do not get it."""
+        processes = sorted(descendants(), key=lambda name: name.started) if IS_LINUX else []
+        for number in (signal.SIGTERM, signal.SIGCONT):
+            signal_each(processes, number)
+            if not IS_LINUX:
+                self._signal_group(number)
+
+    def _kill(self) -> None:
+        if not IS_LINUX:
+            self._signal_group(signal.SIGKILL)
+        elif (refused := signal_each(kill_together(descendants), 0)) and not self._has_warned:
+            self._has_warned = True
+            self._report(unreachable=[name.pid for name in refused])
+
+    def _has_group(self) -> bool:
+        return not IS_LINUX and self._signal_group(0)
+
+    def _signal_group(self, number: int) -> bool:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._pid, number)
+            return True
+        return False
+
+    def _report(self, **fields: object) -> None:
+        with suppress(OSError):  # primacy has died.
+            self._channel.send(json.dumps(fields).encode() + b"\n")
+
+
+def _now_s() -> float:
+    return time.clock_gettime(_BOOTTIME)
+
+
+def _kill_group_at_exit(group: int) -> None:
+    """Have the kernel kill a process group when this process exits, however it does.
+
+    Closing one end of a pipe sends the chosen signal to the owner of the other end.
+    """
+    for fd in os.pipe():
+        fcntl.fcntl(fd, fcntl.F_SETOWN, -group)
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_ASYNC)
+
+
+def _become_command(order: dict[str, Any], gate: int, guard_pid: int) -> NoReturn:
+    """Wait for the guard's permission, and execute the command as `execvp` does."""
+    code = EXIT_NOT_FOUND
+    program, *argv = (word.encode("latin-1") for word in (order["program"], *order["argv"]))
+    try:
+        if not order["joins_job"]:
+            os.setsid()
+        if IS_LINUX:
+            bind_to_parent(guard_pid, signal.SIGKILL)
+        if os.read(gate, 1):
+            _restore_signals()
+            environment = {k.encode("latin-1"): v.encode("latin-1") for k, v in order["variables"]}
+            try:
+                os.execve(program, argv, environment)
+            except OSError as error:
+                if error.errno != errno.ENOEXEC:
+                    raise
+            os.execve("/bin/sh", [b"/bin/sh", program, *argv[1:]], environment)  # It has no `#!`.
+    except OSError as error:
+        code = EXIT_NOT_FOUND if error.errno == errno.ENOENT else EXIT_NOT_EXECUTABLE
+        os.write(2, b"primacy: cannot run %s: %s\n" % (program, str(error.strerror).encode()))
+    finally:
+        os._exit(code)
+
+
+def _restore_signals() -> None:
+    """Undo what Python and the guard have changed. Signals that the caller ignored stay so."""
+    signal.set_wakeup_fd(-1)
+    for number in (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGCHLD):
+        signal.signal(number, signal.SIG_DFL)
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+
+
+def main(arguments: list[str]) -> NoReturn:
+    channel = socket.socket(fileno=int(arguments[0]))
+    channel.set_inheritable(False)
+    channel.setblocking(False)  # noqa: FBT003 - as above.
+    CommandGuard(channel).run()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
