@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import secrets
 import signal
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 import pytest
 from tests.conformance.locks.native_clients import NATIVE_CLIENTS
+from tests.conformance.locks.support import WITHIN_S, on
 from tests.coordination_services import HOST, LEAKY_CLIENTS, SERVICES
 
 import primacy
@@ -21,9 +21,7 @@ from primacy.errors import Conflict, LeaseLost, Rejected, Unavailable
 
 pytestmark = [pytest.mark.integration, LEAKY_CLIENTS]
 
-WITHIN_S = 120
 LONG_S = 60
-SOAK_ONLY = ("kubernetes", "dynamodb", "azure", "gs")
 
 HOLDER = """
 import sys, primacy
@@ -32,25 +30,6 @@ with primacy.lock(sys.argv[1], sys.argv[2], ttl_s=4) as lock:
     input()
     print(lock.is_held, lock.lost.wait(60), flush=True)
 """
-
-
-def on(names):
-    def marks(name):
-        found = [] if name == "embedded" else [pytest.mark.servers]
-        return [*found, pytest.mark.soak] if name in SOAK_ONLY else found
-
-    cases = [pytest.param(name, marks=marks(name)) for name in names]
-    return pytest.mark.parametrize("service", cases, indirect=True)
-
-
-@pytest.fixture
-def service(request, services):
-    return services(request.param)
-
-
-@pytest.fixture
-def name():
-    return "job-" + secrets.token_hex(4)
 
 
 @contextmanager
