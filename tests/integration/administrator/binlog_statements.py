@@ -122,7 +122,6 @@ ONLY = {
             "super-read-only": {"super_read_only": 1},
             "password-history": {"password_history": 5, "password_require_current": 1},
             "secure-transport": {"require_secure_transport": 1},
-            "permissive-gtids": {"gtid_mode": "ON_PERMISSIVE"},
         },
     ),
 }

@@ -39,7 +39,7 @@ def find_damage(connection: Connection, history: Collection[EpochRow]) -> Damage
     database = unless_missing(lambda: rows(connection, "SHOW CREATE DATABASE primacy"))
     if database is None:
         return dict.fromkeys(TABLES, "missing")
-    if "READ ONLY=1" in str(database[0]["Create Database"]):
+    if "READ ONLY" in str(database[0]["Create Database"]):
         damage[""] = "read-only"
     triggered = _tables_with_triggers(connection)
     for name, definition in {**TABLES, "events": EVENTS_TABLE}.items():
