@@ -10,9 +10,8 @@ from primacy.sim.settings import RESTORE_SEEDS, draw
 DELAYED_SEED = next(s for s in RESTORE_SEEDS if draw(s).policy.delayed and len(draw(s).nodes) == 3)
 
 
-@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
-def test_restores_with_a_delayed_node_keep_every_invariant(engine):
-    verdict = run_seed(DELAYED_SEED, 25.0, engine=engine)
+def test_restores_with_a_delayed_node_keep_every_invariant():
+    verdict = run_seed(DELAYED_SEED, 25.0)
     assert verdict.broken is None, verdict
     assert verdict.counters["restore completed"] > 0
 

@@ -54,7 +54,7 @@ def plan_stop(view: View, policy: Policy, record: DurabilityRecord) -> Plan | No
         if step.action is not None:
             return step
     elif end is not None and end.epoch == record.epoch:
-        return wait(f"writes are disabled at {end} for a restore in place: see `primacy jobs`")
+        return wait(f"a restore in place has stopped writes at {end}; see `primacy jobs`")
     return act(StopWrites(epoch=record.epoch, reason="a restore in place was requested"))
 
 

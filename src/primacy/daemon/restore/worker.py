@@ -77,7 +77,7 @@ class RestoreWorker:
         while True:
             try:
                 return await self._work(order)
-            except (PrimacyError, OSError) as error:
+            except Exception as error:  # noqa: BLE001 - or it would stop the archiver too.
                 failure, tries_left = _failure(error), tries_left - 1
             if not (failure.is_temporary and tries_left) or self._is_withdrawn.is_set():
                 return replace(order, failure=failure)
@@ -99,7 +99,9 @@ class RestoreWorker:
             raise Conflict("the restore was cancelled", hint="Start another one.")
 
 
-def _failure(error: PrimacyError | OSError) -> Failure:
+def _failure(error: Exception) -> Failure:
     if isinstance(error, OSError):
         return Failure(what=str(error), hint="Check the node's disk.", is_temporary=True)
+    if not isinstance(error, PrimacyError):
+        return Failure(what=repr(error), hint="This is a bug in primacy.", is_temporary=False)
     return Failure(what=error.what, hint=error.hint, is_temporary=not isinstance(error, Rejected))

@@ -1,0 +1,326 @@
+"""`primacy restore --in-place` on real clusters of every engine."""
+
+import json
+import os
+import signal
+import subprocess
+import time
+from contextlib import closing, contextmanager
+from urllib.parse import urlsplit
+
+import psycopg
+import pymysql
+import pytest
+from tests import servers
+from tests.integration.backup.conftest import ENGINES
+from tests.integration.membership.hosts import PRIMACY, wait_for
+
+import primacy
+import primacy.driver
+from primacy.errors import PrimacyError
+from primacy.local.group import local_group
+
+pytestmark = pytest.mark.integration
+soak = pytest.mark.soak
+SERVERS = [pytest.param(each, marks=pytest.mark.servers) for each in ENGINES]
+ALL_ENGINES = pytest.mark.parametrize("engine", ["sqlite", *SERVERS], indirect=True)
+REFUSALS = (primacy.driver.Error, psycopg.Error, pymysql.Error, PrimacyError)
+
+
+@pytest.fixture
+def engine(request, monkeypatch):
+    if request.param != "sqlite":
+        monkeypatch.setenv("PATH", str(servers.directory(request.param) / "bin"), os.pathsep)
+    return request.param
+
+
+def start(tmp_path, engine="sqlite", more=(), **options):
+    settings = {"cluster": {"lease_ttl_s": 8.0}, "backup": {"log_every_s": 0.2}}
+    if engine == "mysql":
+        variables = {"innodb_redo_log_capacity": "8M", "performance_schema": "OFF"}
+        settings["mysql"] = {"user": "nobody", "settings": variables}
+    return primacy.local_cluster(
+        engine=engine,
+        backup=tmp_path / "archive",
+        settings=settings | dict(more),
+        partitions=False,
+        timeout_s=240,
+        **options,
+    )
+
+
+def connect(cluster):
+    if cluster.config.cluster.engine == "sqlite":
+        return primacy.connect(cluster.url, isolation_level=None, timeout=3)
+    if cluster.config.cluster.engine == "postgresql":
+        return psycopg.connect(cluster.url, autocommit=True, connect_timeout=30)
+    url = urlsplit(cluster.url)
+    login = {"host": url.hostname, "port": url.port, "user": url.username, "password": url.password}
+    return pymysql.connect(**login, database="app", autocommit=True)
+
+
+def sql(cluster, *statements):
+    """Return the first column of the last result."""
+    with closing(connect(cluster)) as connection:
+        cursor = connection.cursor()
+        for statement in statements:
+            cursor.execute(statement)
+        return [row[0] for row in cursor.fetchall()] if cursor.description else []
+
+
+def orders(cluster):
+    return sql(cluster, "SELECT id FROM orders ORDER BY id")
+
+
+def command(cluster, *words):
+    return [*PRIMACY, *map(str, words), "--config", str(cluster.config_path), "--json"]
+
+
+def run(cluster, *words, code=0):
+    """Return a command's JSON, or its error output if it is expected to fail."""
+    done = subprocess.run(
+        command(cluster, *words), text=True, capture_output=True, timeout=400, input=""
+    )
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stderr if code else json.loads(done.stdout)
+
+
+def drop_orders(cluster):
+    """Make the mistake, and return the position before it. Orders 1, 3 and 4 existed then."""
+    sql(
+        cluster,
+        "CREATE TABLE orders (id int PRIMARY KEY)",
+        "INSERT INTO orders VALUES (1), (2), (3)",
+        "DELETE FROM orders WHERE id = 2",
+        "INSERT INTO orders VALUES (4)",
+        "DROP TABLE orders",
+        "CREATE TABLE later (id int PRIMARY KEY)",
+        "INSERT INTO later VALUES (1)",
+    )
+    cluster.wait_until_archived()
+    return run(cluster, "backup", "find", "drop table orders")["matches"][-1]["before"]
+
+
+def restore(cluster, position, *options, **expected):
+    return run(cluster, "restore", "--in-place", "--to-position", position, *options, **expected)
+
+
+def wait_for_job(cluster, state):
+    def found():
+        jobs = [job for job in run(cluster, "jobs") if job["kind"] == "restore"]
+        return jobs and jobs[-1]["state"] == state and jobs[-1]
+
+    return wait_for(found)
+
+
+def test_single_node_goes_back(tmp_path):
+    with start(tmp_path, nodes=1) as cluster:
+        sql(cluster, "CREATE TABLE orders (id)", "INSERT INTO orders VALUES (1)")
+        target = f"@{time.time()}"
+        sql(cluster, "DROP TABLE orders")
+        done = run(cluster, "restore", "--in-place", "--to-time", target, "--yes")
+        assert done["discards"]["statements"] == [{"text": "DROP TABLE orders", "transactions": 1}]
+        assert orders(cluster) == [1]
+
+
+@soak
+@ALL_ENGINES
+def test_dropped_table_comes_back_and_survives_a_failover(engine, tmp_path):
+    with start(tmp_path, engine) as cluster:
+        before = drop_orders(cluster)
+        absent = cluster.kill(cluster.replicas[0])
+        done = restore(cluster, before, "--yes")
+        assert done["discards"]["transactions"] == 3
+        assert "drop table" in done["discards"]["statements"][0]["text"].lower()
+        assert any("passwords" in each for each in done["warnings"]) == (engine != "sqlite")
+        assert done["new_backup"]
+        assert orders(cluster) == [1, 3, 4]
+        sql(cluster, "INSERT INTO orders VALUES (5)", "CREATE TABLE later (id int PRIMARY KEY)")
+        cluster.start(absent)
+        assert cluster.switchover(absent) == absent
+        cluster.kill()
+        cluster.wait_until_ready()
+        assert orders(cluster) == [1, 3, 4, 5]
+        assert sql(cluster, "SELECT count(*) FROM later") == [0]
+
+
+@soak
+@ALL_ENGINES
+def test_both_histories_stay_restorable(engine, tmp_path):
+    with start(tmp_path, engine) as cluster:
+        sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)", "INSERT INTO orders VALUES (1)")
+        time.sleep(1.1)  # The target is a time, and MariaDB's can be as coarse as a second.
+        target = f"@{time.time()}"
+        time.sleep(1.1)
+        cluster.switchover()
+        sql(cluster, "INSERT INTO orders VALUES (2)")
+        first = run(cluster, "restore", "--in-place", "--to-time", target, "--yes")
+        assert orders(cluster) == [1]
+        cluster.wait_until_ready()
+        sql(cluster, "INSERT INTO orders VALUES (3)")
+        run(cluster, "backup", "prune")
+        assert len(run(cluster, "backup", "list")["discarded"]) == 1
+
+        second = restore(cluster, first["discarded_end"]["position"], "--yes")
+        assert orders(cluster) == [1, 2]
+        cluster.wait_until_ready()
+        third = restore(cluster, second["discarded_end"]["position"], "--yes")
+        assert orders(cluster) == [1, 3]
+        assert first["epoch"] < second["epoch"] < third["epoch"]
+        cluster.wait_until_ready()
+        run(cluster, "backup", "verify")
+        copy = run(cluster, "restore", "--to-time", target, "--output", tmp_path / "copy")
+        assert copy["position"] == first["position"]
+        wait_for(lambda: not any(cluster.config_path.parent.rglob("old-data")))
+        wait_for(lambda: not any(cluster.config_path.parent.rglob("restore")))
+
+
+@soak
+@ALL_ENGINES
+def test_server_that_runs_without_its_agent_is_kept_out(engine, tmp_path):
+    with start(tmp_path, engine) as cluster:
+        before = drop_orders(cluster)
+        stray, other = cluster.replicas
+        agent = cluster.config.state_dir(stray) / "run/agent.pid"
+        with suspended(int(agent.read_text().split()[0])):
+            restore(cluster, before, "--yes")
+            sql(cluster, "INSERT INTO orders VALUES (5)")
+        cluster.wait_until_ready()
+        cluster.switchover(stray)
+        assert orders(cluster) == [1, 3, 4, 5]
+        sql(cluster, "CREATE TABLE later (id int PRIMARY KEY)")
+        assert other in cluster.replicas
+
+
+@contextmanager
+def suspended(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@soak
+def test_refusals_change_nothing(tmp_path):
+    with start(tmp_path, nodes=1) as cluster:
+        before = drop_orders(cluster)
+        assert "pass --yes" in restore(cluster, before, code=2)
+        assert not restore(cluster, before, "--dry-run")["is_done"]
+        assert "not in the archived history" in restore(cluster, "7/3", "--yes", code=2)
+        assert "after the end" in restore(cluster, "1/999999", "--yes", code=2)
+        in_place = ("restore", "--in-place", "--yes")
+        assert "before the oldest" in run(cluster, *in_place, "--to-time", "1 day ago", code=2)
+        assert "needs --to-time" in run(cluster, *in_place, code=2)
+        assert "cannot be combined" in restore(cluster, before, "-o", tmp_path / "x", code=2)
+        run(cluster, "pause")
+        assert "primacy resume" in restore(cluster, before, "--yes", code=2)
+        run(cluster, "resume")
+        assert sql(cluster, "INSERT INTO later VALUES (2)", "SELECT count(*) FROM later") == [2]
+        assert "--in-place" not in json.dumps(run(cluster, "history"))
+
+
+@soak
+@ALL_ENGINES
+def test_every_shard_is_refused(engine, tmp_path):
+    options = {"engine": engine, "nodes": 1, "backup": tmp_path / "archive", "timeout_s": 240}
+    with local_group("shards", 2, **options) as group:
+        for shard in group.members.values():
+            refusal = run(shard, "restore", "--in-place", "--to-time", "now", "--yes", code=2)
+            assert "sharded database" in refusal
+
+
+@soak
+def test_linked_site_is_refused(tmp_path):
+    with local_group("sites", 2, nodes=1, backup=tmp_path / "archive") as group:
+        refusal = run(group.first, "restore", "--in-place", "--to-time", "now", "--yes", code=2)
+        assert "linked site" in refusal
+
+
+@soak
+@ALL_ENGINES
+def test_failed_restore_keeps_writes_stopped_until_it_is_cancelled(engine, tmp_path):
+    with start(tmp_path, engine) as cluster:
+        before, primary = drop_orders(cluster), cluster.primary
+        part = min((tmp_path / "archive").rglob("part.000000"))
+        intact = part.read_bytes()
+        part.write_bytes(intact[:-20] + bytes(20))
+        assert "nothing has been discarded" in restore(cluster, before, "--yes", code=2)
+        epoch = status(cluster)["epoch"]
+        cluster.start(cluster.kill(primary), wait=False)
+        wait_for(lambda: f"stopped writes at {epoch + 1}/" in json.dumps(status(cluster)))
+        with pytest.raises(REFUSALS):
+            sql(cluster, "INSERT INTO later VALUES (2)")
+        run(cluster, "jobs", "cancel", wait_for_job(cluster, "failed")["id"])
+        cluster.wait_until_ready()
+        assert sql(cluster, "INSERT INTO later VALUES (3)", "SELECT max(id) FROM later") == [3]
+
+        restore(cluster, before, "--yes", code=2)
+        part.write_bytes(intact)
+        run(cluster, "jobs", "resume", wait_for_job(cluster, "failed")["id"])
+        assert orders(cluster) == [1, 3, 4]
+
+
+@soak
+def test_restore_that_cannot_start_is_given_another_target(tmp_path):
+    with start(tmp_path) as cluster:
+        before = drop_orders(cluster)
+        earlier = run(cluster, "backup", "find", "delete from orders")["matches"][-1]["before"]
+        obstacles = [cluster.config.state_dir(node) / "incoming" for node in cluster.nodes]
+        for path in obstacles:
+            path.touch()
+        assert "The cluster is down" in restore(cluster, before, "--yes", code=2)
+        job = wait_for_job(cluster, "failed")["id"]
+        assert "cannot be undone" in run(cluster, "jobs", "cancel", job, code=2)
+        for path in obstacles:
+            path.unlink()
+        assert restore(cluster, earlier, "--yes")["job"] == job
+        assert orders(cluster) == [1, 2, 3]
+
+
+def status(cluster):
+    done = subprocess.run(command(cluster, "status"), text=True, capture_output=True, timeout=60)
+    return json.loads(done.stdout or "{}")
+
+
+@soak
+@pytest.mark.parametrize(
+    ("step", "victims"), [(1, "primary"), (3, "all"), (4, "primary"), (4, "all")]
+)
+def test_cluster_finishes_the_job_after_crashes(step, victims, tmp_path):
+    with start(tmp_path) as cluster:
+        before, primary = drop_orders(cluster), cluster.primary
+        argv = command(cluster, "restore", "--in-place", "--to-position", before, "--yes")
+        with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True) as process:
+            assert any(f"[{step}/4]" in line for line in process.stderr)
+            time.sleep(0.05)  # So that the step's first transaction has probably been sent.
+            process.kill()
+        for node in cluster.nodes if victims == "all" else [primary]:
+            cluster.kill(node)
+        if victims == "all":
+            cluster.start(wait=False)
+        wait_for_job(cluster, "done")
+        cluster.start()
+        assert orders(cluster) == [1, 3, 4]
+
+
+@soak
+def test_store_and_idempotency_keys_are_kept(tmp_path):
+    def count_once(cluster):
+        with closing(connect(cluster)) as connection:
+            connection.execute("INSERT INTO counted VALUES (1)", idempotency_key=key)
+
+    key = primacy.driver.idempotency_key()
+    with start(tmp_path) as cluster:
+        sql(cluster, "CREATE TABLE counted (n)")
+        count_once(cluster)
+        before = drop_orders(cluster)
+        run(cluster, "kv", "put", "written-later", "kept")
+        with primacy.lock(cluster.store_url, "job", ttl_s=30) as lock:
+            earlier = lock.token
+        restore(cluster, before, "--yes")
+        count_once(cluster)
+        assert sql(cluster, "SELECT count(*) FROM counted") == [1]
+        assert "kept" in json.dumps(run(cluster, "kv", "get", "written-later"))
+        with primacy.lock(cluster.store_url, "job", ttl_s=30) as lock:
+            assert lock.token > earlier
