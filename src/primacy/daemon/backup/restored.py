@@ -8,9 +8,11 @@ from typing import Any
 
 from primacy.backup.keys import companion, read_companion
 from primacy.cluster import lineage
+from primacy.cluster.features import start_at_newest
 from primacy.consensus.machine import SnapshotMeta
 from primacy.coordination.api import Put, Store, Txn, absent
 from primacy.coordination.embedded.snapshot_chunks import pieces_of
+from primacy.coordination.recipes.operations import retried
 from primacy.daemon.components import Components
 from primacy.engines.seed import discard_seed
 from primacy.errors import OutcomeUnknown, Rejected, Unavailable
@@ -69,6 +71,7 @@ async def load_keys(parts: Components, store: Store) -> None:
         raise Rejected(
             f"{companion(seed)} is missing", hint=f"Copy it to this host along with {seed.name}."
         )
+    await retried(lambda: start_at_newest(store))  # The largest values need that level.
     for name, value in copy.keys:  # One at a time, which keeps their order of creation.
         key = f"restored/{name}" if name.startswith(SHARDING_PREFIX) else name
         while True:
