@@ -195,6 +195,8 @@ class Server:
             last_words=self.log.last_error,
             log=self.layout.log,
         )
+        # With this file, `pg_ctl restart` would start a writable server without a guard.
+        (self.layout.pgdata / "postmaster.opts").unlink(missing_ok=True)
 
     async def _launch(self, role: Role) -> None:
         await self.kill()
