@@ -33,7 +33,8 @@ from primacy.cluster.transactions import (
 from primacy.cluster.view import Transition, View
 from primacy.cluster.view_builder import Records, ViewBuilder
 from primacy.coordination.api import Store, Txn
-from primacy.engines.api import Engine, Guardian, Progress, StopsForHandover
+from primacy.engines.api import Engine, Guardian, Progress
+from primacy.engines.handover import StopsForHandover
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, Incarnation, Revision
 from primacy.replication.records import BranchRecord

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
-from typing import Literal, Protocol, runtime_checkable
+from typing import Literal, Protocol
 
 import msgspec
 
@@ -272,19 +272,6 @@ class Guardian(Protocol):
         With `keep_deadline`, the guard still kills the database at the deadline, until `close` is
         called again without it.
         """
-        ...
-
-
-@runtime_checkable
-class StopsForHandover(Protocol):
-    """An engine whose primary must shut down cleanly before its successor takes over."""
-
-    async def prepare_handover(self) -> None:
-        """Do what shortens the shutdown, with writes enabled. `Unavailable` means not yet done."""
-        ...
-
-    async def stop_for_handover(self, target: NodeId) -> int:
-        """Like `close_doors`, but also shut down. `demote` then starts the server as a replica."""
         ...
 
 

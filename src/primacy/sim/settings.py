@@ -139,8 +139,10 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
     elif seed in RESTORE_SEEDS or seed % RESTORE_EVERY == RESTORE_PLACE:
         setup = _with_restores(setup)
     if seed in SHUTDOWN_SEEDS:
-        faults = dict(setup.faults) | {"switchover": sum(weight for _, weight in setup.faults) / 2}
-        setup = replace(setup, faults=tuple(faults.items()), stops_for_handover=engine == "mariadb")
+        weights = dict(setup.faults) | {"switchover": sum(weight for _, weight in setup.faults) / 2}
+        setup = replace(
+            setup, faults=tuple(weights.items()), stops_for_handover=engine == "mariadb"
+        )
     return replace(setup, ack_on=setup.policy.ack_on, consensus=consensus)
 
 
