@@ -50,6 +50,7 @@ from primacy.engines.sqlite.storage.merge.rules import CALLBACK
 from primacy.engines.sqlite.storage.merge.stamps import Positions
 from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.engines.sqlite.storage.site_runner import SITE_CALL
+from primacy.errors import Rejected
 from primacy.multiprimary.api import Fingerprint
 from primacy.multiprimary.callbacks import Callbacks
 from primacy.sqlwire.protocol import TIME_LIMIT, TIME_LIMIT_MAX_S
@@ -203,6 +204,15 @@ class Site:
         The records of withheld rows remain.
         """
         return self._call(ClearConflicts(through_id)).count
+
+    def check_table(self, name: str) -> None:
+        """Raise `Rejected` unless a table of this name exists or has conflict records."""
+        query = (
+            "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE "
+            f"UNION ALL SELECT 1 FROM {CONFLICTS} WHERE tbl = ?1 LIMIT 1"
+        )
+        if not self._connection.execute(query, (fold(name),)).fetchall():
+            raise Rejected(f"there is no table {name}", hint="Check the name.")
 
     def withheld_ids(self, table: str | None = None) -> list[int]:
         """The ids of the conflict records that hold withheld rows, oldest first."""

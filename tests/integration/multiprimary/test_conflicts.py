@@ -134,6 +134,8 @@ def test_withheld_rows_are_listed_restored_and_discarded(sites, capsys):
         ([ids["a"], "--set-json", f"icon={2**63}"], "64 bits"),
         ([999], "not a withheld row"),
         ([], "either ids"),
+        (["--all", "--table", "tga"], "no table tga"),
+        (["--all", "--set", "name=x"], "Add --table"),
     ]:
         command(two, "conflicts", "restore", *words, code=2)
         assert message in " ".join(capsys.readouterr().err.split())

@@ -28,6 +28,7 @@ app = typer.Typer(
 )
 
 SHOWN_CHARS_MAX = 80
+SHOWN_IDS_MAX = 5
 _RULES = f"{', '.join(BUILT_IN)} or {CALLBACK}NAME"
 
 IdsArgument = Annotated[
@@ -93,11 +94,17 @@ def list_conflicts(
     for each in found:
         _show(each)
     if not found:
-        say("No rows are withheld." if withheld else "No conflicts.")
+        others = f" in a table named {only}; other tables have {total}" if only and total else ""
+        say(printable(f"No {'withheld rows' if withheld else 'conflicts'}{others}."))
         return
     say(f"{len(found)} of {total} shown. --json has whole values.")
     if any(each["is_withheld"] for each in found):
         say("Put a withheld row back with `primacy conflicts restore ID --set COLUMN=VALUE`.")
+    if any(each["kind"] == "foreign_key" for each in found):
+        say(
+            "A foreign_key row stays in its table until you delete it or give it a parent. "
+            "`PRAGMA foreign_key_check` lists those that remain."
+        )
 
 
 def _show(record: dict[str, Any]) -> None:
@@ -110,7 +117,8 @@ def _show(record: dict[str, Any]) -> None:
             site_name = f" (site {name})" if (name := record[f"{side}_site"]) else ""
             is_key_only = record[side] == {} and record["is_withheld"]
             values = "no other columns" if is_key_only else _shown(record[side] or None)
-            say(printable(f"    {side}{site_name}: {values}"))
+            label = "row" if record["kind"] == "foreign_key" else side
+            say(printable(f"    {label}{site_name}: {values}"))
 
 
 @app.command()
@@ -130,7 +138,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         ),
     ] = None,
     everything: Annotated[
-        bool, typer.Option("--all", help="Restore every row that can return unchanged.")
+        bool, typer.Option("--all", help="Restore every row that can return, and leave the others.")
     ] = False,
     only: TableOption = None,
     config: ConfigOption = None,
@@ -139,15 +147,21 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     """Put withheld rows back at all sites, together with the rows that refer to them."""
     _check_selection(ids, only, everything=everything)
     values = _assignments(texts or [], typed or [])
-    if values and everything:
-        raise Rejected("--all cannot change values", hint="Name the ids of the rows.")
+    if values and everything and only is None:
+        raise Rejected("values can be changed in only one table at a time", hint="Add --table.")
     with _site(config) as site:
         count = _for_each(site, ids, only, lambda number: site.restore(number, values))
-        remaining = site.withheld_count()
+        remaining, latest = site.withheld_count(), site.conflicts(only_withheld=True)
     if as_json:
         say_json({"restored": count, "withheld": remaining})
-    else:
-        say(f"Rows restored: {count}. Still withheld: {remaining}.")
+        return
+    say(f"Rows restored: {count}. Still withheld: {remaining}.")
+    groups: dict[tuple[str, str], list[str]] = {}
+    for each in reversed(latest):
+        groups.setdefault((each.table, each.reason), []).append(str(each.id))
+    for (name, reason), numbers in groups.items():
+        shown = ", ".join(numbers[:SHOWN_IDS_MAX]) + ", ..." * (len(numbers) > SHOWN_IDS_MAX)
+        say(printable(f"    {name} ({shown}): {reason}"))
 
 
 @app.command()
@@ -190,6 +204,8 @@ def _for_each(
                 if number not in waiting or site.is_withheld(number):  # It may follow its parent.
                     count += act(number)
         return count
+    if only is not None:
+        site.check_table(only)
     ids = site.withheld_ids(only)
     for done, number in enumerate(ids):
         show(f"{done} of {len(ids)} rows")

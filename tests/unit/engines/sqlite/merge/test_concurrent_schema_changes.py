@@ -1,9 +1,14 @@
 """Concurrent schema changes have one result at all sites, and what they discard is recorded."""
 
+from contextlib import suppress
+
 import pytest
 from tests.unit.engines.sqlite.merge.sites import exchange
 
+from primacy.engines.sqlite.storage.images import encode
 from primacy.engines.sqlite.storage.merge.checksums import object_definitions
+from primacy.engines.sqlite.storage.merge.messages import Define, Message
+from primacy.errors import Rejected
 
 SCHEMA = (
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)",
@@ -100,13 +105,14 @@ def test_row_that_an_index_cannot_hold_is_withheld(merge, is_index_first):
 @pytest.mark.parametrize(
     ("second", "key", "lost"),
     [
-        ("DELETE FROM t WHERE id = 2", {"1": 2}, {}),
-        ("UPDATE t SET v = 5 WHERE id = 2", {"1": 2}, {"v": 5}),
+        ("DELETE FROM t WHERE id = 2", {"id": 2}, {}),
+        ("UPDATE t SET v = 5 WHERE id = 2", {"id": 2}, {"v": 5}),
         ("ALTER TABLE t ADD z", {"column": "z"}, {"sql": "z"}),
     ],
 )
 def test_write_that_a_rebuild_discards_is_recorded(merge, second, key, lost):
-    _, (record,) = merge(REBUILD, second)
+    _, (record, *others) = merge(REBUILD, second)
+    assert [each.losing for each in others] == [{"v": 5, "w": 2}] * second.startswith("UPDATE")
     assert (record.kind, record.key, record.losing, record.losing_site) == (
         "schema",
         key,
@@ -147,3 +153,25 @@ def test_later_of_two_renames_wins(make_sites, rename, write, query):
         assert site.execute(query) == [(3,)]
         assert site.losses() == [("schema", {"name": "a"})]
         assert object_definitions(site.execute) == object_definitions(a.execute)
+
+
+def test_record_names_the_key_of_a_dropped_table(make_sites):
+    a, b = make_sites("CREATE TABLE t(v, w, x, CONSTRAINT k PRIMARY KEY(w DESC, v))")
+    a.run("DROP TABLE t")
+    b.run("INSERT INTO t VALUES(1, 2, 3)")
+    exchange(a, b)
+    assert a.site.conflicts()[0].key == {"w": 2, "v": 1}
+
+
+@pytest.mark.parametrize("start", ["", "CREATE UNIQUE INDEX x ON t(w) WHERE 1;"])
+def test_definition_from_another_site_cannot_run_other_statements(make_sites, tmp_path, start):
+    a, b = make_sites(*SCHEMA, "UPDATE t SET w = 0")
+    exchange(a, b)
+    a.run("ALTER TABLE t RENAME v TO z")
+    seen, file = b.site.state().positions, tmp_path / "attached"
+    sql = f"{start} ATTACH '{file}' AS other; CREATE TABLE other.t(v)"
+    message = Message(seen[2] + (1 << 30), seen, [Define("index", "x", "t", sql)])
+    with suppress(Rejected):
+        a.site.apply([encode(message)])
+    assert not file.exists()
+    assert a.withheld() == {}

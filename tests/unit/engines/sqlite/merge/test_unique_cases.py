@@ -191,9 +191,7 @@ def test_rebuild_keeps_withheld_rows(collided):
     exchange(a, b)
     assert (a.site.withheld_ids(), b.site.withheld_ids()) == before
     assert ("schema", {"mail": "second"}) in a.losses()
-    with pytest.raises(NotRestorable, match="NOT NULL"):
-        b.site.restore(conflict_id(b, "users", 2), {"name": "ann2"})
-    assert b.site.restore(conflict_id(b, "users", 2), {"name": "ann2", "age": 0}) == 3
+    assert b.site.restore(conflict_id(b, "users", 2), {"name": "ann2"}) == 3
     exchange(a, b)
     assert a.withheld() == {}
 
@@ -271,3 +269,49 @@ def test_nothing_is_withheld_while_a_linked_site_is_older(make_sites):
     a.run(USERS)
     exchange(a, b)
     assert list(a.withheld()) == [("t", 1)]
+
+
+@pytest.mark.parametrize(
+    ("copy", "expected"),
+    [
+        ("new(status, id, writer, reply) SELECT 'new', id, author, reply FROM posts", (2, "new")),
+        ("new SELECT *, upper('new') FROM posts AS p", (2, "NEW")),
+        ("new SELECT *, 'new' FROM posts WHERE id > 2", None),
+    ],
+)
+def test_withheld_rows_are_converted_as_the_rebuild_converts_the_others(collided, copy, expected):
+    a, b = collided
+    a.together(
+        "PRAGMA foreign_keys = OFF",
+        "CREATE TABLE new(id INTEGER PRIMARY KEY, writer REFERENCES users, reply, status NOT NULL)",
+        f"INSERT INTO {copy}",
+        "DROP TABLE posts",
+        "ALTER TABLE new RENAME TO posts",
+    )
+    exchange(a, b)
+    b.site.restore(conflict_id(b, "users", 2), {"name": "ann2"})
+    exchange(a, b)
+    for site in (a, b):
+        found = [it for it in site.site.conflicts("posts") if it.key == {"id": 1}]
+        if expected:
+            assert site.execute("SELECT writer, status FROM posts WHERE id = 1") == [expected]
+            assert found == []
+        else:
+            lost, row = found
+            assert (row.reason, row.losing_site) == (
+                "NOT NULL constraint failed: posts.status",
+                "b",
+            )
+            assert lost.losing == {"author": 2}
+
+
+def test_child_whose_value_was_taken_meanwhile_names_the_winner(make_sites):
+    a, b = make_sites(USERS, "CREATE TABLE p(id INTEGER PRIMARY KEY, u REFERENCES users, v UNIQUE)")
+    a.run("INSERT INTO users VALUES(1, 'ann', NULL)")
+    b.together("INSERT INTO users VALUES(2, 'ann', NULL)", "INSERT INTO p VALUES(1, 2, 'phone')")
+    exchange(a, b)
+    a.run("INSERT INTO p VALUES(2, 1, 'phone')")
+    assert a.site.restore(conflict_id(a, "users", 2), {"name": "ann2"}) == 1
+    exchange(a, b)
+    (record,) = b.site.conflicts()
+    assert (record.kind, record.key, record.winning["id"]) == ("unique", {"id": 1}, 2)

@@ -1,6 +1,7 @@
 """Applies a batch of messages in causal order, each once, together with their positions."""
 
 from collections.abc import Mapping
+from itertools import chain, count
 from typing import TypeVar
 
 import apsw
@@ -9,6 +10,7 @@ import msgspec
 from primacy.engines.sqlite.storage import enforcement
 from primacy.engines.sqlite.storage.images import Published
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.definitions import key_columns
 from primacy.engines.sqlite.storage.merge.messages import (
     Apply,
     DeleteRow,
@@ -133,7 +135,9 @@ class Batch:
         table = self._schema.renames.table_of(operation.table, message)
         if table is None:
             if not isinstance(operation, PinRow):
-                key = {str(at): value for at, value in enumerate(operation.key, 1)}
+                drop = self._schema.renames.unseen(None, operation.table, message)[-1]
+                names = chain(key_columns(drop.definition), map(str, count(1)))
+                key = dict(zip(names, operation.key, strict=False))
                 lost = {} if isinstance(operation, DeleteRow) else operation.values
                 what = "delete" if isinstance(operation, DeleteRow) else "write"
                 reason = f"the {what} was discarded because its table was dropped or rebuilt"

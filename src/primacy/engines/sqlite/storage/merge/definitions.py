@@ -19,6 +19,7 @@ _TOKEN = re.compile(
     re.S | re.X,
 )
 _CONSTRAINTS = frozenset({"constraint", "primary", "unique", "check", "foreign"})
+_CREATES = [["create", kind] for kind in ("index", "view", "trigger")]
 
 
 def fold(name: str) -> str:
@@ -162,3 +163,24 @@ def referenced_names(sql: str, group: Token | None = None) -> Iterator[tuple[Tok
         elif token.word == "references":
             table, listed = tokens[at + 1 : at + 3]
             yield table, [it[0] for it in items_of(sql, listed)] if listed.word == "(" else []
+
+
+@lru_cache(maxsize=64)
+def key_columns(sql: str) -> list[str]:
+    """The names of the primary key's columns in a CREATE TABLE."""
+    for item in items_of(sql, next(each for each in tokens_of(sql) if each.word == "(")):
+        words = [each.word for each in item]
+        if "primary" in words and words[0] in _CONSTRAINTS:
+            return [each[0].name for each in items_of(sql, item[words.index("primary") + 2])]
+        if "primary" in words:
+            return [item[0].name]
+    return []
+
+
+def check_definition(connection: apsw.Connection, sql: str) -> None:
+    """Raise `apsw.SQLError` unless this is one valid CREATE INDEX, VIEW or TRIGGER."""
+    from apsw.ext import query_info  # Slow to import.
+
+    is_create = [each for each in normalized(sql)[:3] if each != "unique"][:2] in _CREATES
+    if not is_create or query_info(connection, sql).query_remaining:
+        raise apsw.SQLError(f"{sql[:80]!r} does not define one index, view or trigger")

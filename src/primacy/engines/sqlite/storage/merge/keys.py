@@ -89,7 +89,7 @@ def _trigger_for(table: LinkedTable, number: int) -> str:
 
 def with_generated_key(sql: str, table: LinkedTable) -> str:
     """Rewrite a valid INSERT into a table with an INTEGER PRIMARY KEY."""
-    listed, source = _parts_of_insert(sql)
+    listed, source = parts_of_insert(sql)
     head, tail = sql[: (listed or source[0]).start], sql[source[-1].end :]
     key, generated = fold(table.key_names[0]), f"primacy_key({literal(table.name)})"
     if source[0].word == "default":
@@ -121,7 +121,7 @@ def with_generated_key(sql: str, table: LinkedTable) -> str:
     )
 
 
-def _parts_of_insert(sql: str) -> tuple[Token | None, list[Token]]:
+def parts_of_insert(sql: str) -> tuple[Token | None, list[Token]]:
     """The column list, if there is one, and the tokens that produce the rows."""
     tokens = tokens_of(sql)
     words = [*(each.word for each in tokens), ";"]

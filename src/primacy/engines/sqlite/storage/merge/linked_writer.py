@@ -16,6 +16,7 @@ import msgspec
 from primacy.engines.sqlite.storage import enforcement
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.images import Published, encode
+from primacy.engines.sqlite.storage.merge.carry_over import CarryOver
 from primacy.engines.sqlite.storage.merge.catalog import (
     SchemaObject,
     check_objects,
@@ -42,7 +43,7 @@ from primacy.engines.sqlite.storage.merge.schema_changes import (
 )
 from primacy.engines.sqlite.storage.merge.stamps import ORIGIN_MAX, Positions, next_stamp
 from primacy.engines.sqlite.storage.merge.visibility import Visibility
-from primacy.engines.sqlite.storage.merge.withheld import WithheldRows, dropped_name
+from primacy.engines.sqlite.storage.merge.withheld import WithheldRows
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import SITE
 from primacy.engines.sqlite.storage.statements import Facts, Plan
@@ -72,6 +73,7 @@ class LinkedWriter:
         self.metadata = Metadata(connection, recording, wall_s, gate)
         self.keys = KeyGenerator(self.metadata, rules, self.refresh)
         self.visibility = Visibility(self.metadata, WithheldRows(self.metadata, define))
+        self._carry_over = CarryOver(self.metadata, self.visibility.withheld)
         self.schema = SchemaChanges(self.metadata, self.visibility, self._define_remote)
         self.rules, self.define = rules, define
         self._recording, self._capture = recording, recording.capture
@@ -135,6 +137,9 @@ class LinkedWriter:
                 in_triggers.add((table.name, action.inside))
             else:
                 rewritten = with_generated_key(facts.sql, table)
+        if self.metadata.withholding and not facts.has_parameters:
+            for source, target in plan.copies:
+                self._carry_over.note_copy(source, target, facts.sql)
         has_rules = any(each and each.rules for each in map(self.metadata.table, plan.written))
         return replace(
             plan,
@@ -167,7 +172,7 @@ class LinkedWriter:
             for rule in self.schema.inherited_rules(operation):
                 self.schema.record(rule, self.publish(rule))
             if isinstance(operation, Rename) and operation.column is None and operation.new:
-                self._carry_over(fold(operation.new))
+                self._take_over_rows(operation.table, fold(operation.new))
             self.settle()
 
     def _check_upgraded(self, objects: set[SchemaObject]) -> None:
@@ -181,24 +186,14 @@ class LinkedWriter:
                     hint="Upgrade every node there, or remove the link.",
                 )
 
-    def _carry_over(self, name: str) -> None:
-        """A rebuilt table takes over the withheld rows, which its client could not copy."""
-        metadata, withheld = self.metadata, self.visibility.withheld
-        if (table := metadata.table(name)) is None:
+    def _take_over_rows(self, old_name: str, name: str) -> None:
+        metadata, table = self.metadata, self.metadata.table(name)
+        if table is None:
             return
-        for row in withheld.rows_of(dropped_name(name)):
-            record = metadata.conflict(withheld.conflict_of(*row) or 0)
-            key, values = row[1], withheld.stored_values(*row) or {}
-            is_same_key = list(map(fold, record.key)) == list(map(fold, table.key_names))
-            if not is_same_key or table.read(metadata.execute, key) is not None:
-                continue
-            if lost := {it: value for it, value in values.items() if it not in table.spelling}:
-                reason = "the column was dropped while the row was withheld"
-                metadata.keep_loss(table.table.name, table.named_key(key), lost, 0, reason)
-            values = table.with_defaults(values)
+        for key, values in self._carry_over.rows(old_name, table):
             stamp = self.publish(InsertRow(name, key, values, is_pinned=True))
             metadata.save_instances(name, key, [Instance(stamp, pinned_before=stamp + 1)])
-            withheld.take_over(table, key)
+            self.visibility.withheld.take_over(table, key, values)
             self.visibility.take_out(table, key, values)
 
     # For the requests of links.

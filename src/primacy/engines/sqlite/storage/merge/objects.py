@@ -10,7 +10,12 @@ import apsw
 
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable, SchemaObject, objects_of
-from primacy.engines.sqlite.storage.merge.definitions import fold, index_terms, normalized
+from primacy.engines.sqlite.storage.merge.definitions import (
+    check_definition,
+    fold,
+    index_terms,
+    normalized,
+)
 from primacy.engines.sqlite.storage.merge.messages import Define, Key, Message
 from primacy.engines.sqlite.storage.merge.metadata import SETTINGS, Metadata
 from primacy.engines.sqlite.storage.merge.stamps import has_seen
@@ -82,10 +87,10 @@ class Objects:
 
     def _make_room(self, table: LinkedTable, sql: str) -> None:
         """Take out the rows that keep an index from being created, to be decided afterwards."""
+        check_definition(self._metadata.connection, sql)  # A function may be missing here.
         execute, (terms, condition) = self._metadata.execute, index_terms(sql)
         source = f"FROM {quoted(table.name)} WHERE ({condition})"
         evaluate = f"SELECT {', '.join(f'typeof({each})' for each in terms)} {source}"
-        execute(f"{evaluate} LIMIT 0").fetchall()  # Raises if a function is missing at this site.
         invalid = []
         if not self._succeeds(f"SELECT count(*) FROM (SELECT DISTINCT * FROM ({evaluate}))", ()):
             keys = self._metadata.connection.execute(

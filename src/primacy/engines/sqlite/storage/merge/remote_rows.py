@@ -89,7 +89,7 @@ class RemoteRows:
         state = self._load(table, key)
         if not state.instances:
             if insert.is_pinned:
-                self._withheld.take_over(table, key)
+                self._withheld.take_over(table, key, values)
             self._visibility.take_out(table, key, values)
             return instances
         state.insert(instances[0], values)

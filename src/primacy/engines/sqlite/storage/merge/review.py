@@ -15,10 +15,8 @@ from primacy.engines.sqlite.storage.merge.definitions import fold
 from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
 from primacy.engines.sqlite.storage.merge.messages import Key, NotRestorable, Values
 from primacy.engines.sqlite.storage.merge.metadata import Metadata
-from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS
+from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS, is_collision
 from primacy.errors import Rejected
-
-_CHANGE = "Give it other values with --set COLUMN=VALUE, or change the row that is in its way."
 
 
 def restore(writer: LinkedWriter, conflict: int, changes: Values) -> int:
@@ -109,7 +107,8 @@ def _put_back(
         metadata.execute(table.insert_new, (*key, *(old | changes).values()))
     except ROW_ERRORS as error:
         problem = error.what if isinstance(error, Rejected) else str(error)
-        raise _refused(problem, _CHANGE) from error
+        other = ", or change the row that is in its way" if is_collision(error) else ""
+        raise _refused(problem, f"Change its values with --set COLUMN=VALUE{other}.") from error
     new = table.read(metadata.execute, key) or {}
     if (parent := visibility.withheld_parent(table, key, new)) is not None:
         conflict = visibility.withheld.conflict_of(*parent)

@@ -33,12 +33,14 @@ from primacy.engines.sqlite.storage.merge.messages import (
 from primacy.engines.sqlite.storage.merge.metadata import SETTINGS, VERSIONS, Metadata, PastRename
 from primacy.engines.sqlite.storage.merge.objects import Objects
 from primacy.engines.sqlite.storage.merge.renames import COPY_AGAIN, Renames
+from primacy.engines.sqlite.storage.merge.rows import RowState
+from primacy.engines.sqlite.storage.merge.stamps import has_seen
 from primacy.engines.sqlite.storage.merge.translation import Renaming, translated_column
 from primacy.engines.sqlite.storage.merge.visibility import Visibility
 from primacy.engines.sqlite.storage.schema import OWN, Schema
 from primacy.errors import Rejected
 
-_DROPPED = "a table or column that it needs was dropped or rebuilt"
+_DROPPED = "its table, or a column that it needs, was dropped or rebuilt"
 
 _FORMER_RULE = "former rule"
 """The kind of setting that keeps the rules of a dropped table."""
@@ -243,11 +245,25 @@ class SchemaChanges:
     def _rename_table(self, table: LinkedTable, new: str | None, message: Message) -> None:
         if new is None:
             self._objects.discard_users(table.name, Renaming(None), message)
+            self._keep_unseen_rows(table, message)
             self._define(f"DROP TABLE {quoted(table.name)}")
         else:
             self._objects.free_name(fold(new))
             self._objects.alter(f"ALTER TABLE {quoted(table.name)} RENAME TO {quoted(new)}")
         self.record(Rename(table.name, None, new), message.stamp, table.table.sql)
+
+    def _keep_unseen_rows(self, table: LinkedTable, message: Message) -> None:
+        """Record the rows that were written without the knowledge of the site that drops them."""
+        metadata = self._metadata
+        for key in metadata.keys_of(table.name) if message.seen != metadata.positions else ():
+            state = RowState(metadata.read_instances(table.name, key), {})
+            inserts = (
+                it.inserted for it in state.instances if not has_seen(message.seen, it.inserted)
+            )
+            stamp = max(inserts, default=0) or state.unseen_update(message.seen)
+            if stamp and (values := table.read(metadata.execute, key)) is not None:
+                lost = table.spelled(values)
+                metadata.keep_loss(table.table.name, table.named_key(key), lost, stamp, _DROPPED)
 
     def _rename_column(
         self, table: LinkedTable, old: str, new: str | None, message: Message

@@ -12,7 +12,12 @@ from typing import NamedTuple
 import apsw
 
 from primacy.engines.sqlite.storage.images import quoted
-from primacy.engines.sqlite.storage.merge.definitions import fold, normalized, tokens_of
+from primacy.engines.sqlite.storage.merge.definitions import (
+    check_definition,
+    fold,
+    normalized,
+    tokens_of,
+)
 from primacy.engines.sqlite.storage.schema import OWN
 
 _DROPPED, _INTERIM = f"{OWN}dropped", f"{OWN}interim"
@@ -39,6 +44,7 @@ def translated(
         _imitate(connection, scratch, words, renamings)
         before = scratch.execute("SELECT max(rowid) FROM sqlite_schema").get
         try:
+            check_definition(scratch, sql)
             scratch.execute(sql)
             _rename(scratch, {it: renamings[it] for it in renamings.keys() & words})
         except apsw.SQLError as error:
@@ -82,13 +88,13 @@ def _imitate(
             scratch.create_scalar_function(name, lambda *_: None, deterministic=True)
     kinds = "SELECT name, type FROM sqlite_schema WHERE type IN ('table', 'view')"
     existing = {fold(name): kind for name, kind in connection.execute(kinds)}
-    own_name = {"view": words[2], "index": words[2], "unique": words[3]}.get(words[1])
+    own_name = words[2:3] if words[1:2] == ["view"] else []
     for name in set(words):
         if name in renamings:
             if renamings[name].name is not None:
                 columns = ", ".join(map(quoted, renamings[name].columns))
                 scratch.execute(f"CREATE TABLE {quoted(name)}({columns})")
-        elif name in existing and name != own_name:
+        elif name in existing and name not in own_name:
             _imitate_one(connection, scratch, name, existing[name])
 
 

@@ -27,8 +27,7 @@ from primacy.errors import Rejected
 ROW_ERRORS = (apsw.ConstraintError, apsw.SQLError, apsw.TooBigError, Rejected)
 """What storing a row can raise because of its values. SQL functions raise `Rejected`."""
 
-_UNDECIDED = Verdict("", "")
-_PINNED = Verdict("", "what kept it out has been changed or deleted since")
+_PINNED = Verdict("", "it waits to be restored, although what kept it out is gone")
 
 _Order = tuple[int, int, list[tuple[bool, bool, Cell]], RowId]
 
@@ -38,6 +37,8 @@ class _Later(NamedTuple):
 
     key: Key
     values: Values
+    verdict: Verdict
+    """On the earlier row, if that is pinned."""
 
 
 def is_collision(error: Exception) -> bool:
@@ -75,7 +76,7 @@ class Visibility:
         self._execute(table.delete, key)
         if self._metadata.connection.changes():
             self._taken_out.add((table.name, key))
-        self.withheld.put(table, key, values, _UNDECIDED)
+        self.withheld.put(table, key, values, None)
         self.due.add((table.name, key))
         self.due.update(self.withheld.dependents(table.name, key))
 
@@ -103,14 +104,14 @@ class Visibility:
         would return is therefore pinned instead.
         """
         for table, key, values in self._candidates():
-            verdict = self._barred(table, key, values) or self._probe(table, key, values)
-            if verdict is None:
+            found = self._barred(table, key, values) or self._probe(table, key, values)
+            if not isinstance(found, Verdict):
                 instances = self._metadata.take_instances(table.name, key)
                 operation = PinRow(table.name, key, last_write(instances) + 1)
                 pin(instances, operation.before)
                 self._metadata.save_instances(table.name, key, instances)
                 yield operation
-            self._keep_out(table, key, values, verdict or self._pinned(table, key))
+            self._keep_out(table, key, values, self._verdict_from(found, table, key))
         self._taken_out.clear()
 
     def note_return(self, table: LinkedTable, key: Key) -> None:
@@ -156,7 +157,9 @@ class Visibility:
                 yield table, key, values
                 continue
             values = table.read(self._execute, key)
-            if values is not None and self._barred(table, key, values):
+            if values is not None and (
+                self.withheld_parent(table, key, values) or self._is_pinned(table, key)
+            ):
                 self.take_out(table, key, values)
 
     def _barred(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
@@ -164,12 +167,19 @@ class Visibility:
         if (parent := self.withheld_parent(table, key, values)) is not None:
             reason = f"it refers to a withheld row of {parent[0]}"
             return Verdict("withheld_parent", reason, parent, self._writer_of(table, key))
-        if is_pinned(self._metadata.read_instances(table.name, key)):
-            return self._pinned(table, key)
+        if self._is_pinned(table, key):  # The probe finds what a restore would run into.
+            return self._verdict_from(self._probe(table, key, values), table, key)
         return None
 
-    def _pinned(self, table: LinkedTable, key: Key) -> Verdict:
-        return _PINNED._replace(losing_site=self._writer_of(table, key))
+    def _is_pinned(self, table: LinkedTable, key: Key) -> bool:
+        return is_pinned(self._metadata.read_instances(table.name, key))
+
+    def _verdict_from(
+        self, found: Verdict | _Later | None, table: LinkedTable, key: Key
+    ) -> Verdict:
+        if isinstance(found, _Later):
+            return found.verdict
+        return found or _PINNED._replace(losing_site=self._writer_of(table, key))
 
     def _admit(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
         """Insert a row, in place of any later rows with which it collides."""
@@ -177,8 +187,8 @@ class Visibility:
             self.take_out(table, found.key, found.values)
         return found
 
-    def _probe(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
-        """Find out whether a row is still kept out, without changing its table."""
+    def _probe(self, table: LinkedTable, key: Key, values: Values) -> Verdict | _Later | None:
+        """Find out what would keep a row out, without changing its table."""
         capture = self._metadata.recording.capture
         if capture.problem is not None:
             raise capture.problem
@@ -188,7 +198,7 @@ class Visibility:
         self._execute("ROLLBACK TO _primacy_v")
         self._execute("RELEASE _primacy_v")
         capture.cut(mark)
-        return None if isinstance(found, _Later) else found
+        return found
 
     def _insert(self, table: LinkedTable, key: Key, values: Values) -> Verdict | _Later | None:
         cells = (*key, *values.values())
@@ -202,13 +212,13 @@ class Visibility:
             return None
         (other,) = self._execute(table.find_collision, cells).fetchall()
         theirs = table.read(self._execute, other) or {}
-        if self._order((table.name, key)) < self._order((table.name, other)):
-            return _Later(other, theirs)
         named = {fold(each) for each in reason.partition(": ")[2].split(", ")}
         columns = [each for each in values if f"{table.name}.{each}" in named]
         sites = (self._writer_of(table, each, columns) for each in (key, other))
         winning = table.spelled(table.whole(other, theirs))
-        return Verdict("unique", reason, (table.name, other), next(sites), next(sites), winning)
+        verdict = Verdict("unique", reason, (table.name, other), next(sites), next(sites), winning)
+        is_earlier = self._order((table.name, key)) < self._order((table.name, other))
+        return _Later(other, theirs, verdict) if is_earlier else verdict
 
     def _writer_of(self, table: LinkedTable, key: Key, columns: Sequence[str] = ()) -> str:
         """The site that last wrote one of these columns or, without them, the row."""

@@ -50,6 +50,8 @@ class WithheldRows:
         """Sites that were linked by release 0.2.0 do not have it yet."""
         if not self._metadata.has_withheld_table:
             self._metadata.require_level()
+            if self._metadata.recording.schema.has_counters:
+                self._metadata.recording.note_counters()
             self._define(_DEFINITION)
 
     def conflict_of(self, name: str, key: Key) -> int | None:
@@ -85,8 +87,8 @@ class WithheldRows:
         values = self.stored_values(table.name, key)
         return None if values is None else table.with_defaults(values)
 
-    def put(self, table: LinkedTable, key: Key, values: Values, verdict: Verdict) -> None:
-        """Store or update a row that is not in its table."""
+    def put(self, table: LinkedTable, key: Key, values: Values, verdict: Verdict | None) -> None:
+        """Store or update a row that is not in its table. Without a verdict it is undecided."""
         self.create_table()
         metadata = self._metadata
         if (conflict := self.conflict_of(table.name, key)) is None:
@@ -95,11 +97,11 @@ class WithheldRows:
             record = metadata.conflict(conflict)
         record.table, record.key = table.table.name, table.named_key(key)
         record.losing, record.is_withheld = table.spelled(values), True
-        record.kind, record.reason = verdict.kind or record.kind, verdict.reason
-        record.losing_site = verdict.losing_site or record.losing_site
-        record.winning_site, record.winning = verdict.winning_site, verdict.winning
+        cause: tuple[str | None, bytes | None] = None, None
+        if verdict is not None:
+            _describe(record, verdict)
+            cause = (verdict.cause[0], encode(verdict.cause[1])) if verdict.cause else cause
         metadata.keep_conflict(record)
-        cause = (verdict.cause[0], encode(verdict.cause[1])) if verdict.cause else (None, None)
         self._execute(_SAVE, (record.id, table.name, encode(key), *cause))
         metadata.withholding.add(table.name)
 
@@ -133,12 +135,18 @@ class WithheldRows:
         )
         self._metadata.withholding.add(new)
 
-    def take_over(self, table: LinkedTable, key: Key) -> None:
+    def take_over(self, table: LinkedTable, key: Key, new: Values) -> None:
         """Let a row that is carried over into a rebuilt table continue under its old record."""
-        if (conflict := self.conflict_of(dropped_name(table.name), key)) is not None:
-            update = f"UPDATE {WITHHELD} SET tbl = ? WHERE conflict = ?"
-            self._execute(update, (table.name, conflict))
-            self._metadata.withholding.add(table.name)
+        metadata, former = self._metadata, dropped_name(table.name)
+        if (old := self.stored_values(former, key)) is None:
+            return
+        kept = [None, *new.values()]
+        if lost := {it: cell for it, cell in old.items() if it not in new and cell not in kept}:
+            reason = "the column was dropped while the row was withheld"
+            metadata.keep_loss(table.table.name, table.named_key(key), lost, 0, reason)
+        update = f"UPDATE {WITHHELD} SET tbl = ? WHERE conflict = ?"
+        self._execute(update, (table.name, self.conflict_of(former, key)))
+        metadata.withholding.add(table.name)
 
     def rename_column(self, name: str, old: str, new: str | None) -> None:
         for row in self.rows_of(name):
@@ -146,6 +154,16 @@ class WithheldRows:
             renamed = ((new if fold(it) == old else it, cell) for it, cell in record.losing.items())
             record.losing = {column: value for column, value in renamed if column is not None}
             self._metadata.keep_conflict(record)
+
+
+def _describe(record: ConflictRecord, verdict: Verdict) -> None:
+    """The sites stay as they were first found, because a rebuild writes all rows again."""
+    record.kind, record.reason = verdict.kind or record.kind, verdict.reason
+    record.losing_site = record.losing_site or verdict.losing_site
+    before, after = record.winning or {}, verdict.winning or {}
+    if any(before.get(name) != after.get(name) for name in record.key):
+        record.winning_site = verdict.winning_site
+    record.winning = verdict.winning
 
 
 def dropped_name(name: str) -> str:
