@@ -1,0 +1,18 @@
+"""One short seed of the administrator soak, over actions that used to stop a cluster for good."""
+
+import random
+
+import pytest
+from tests.integration.administrator import soak
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
+
+SEED = 1
+ACTIONS = ["lock-heartbeat", "drop-schema", "reports-on-replicas"]
+
+
+def test_a_short_seed():
+    rng = random.Random(SEED)
+    with soak.administered("postgresql", SEED) as admin:
+        for name in rng.sample(ACTIONS, len(ACTIONS)):
+            soak.play(admin, f"{name}+crash", dwell_s=1.0)
