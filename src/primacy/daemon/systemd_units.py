@@ -78,7 +78,7 @@ Environment={_quoted(f"PYTHONPATH={placed.sources}")}
 Restart=always
 RestartSec=100ms
 KillMode=process
-TimeoutStopSec=1h
+TimeoutStopSec=3600
 OOMPolicy=continue
 OOMScoreAdjust=-600
 LimitNOFILE=65535

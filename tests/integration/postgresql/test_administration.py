@@ -248,6 +248,10 @@ def test_settings_of_alter_system_that_stop_clients_are_undone_or_named(cluster)
     assert command(cluster, "status").returncode == 1
     admin(cluster, primary, remedy)
     admin(cluster, primary, "SELECT pg_reload_conf()")
+    admin(cluster, primary, "ALTER ROLE ALL SET session_preload_libraries = 'absent'")
+    remedy = "ALTER ROLE ALL RESET session_preload_libraries"
+    eventually(lambda: remedy in findings(cluster))
+    query(superuser_url(cluster, primary), remedy, options="-c session_preload_libraries=")
     assert write_is_replicated(cluster)
 
 

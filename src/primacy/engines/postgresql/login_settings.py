@@ -1,4 +1,4 @@
-"""Checks the server-wide settings that stop clients but not the agent, which overrides them."""
+"""Checks the settings that stop clients but not the agent, which overrides them."""
 
 import asyncio
 import re
@@ -6,11 +6,16 @@ import re
 from primacy.engines.postgresql.config_file import overrides, reset_overrides
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.notices import listed
+from primacy.engines.postgresql.risks import DEFAULTS
 from primacy.engines.postgresql.server import Server
 from primacy.errors import Unavailable
 from primacy.model import Finding
 
 _LIBRARIES = ("session_preload_libraries", "local_preload_libraries")
+_LIBRARY_DEFAULTS = f"""
+SELECT json_agg(json_build_array(statement, setting)) FROM ({DEFAULTS}) defaults
+WHERE setting ~ '^(session|local)_preload_libraries='
+"""
 _READ_ONLY = "default_transaction_read_only"
 _APPLY_PREVIOUS = "Remove it from postgresql.settings, and restart the agent."
 
@@ -45,7 +50,17 @@ async def check_login_settings(server: Server) -> list[Finding]:
                 is_problem=server.role.is_primary,
             )
         )
-    return found
+    return found + (await _of_role_defaults(server) if server.role.is_primary else [])
+
+
+async def _of_role_defaults(server: Server) -> list[Finding]:
+    for statement, setting in await server.sql.value(_LIBRARY_DEFAULTS) or ():
+        name, _, libraries = setting.partition("=")
+        if error := await _load_error(server, name, libraries):
+            message = f"a default for {name} prevents logins: {error}"
+            remedy = f"Log in with PGOPTIONS='-c {name}=' and run: {statement} RESET {name}"
+            return [Finding("database", "critical", message, remedy, is_problem=True)]
+    return []
 
 
 async def _load_error(server: Server, name: str, libraries: str) -> str:

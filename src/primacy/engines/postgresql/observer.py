@@ -1,5 +1,6 @@
 """Turns samples of a PostgreSQL server into the observations that the planner reads."""
 
+import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
@@ -61,6 +62,8 @@ class Observer:
         findings = (*seen.findings, *server.notices.current())
         if server.start_error:
             remedy = "Remove the cause. After a change of settings, apply the previous file."
+            if re.search(r'directory "/.*" does not exist', server.start_error):
+                remedy = "A tablespace needs that directory. Create it for the server's user."
             findings += (
                 Finding("database", "critical", server.start_error, remedy, is_problem=True),
             )

@@ -14,13 +14,17 @@ from primacy.model import Finding
 
 DATABASES_EXAMINED_MAX = 20
 
-WEAK_DEFAULTS = """
+DEFAULTS = """
 SELECT 'ALTER ' || CASE
   WHEN setrole = 0 AND setdatabase <> 0 THEN format('DATABASE %I', datname)
   ELSE 'ROLE ' || coalesce(quote_ident(rolname), 'ALL')
-    || coalesce(' IN DATABASE ' || quote_ident(datname), '') END
+    || coalesce(' IN DATABASE ' || quote_ident(datname), '') END AS statement, setting
 FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase
 LEFT JOIN pg_authid r ON r.oid = setrole, unnest(setconfig) setting
+"""
+"""Each default of a role or database, with the beginning of a statement that changes it."""
+WEAK_DEFAULTS = f"""
+SELECT statement FROM ({DEFAULTS}) defaults
 WHERE setting ~* '^synchronous_commit=(?!(on|true|yes|1|remote_apply)$)'
 """
 TABLESPACES = "SELECT spcname::text FROM pg_tablespace WHERE spcname !~ '^pg_'"
