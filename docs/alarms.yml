@@ -297,3 +297,12 @@ groups:
         annotations:
           summary: "the link from {{ $labels.link }} is more than a minute behind"
           runbook: docs/runbooks/PrimacyLinkLags.md
+      - alert: PrimacyRowsWithheld
+        expr: >-
+          primacy_site_withheld_rows > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "rows are withheld after a conflict between sites"
+          runbook: docs/runbooks/PrimacyRowsWithheld.md

@@ -372,6 +372,7 @@ def _of_links(make: _Maker, site: SiteStatus) -> Iterator[Metric]:
         [((each.name,), each.applied) for each in site.links],
     )
     yield make.gauge("site_conflicts", "Conflicts recorded at this site.", site.conflicts)
+    yield make.gauge("site_withheld_rows", "Rows withheld after a conflict.", site.withheld)
 
 
 def _of_history(make: _Maker, history: Sequence[HistoryRecord]) -> Iterator[Metric]:

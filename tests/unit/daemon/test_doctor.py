@@ -52,6 +52,7 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=N
     files = {
         B: ConfigSeen(node=B, file="new", version=1, **snapshot.pop("file", {"running": "new"}))
     }
+    withheld_rows = snapshot.pop("withheld_rows", 0)
     tree = {
         "cluster": {"name": "shop", "engine": "sqlite"},
         "tls": {"mode": "require"},
@@ -81,6 +82,7 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=N
         drills=[drill],
         links=[link],
         files=files,
+        withheld_rows=withheld_rows,
         backup=BackupState(current_at_s=archived_s, last_verified_s=verified_s),
     )
 
@@ -93,6 +95,7 @@ CASES = [
     ("", {"link": "standby"}),
     ("links", {"link": "stopped"}),
     ("links", {"link": "paused"}),
+    ("links", {"withheld_rows": 2}),
     ("availability", {"nodes": reports(error="duplicate key")}),
     ("availability lag", {"nodes": reports(lag_s=30)}),
     ("durability objectives", {"durability": ASYNCHRONOUS}),

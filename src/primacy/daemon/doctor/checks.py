@@ -210,6 +210,11 @@ def _links(evidence: Evidence) -> Iterator[Finding]:
             yield warning(message, f"Run `primacy link resume {each.name}`.")
         elif each.state not in ("running", "standby"):
             yield warning(message, remedy)
+    if evidence.withheld_rows:
+        yield warning(
+            f"{evidence.withheld_rows} row(s) are withheld after a conflict between sites",
+            "See `primacy conflicts list --withheld`, then restore or discard them.",
+        )
     yield ok(
         f"{len(links)} link(s) to other sites are working" if links else "the cluster has no links"
     )

@@ -34,6 +34,7 @@ class Evidence:
     archive_access: Sequence[NodeAccess] = ()
     files: Mapping[NodeId, ConfigSeen] = field(default_factory=dict)
     links: Sequence[LinkStatus] = ()
+    withheld_rows: int = 0
 
     @property
     def has_store(self) -> bool:
@@ -59,6 +60,7 @@ async def evidence_for(config: Config, store: Store, status: ClusterStatus) -> E
 async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence:
     items = (await store.range(VITALS_PREFIX, is_prefix=True)).items
     vitals = [decoded(Vitals, item.value) for item in items]
+    site = await site_status(store, status.read_at_s)
     return Evidence(
         config=config,
         status=status,
@@ -67,5 +69,6 @@ async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence
         backup=await read_state(store) if config.backup.url else None,
         archive_access=await read_access(store) if config.backup.url else (),
         files=await files_seen(store),
-        links=(await site_status(store, status.read_at_s)).links,
+        links=site.links,
+        withheld_rows=site.withheld or 0,
     )
