@@ -46,7 +46,7 @@ def test_keys_are_loaded_in_order_and_the_shard_map_is_set_aside(tmp_path):
         written.extend(put.key for put in request.then)
 
     run_blocking(load_keys(SimpleNamespace(config=config, node="a"), SimpleNamespace(txn=txn)))
-    assert written == ["z", "restored/sharding/map"]
+    assert written == ["cluster/features/level", "z", "restored/sharding/map"]
 
 
 def test_data_that_had_users_is_not_opened_to_the_network(tmp_path, monkeypatch, capsys):
