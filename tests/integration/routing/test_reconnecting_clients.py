@@ -48,9 +48,7 @@ def test_all_clients_are_served_at_their_first_attempt(engine, tls, monkeypatch)
     assert allow_open_files(2 * CLIENTS) >= 2 * CLIENTS
     settings = {engine: {"settings": {"max_connections": CLIENTS + 100}}}
     with (
-        primacy.local_cluster(
-            engine=engine, tls=tls or None, settings=settings, directory="/tmp/router-crowd"
-        ) as cluster,
+        primacy.local_cluster(engine=engine, tls=tls or None, settings=settings) as cluster,
         ExitStack() as connections,
         ThreadPoolExecutor(CLIENTS) as pool,
     ):
