@@ -68,7 +68,6 @@ VARIABLES = {
     "weak-syncs": {"sync_binlog": 0, "innodb_flush_log_at_trx_commit": 0, "sync_relay_log": 0},
     "sql-mode": {"sql_mode": "ANSI,NO_BACKSLASH_ESCAPES,TRADITIONAL,ONLY_FULL_GROUP_BY"},
     "session-defaults": {
-        "autocommit": 0,
         "sql_safe_updates": 1,
         "completion_type": "RELEASE",
         "lock_wait_timeout": 1,
@@ -156,6 +155,12 @@ def with_variables(variables):
     return run
 
 
+def no_autocommit(admin):
+    """The ledger rests, because its driver believes MySQL's greeting that autocommit is on."""
+    with admin.ledger.paused():
+        yield from with_variables({"autocommit": 0})(admin)
+
+
 def actions_of(engine):
     actions, (statements, variables) = Actions(), ONLY[engine]
     for name, each in (ON_PRIMARY | statements).items():
@@ -165,4 +170,5 @@ def actions_of(engine):
     for name, each in (VARIABLES | BLOCKING_VARIABLES | variables).items():
         blocks = name in BLOCKING_VARIABLES or name == "statement-timeout"
         actions.add(name, blocks_writes=blocks)(with_variables(each))
+    actions.add(blocks_writes=True)(no_autocommit)
     return actions

@@ -10,9 +10,11 @@ from tests.integration.mariadb.conftest import STEADY, TIMING, A, B, C, run
 from tests.integration.mariadb.test_operator_mistakes import configure, warns
 
 from primacy.engines.api import ServerState
+from primacy.engines.mariadb import clone
+from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.log_retention import hold_log
 from primacy.engines.mariadb.seed import check_contents
-from primacy.errors import Conflict, Rejected
+from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import Epoch
 from primacy.runtime.features import FeatureGate, Level
 
@@ -213,3 +215,71 @@ def test_accounts_are_restored_without_a_restart(trio):
             assert node.pid == pid
 
     run(story(), within_s=60)
+
+
+@pytest.mark.soak
+def test_copy_has_an_imported_tablespace_or_fails(trio, monkeypatch):
+    def import_table(connection):
+        folder = trio[A].settings.layout.data / "shop"
+        for each in (
+            *("CREATE DATABASE shop", "CREATE TABLE shop.old AS SELECT 7 AS n"),
+            *("CREATE TABLE shop.new LIKE shop.old", "ALTER TABLE shop.new DISCARD TABLESPACE"),
+            "FLUSH TABLES shop.old FOR EXPORT",
+        ):
+            rows(connection, each)
+        shutil.copy(folder / "old.ibd", folder / "new.ibd")
+        (folder / "new.ibd").chmod(0o666)
+        rows(connection, "UNLOCK TABLES")
+        rows(connection, "ALTER TABLE shop.new IMPORT TABLESPACE")
+
+    async def story():
+        async with trio:
+            await trio.start(A)
+            await trio.lead(A, 1, acks=0)
+            session = trio[A].session()
+            await session.run(import_table, within_s=60)
+            session.reset()
+            async with trio[A].engine.serve():
+                with monkeypatch.context() as older_server:
+                    older_server.setattr(clone, "make_checkpoint", lambda _: None)
+                    with pytest.raises(Unavailable, match=r"imported tablespace .*new\.ibd"):
+                        await trio[B].engine.clone(A, lambda _: None)
+                await trio[B].engine.clone(A, lambda _: None)
+            await trio[B].engine.start(as_primary=True)
+            assert await trio[B].number("SELECT n FROM shop.new") == 7
+
+    run(story())
+
+
+@pytest.mark.soak
+def test_replica_that_is_ahead_of_an_unready_primary_has_not_diverged(trio):
+    async def story():
+        async with trio:
+            await trio.up()
+            await trio[B].sql("STOP REPLICA SQL_THREAD")
+            await trio[A].app("INSERT INTO shop.t VALUES (1, 1)")
+            await trio.caught_up(A, C)
+            await trio[C].engine.seal(Epoch(2))
+            with pytest.raises(Unavailable, match="has not begun"):
+                await trio[C].engine.follow(B, Epoch(2), acknowledge=False)
+            assert not (await trio[C].engine.observe()).replication.is_diverged
+
+    run(story())
+
+
+@pytest.mark.soak
+def test_failing_init_connect_is_reported(trio):
+    async def story():
+        async with trio:
+            await trio.start(A)
+            await trio.lead(A, 1, acks=0)
+            await trio[A].sql("CREATE USER app IDENTIFIED BY 'app'")
+            await trio[A].sql("SET GLOBAL init_connect = 'selec'")
+            while not warns("init_connect fails")(await trio[A].engine.observe()):
+                with pytest.raises(PrimacyError):
+                    await trio[A].app("SELECT 1")
+                await asyncio.sleep(0.5)
+            await trio[A].sql("SET GLOBAL init_connect = ''")
+            await trio[A].until(lambda seen: not seen.findings)
+
+    run(story())

@@ -8,13 +8,14 @@ from pathlib import Path
 
 from primacy.daemon.adapters.mariadb import mariadb_settings
 from primacy.daemon.adoption.api import Finding
-from primacy.daemon.adoption.binlog import BinlogReplica, BinlogSource, connected
+from primacy.daemon.adoption.binlog import CHECK_S, BinlogReplica, BinlogSource, connected
 from primacy.engines.clone_wire import PIECE_BYTES
 from primacy.engines.mariadb.clone import BINLOG_INFO, backup_position, prepare_backup
 from primacy.engines.mariadb.config_file import ESCAPES
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.data_checks import obstacles, refuse
 from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.imported_tablespaces import DeletedFiles, make_checkpoint
 from primacy.engines.mariadb.observe import Upstream, read_upstream
 from primacy.engines.mariadb.programs import running
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -59,12 +60,18 @@ class MariaDbSource(BinlogSource):
         await prepare_backup(settings, incoming)
         await to_its_end(Directory(settings).hand_over, incoming)
 
+    def _make_checkpoint(self) -> None:
+        with connected(self.url, CHECK_S) as connection:
+            make_checkpoint(connection)
+
     async def _stream(self, settings: MariaDbSettings, report: Report) -> None:
         url, programs = self.url, settings.programs
         login = {"host": url.host, "port": url.port, "user": url.user, "password": url.password}
         login |= {"protocol": "tcp", "datadir": await to_its_end(self._local_directory)}
         if url.ca_file:
             login |= {"ssl-ca": url.ca_file, "ssl-verify-server-cert": 1}
+        await to_its_end(self._make_checkpoint)
+        deleted = DeletedFiles()
         escapes = str.maketrans(ESCAPES)
         lines = [f'{name}="{str(each).translate(escapes)}"\n' for name, each in login.items()]
         with tempfile.TemporaryDirectory(dir=settings.state_dir) as scratch:
@@ -76,13 +83,14 @@ class MariaDbSource(BinlogSource):
                 running([*read, f"--target-dir={scratch}"], has_output=True) as reader,
                 running(write, has_input=True) as writer,
             ):
-                done_bytes = 0
+                reader.on_lines, done_bytes = deleted.feed, 0
                 while piece := await reader.read(PIECE_BYTES):
                     await writer.write(piece)
                     done_bytes += len(piece)
                     report(f"copied {done_bytes >> 20} MB")
                 await reader.succeeded()
                 await writer.succeeded()
+        deleted.check(Path(str(login["datadir"])))
 
 
 class MariaDbReplica(BinlogReplica):

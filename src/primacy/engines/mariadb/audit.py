@@ -1,6 +1,7 @@
 """Reports lasting conditions of a running server that only an administrator can resolve."""
 
 import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -22,6 +23,8 @@ EVERY_S = 3.0
 SCAN_SHARE = 0.01
 """The share of the time that listing the tables may take, which matters if there are many."""
 BLOCKED_AFTER_S = 10.0
+FAILING_FOR_S = 60.0
+LOG_BYTES_MAX = 64 << 10
 
 
 class Audit:
@@ -36,6 +39,9 @@ class Audit:
         self._due_s = self._scan_due_s = float("-inf")
         self._applied = (0, 0.0)
         """The applied sequence, and when it was reached."""
+        self._log_bytes: int | None = None
+        self._failed = ("", float("-inf"))
+        """The value of `init_connect` that last failed, and when."""
         self._of_server: list[Finding] = []
         self._of_tables: list[Finding] = []
 
@@ -97,6 +103,7 @@ class Audit:
                 " clients of this replica",
                 "End the report or backup that holds the lock, or wait for it.",
             )
+        yield from self._of_init_connect(str(value(connection, "SELECT @@global.init_connect")))
         if read_identity(settings.layout.data) is None:
             yield from self._of_channels(connection)
         if settings.dialect.engine != "mysql":
@@ -114,6 +121,24 @@ class Audit:
                     "variables were set with SET PERSIST, but the next start ignores them",
                     f"Put them in [mysql.settings], and run `RESET PERSIST` on {settings.node}.",
                 )
+
+    def _of_init_connect(self, statements: str) -> Iterator[Finding]:
+        """Only the server's log says that the statements fail, since the agent is exempt."""
+        log, now_s = self._settings.layout.server_log, self._clock.now_s()
+        with suppress(OSError), log.open("rb") as file:
+            start, self._log_bytes = self._log_bytes, file.seek(0, os.SEEK_END)
+            if statements and start is not None:
+                file.seek(max(start, self._log_bytes - LOG_BYTES_MAX))
+                if b"init_connect command failed" in file.read(LOG_BYTES_MAX):
+                    self._failed = statements, now_s
+        if self._failed[0] == statements and now_s - self._failed[1] < FAILING_FOR_S:
+            yield Finding(
+                "database",
+                "critical",
+                "init_connect fails, so applications cannot connect",
+                f"Correct it, or run `SET GLOBAL init_connect = ''` on {self._settings.node}.",
+                is_problem=True,
+            )
 
     def _of_channels(self, connection: Connection) -> Iterator[Finding]:
         for row in rows(connection, self._settings.dialect.all_channels):

@@ -26,10 +26,11 @@ from primacy.engines.clone_transport import (
 from primacy.engines.mariadb.connection import Connection
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import parse_list
+from primacy.engines.mariadb.imported_tablespaces import DeletedFiles, make_checkpoint
 from primacy.engines.mariadb.programs import Program, running
 from primacy.engines.mariadb.replica import Receiver
 from primacy.engines.mariadb.rewind_checks import checksums_at_once
-from primacy.engines.mariadb.server import LocalServer, maintenance_session
+from primacy.engines.mariadb.server import LocalServer, maintenance_session, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
@@ -137,7 +138,11 @@ class CloneServer:
             f"--target-dir={self._settings.layout.guard}",
             *throttle,
         ]
+        with suppress(PrimacyError):  # It goes on if it takes long, and the copy is checked below.
+            await run_as_maintenance(self._settings, make_checkpoint)
+        deleted = DeletedFiles()
         async with running(argv, has_output=True) as backup:
+            backup.on_lines = deleted.feed
             await self._forward(backup, writer, nonce)
             code = await backup.ended()
             is_ok = code == 0 and backup.words.endswith(OK_WORDS)
@@ -147,6 +152,7 @@ class CloneServer:
                 raise Unavailable(
                     f"mariadb-backup failed: {words}", hint="The receiving node will try again."
                 )
+            deleted.check(self._settings.layout.data)
             await self._check_history()  # The copy may include an errant write made meanwhile.
         except PrimacyError as error:
             await end_stream(writer, words=words or error.what)

@@ -39,6 +39,7 @@ LOCK_WAIT_S = 86400
 _UNLIMITED = 2**64 - 1
 _SESSION = (
     f"sql_mode = 'STRICT_TRANS_TABLES', sql_select_limit = {_UNLIMITED}, sql_big_selects = 1,"
+    " autocommit = 1,"  # MySQL's greeting says that it is on even if the global default is off.
     " sql_safe_updates = 0, completion_type = 'NO_CHAIN', wait_timeout = 31536000,"
     f" lock_wait_timeout = {LOCK_WAIT_S}, innodb_lock_wait_timeout = 50"
 )

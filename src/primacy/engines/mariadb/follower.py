@@ -148,10 +148,10 @@ class Follower:
         self._check_own(primary, status)  # Nothing can be applied after an errant transaction.
         await self._receiver.settle()
         status = await self._server.exact_status()
-        has_epoch_row = status.position_of(status.applied_sequence).epoch == epoch
-        if not has_epoch_row:  # Otherwise its primary repairs them through the log.
+        if status.position_of(status.applied_sequence).epoch < epoch:
+            # Within an epoch, its primary repairs them through the log.
             await self._server.restore_tables(status)
-        theirs = await self._check(primary, status, has_epoch_row=has_epoch_row)
+        theirs = await self._check(primary, status, epoch)
         if source != primary:
             await self._check_relaying(source, status)
         await self._point(source, status, acknowledge=acknowledge)
@@ -235,14 +235,17 @@ class Follower:
         finally:
             session.reset()
 
-    async def _check(
-        self, primary: NodeId, status: Status, *, has_epoch_row: bool = False
-    ) -> History:
+    async def _check(self, primary: NodeId, status: Status, epoch: Epoch | None = None) -> History:
         self._check_own(primary, status)
         theirs = await self.history_of(primary)
-        if has_epoch_row:  # The logs are equal up to that row, whatever the primary's table says.
+        if status.position_of(status.applied_sequence).epoch == epoch:
+            # The logs are equal up to this epoch's row, whatever the primary's table says.
             theirs = replace(theirs, epochs=status.epochs)
         why = self._parting(status, theirs)
+        if why is not None and epoch is not None and theirs.begins(epoch) is None:
+            raise Unavailable(  # It may still be applying what this node has.
+                f"{primary} has not begun epoch {epoch} yet", hint="The node tries again."
+            )
         if why is not None:
             self.refusal = Refusal(primary, f"this log has diverged from {primary}'s: {why}")
             raise Conflict(self.refusal.why, hint="The node will be rewound or cloned.")

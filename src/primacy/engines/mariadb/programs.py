@@ -1,7 +1,7 @@
 """Runs the server's utility programs as child processes, and collects their error output."""
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from primacy.engines.process import SEARCH_PATH, program_path
@@ -55,6 +55,8 @@ class Program:
         self._name = name
         self._process = process
         self.pid = process.pid
+        self.on_lines: Callable[[str], None] = lambda _: None
+        """Receives the error output, in whole lines."""
         self._tail = b""
         self._has_said_all = asyncio.Event()
 
@@ -71,6 +73,8 @@ class Program:
     async def listen(self) -> None:
         stream = self._process.stderr
         while stream is not None and (chunk := await stream.read(1 << 14)):
+            begun = self._tail.rpartition(b"\n")[2]
+            self.on_lines((begun + chunk).rpartition(b"\n")[0].decode(errors="replace"))
             self._tail = (self._tail + chunk)[-WORDS_MAX:]
         self._has_said_all.set()
 

@@ -1,0 +1,50 @@
+"""Keeps `mariadb-backup` from leaving out a table that was loaded with IMPORT TABLESPACE.
+
+The redo log records the preceding DISCARD as a deletion, and nothing for the import. A backup that
+begins at an earlier checkpoint therefore deletes the file, and reports success.
+"""
+
+import re
+from pathlib import Path
+
+import pymysql
+
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.errors import code_of
+from primacy.errors import Unavailable
+
+_UNKNOWN_VARIABLE = 1193
+_TRACKED = re.compile(r'DDL tracking : (create|rename|delete) (\d+) (?:"[^"]*",)?"([^"]*)"')
+
+
+def make_checkpoint(connection: Connection) -> None:
+    """Call it before a backup. An older server cannot, and makes one when it sees fit."""
+    try:
+        rows(connection, "SET GLOBAL innodb_log_checkpoint_now = ON")
+    except pymysql.MySQLError as error:
+        if code_of(error) != _UNKNOWN_VARIABLE:
+            raise
+
+
+class DeletedFiles:
+    """Follows the messages of a backup."""
+
+    def __init__(self) -> None:
+        self._spaces: dict[str, str] = {}
+        self._deleted: set[str] = set()
+
+    def feed(self, messages: str) -> None:
+        for verb, space, name in _TRACKED.findall(messages):
+            if verb != "delete":
+                self._spaces[name] = space
+                self._deleted.discard(name)
+            elif self._spaces.pop(name, space) == space:
+                self._deleted.add(name)
+
+    def check(self, data: Path) -> None:
+        """Raise `Unavailable` if the backup deleted a file that the server has."""
+        if lost := sorted(name for name in self._deleted if (data / name).exists()):
+            raise Unavailable(
+                f"the copy lacks the imported tablespace {lost[0]}",
+                hint="A copy that begins after InnoDB's next checkpoint will have it.",
+            )
