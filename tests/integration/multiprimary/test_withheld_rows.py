@@ -1,4 +1,4 @@
-"""Withheld rows across a failover, a restore, and an upgrade from release 0.2.0."""
+"""Withheld rows across a failover, a restore, an upgrade from 0.2.0 and Django migrations."""
 
 import json
 import os
@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tests.integration.multiprimary.django_project import Project
 from tests.integration.multiprimary.sites import (
     DEADLINE_S,
     LONG_LEASE,
@@ -164,3 +165,51 @@ def test_older_site_that_missed_the_check_waits_for_its_upgrade(run, old_sites):
     run("up")
     verify(one)
     assert (rows(two, VALUES), len(withheld_ids(two))) == ([("b",)], 1)
+
+
+MODELS = """from django.db import models
+class {tag}(models.Model):
+    name = models.TextField(unique=True)
+class Order(models.Model):
+    main = models.ForeignKey({tag}, models.CASCADE, related_name="+")
+    tags = models.ManyToManyField({tag})
+"""
+MIGRATION = """from django.db import migrations, models
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_initial")]
+    operations = [
+        migrations.RenameModel("Tag", "Label"),
+        migrations.AddField("Order", "status", models.TextField(default="new")),
+    ]
+"""
+
+
+def test_withheld_rows_follow_django_migrations(tmp_path):
+    project, models = Project(tmp_path), tmp_path / "shop/models.py"
+    with (tmp_path / "shop/settings.py").open("a") as settings:
+        settings.write("INSTALLED_APPS += ['shop']\n")
+    models.write_text(MODELS.format(tag="Tag"))
+    with cluster("east") as east, cluster("west") as west:
+        command(east, "link", "add", "west", west.config_path)
+        project.manage(east, "makemigrations", "shop")
+        project.manage(east, "migrate")
+        verify(west)
+        command(west, "link", "pause")
+        create = (
+            "tag = Tag.objects.create(name='red'); Order.objects.create(main=tag).tags.add(tag)"
+        )
+        for site in (east, west):
+            project.run(site, f"from shop.models import *; {create}")
+        command(west, "link", "resume")
+        verify(west)
+
+        models.write_text(MODELS.format(tag="Label"))
+        (tmp_path / "shop/migrations/0002_label.py").write_text(MIGRATION)
+        project.manage(east, "migrate")
+        verify(west)
+        restore = ("conflicts", "restore", "--all", "--table", "shop_label", "--set", "name=rose")
+        assert command(west, *restore) == {"restored": 3, "withheld": 0}
+        verify(west)
+        joined = "shop_order AS o JOIN shop_order_tags ON o.id = order_id JOIN shop_label AS l"
+        query = f"SELECT name, status FROM {joined} ON l.id = label_id ORDER BY 1"
+        assert rows(east, query) == [("red", "new"), ("rose", "new")]
