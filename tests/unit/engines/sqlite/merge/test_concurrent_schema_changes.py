@@ -72,6 +72,11 @@ def test_object_is_discarded_and_recorded(merge, first, second):
         ("DROP TABLE t", "CREATE VIEW x AS SELECT id, t FROM u", "t from u"),
         ("ALTER TABLE t RENAME v TO z", "CREATE VIEW x AS SELECT * FROM absent", "from absent"),
         ("CREATE INDEX x ON t(v)", "CREATE VIEW x AS SELECT 1", "select 1"),
+        (
+            "CREATE VIEW x AS SELECT 1; ALTER TABLE t RENAME v TO z",
+            "CREATE UNIQUE INDEX x ON t(v)",
+            "on t ( z )",
+        ),
     ],
 )
 def test_object_follows_a_rename_or_is_unaffected(merge, first, second, expected):

@@ -88,7 +88,8 @@ def _imitate(
             scratch.create_scalar_function(name, lambda *_: None, deterministic=True)
     kinds = "SELECT name, type FROM sqlite_schema WHERE type IN ('table', 'view')"
     existing = {fold(name): kind for name, kind in connection.execute(kinds)}
-    own_name = words[2:3] if words[1:2] == ["view"] else []
+    head = [each for each in words[:4] if each != "unique"]
+    own_name = [] if head[1:2] == ["trigger"] else head[2:3]  # It may replace a view of that name.
     for name in set(words):
         if name in renamings:
             if renamings[name].name is not None:
