@@ -9,6 +9,8 @@ import signal
 from collections.abc import Collection
 from contextlib import suppress
 
+import psycopg
+
 from primacy.engines.postgresql import catalog, slots
 from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, write_owned
 from primacy.engines.postgresql.connection import QUERY_S
@@ -167,9 +169,15 @@ class Primary:
             has_table = self._server.has_heartbeat_table and self._sql.database == DATABASES[0]
             try:
                 lsn = await self._beat(level, has_table=has_table)
-            except Unavailable:
+                self._server.heartbeat_error = "" if has_table else self._server.heartbeat_error
+            except Unavailable as error:
                 if not has_table or self._is_closing:
                     raise
+                cause = error.__cause__  # Locks, timeouts and lost connections are operational.
+                if isinstance(cause, psycopg.Error) and not isinstance(
+                    cause, psycopg.OperationalError
+                ):
+                    self._server.heartbeat_error = cause.diag.message_primary or error.what
                 self._server.has_heartbeat_table = False  # Until upkeep has looked at it.
                 lsn = await self._beat(level, has_table=False)
             self.heartbeat = lsn

@@ -100,13 +100,13 @@ class Repairs:
         if state == "missing" and not await self._sql.value(_IS_LOADING):
             await self._sql.value("; ".join(catalog.CREATE_HEARTBEAT))
             self._notices.add("primacy.heartbeat was dropped, and is created again", _LEAVE)
-        elif state == "present":
+        elif state == "present" and not self._server.heartbeat_error:
             try:
                 await self._sql.value(_ADD_ROW)
             except Unavailable as error:
                 if "lock timeout" not in error.what:
                     raise
-        elif state == "altered":
+        if state == "altered" or (state == "present" and self._server.heartbeat_error):
             remedy = "In the database postgres, run: DROP SCHEMA primacy CASCADE"
             return [Finding("database", "warning", "primacy.heartbeat was altered", remedy)]
         return []

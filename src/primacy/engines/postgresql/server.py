@@ -95,6 +95,8 @@ class Server:
         """The last sample failed because the server refused all of the agent's logins."""
         self.has_handed_over = False
         self.has_heartbeat_table = True
+        self.heartbeat_error = ""
+        """Why that table cannot be updated, other than for a lock."""
         self.start_error = ""
         """Why the last start failed, if a new copy of the data would not help."""
         self.settings_error = ""
