@@ -25,6 +25,7 @@ from primacy.engines.mariadb.connection import (
 from primacy.engines.mariadb.directory import FORMAT_VARIABLES
 from primacy.engines.mariadb.errors import translated
 from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.imported_tablespaces import DeletedFiles, make_checkpoint
 from primacy.engines.mariadb.logs import binary_logs
 from primacy.engines.mariadb.observe import EpochRow, Status, read_status
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -139,7 +140,10 @@ class MariaDbBackupSource:
             f"--target-dir={options.parent}",
             f"--tmpdir={options.parent}",
         ]
-        output = run_tool(argv, scratch, sink=out)
+        make_checkpoint(sql)
+        output, deleted = run_tool(argv, scratch, sink=out), DeletedFiles()
+        deleted.feed(output)
+        deleted.check(layout.data)
         if not (found := _BACKUP_END.search(output)):
             raise Unavailable(
                 "mariadb-backup did not report its position",
