@@ -113,6 +113,39 @@ def test_nested_blocks_on_an_open_store_raise_conflict(monkeypatch):
     asyncio.run(scenario())
 
 
+def test_nested_read_behind_a_writer_raises_conflict(monkeypatch):
+    monkeypatch.setattr("primacy.coordination.recipes.shared_locks.NESTED_WAIT_S", 0)
+
+    async def scenario():
+        store = MemoryStore(CLOCK)
+        lock = recipes.ReadWriteLock(store, "job")
+
+        async def write():
+            async with lock.write():
+                pass
+
+        async with asyncio.timeout(20), asyncio.TaskGroup() as tasks, lock.read():
+            tasks.create_task(write())
+            while len((await store.range("", is_prefix=True)).items) < 2:
+                await asyncio.sleep(0)
+            with pytest.raises(Conflict, match="already holds"):
+                async with lock.read():
+                    pytest.fail("overtook the writer")
+
+    asyncio.run(scenario())
+
+
+def test_idempotent_action_returns_bytes_or_none():
+    once = recipes.IdempotencyStore(MemoryStore(CLOCK), "x")
+
+    async def scenario():
+        assert [await once.run("a", lambda: asyncio.sleep(0)) for _ in range(2)] == [b"", b""]
+        with pytest.raises(OutcomeUnknown, match="ran, but its result is str"):
+            await once.run("b", lambda: asyncio.sleep(0, "text"))
+
+    asyncio.run(scenario())
+
+
 def runs_of(action):
     """Return how often an action runs in two calls with one key."""
 

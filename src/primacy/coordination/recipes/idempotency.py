@@ -8,6 +8,7 @@ import hashlib
 import inspect
 import traceback
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import msgspec
 
@@ -48,7 +49,7 @@ class IdempotencyStore:
         self._prefix = line_prefix("idempotency", name)
 
     async def run(
-        self, key: str, action: Callable[[], Awaitable[bytes]], *, request: bytes = b""
+        self, key: str, action: Callable[[], Awaitable[bytes | None]], *, request: bytes = b""
     ) -> bytes:
         """Return the remembered result for `key`, or run `action` and remember its result.
 
@@ -73,7 +74,8 @@ class IdempotencyStore:
                 if not _comes_from_primacy(error):
                     await held.write(Delete(record_key))
                 raise
-            finished = self._put(record_key, self._keep_s, digest, bytes(memoryview(result)))
+            result = _as_bytes(key, result)
+            finished = self._put(record_key, self._keep_s, digest, result)
             try:
                 await held.write(finished)
             except Rejected as error:  # The caller would take this to mean that nothing happened.
@@ -109,6 +111,16 @@ class IdempotencyStore:
             batch = expired[start : start + PURGE_BATCH]
             guards = tuple(unchanged(item.key, item.mod) for item in batch)
             await store.txn(Txn(guards, tuple(Delete(item.key) for item in batch)))
+
+
+def _as_bytes(key: str, result: Any) -> bytes:
+    try:
+        return b"" if result is None else bytes(memoryview(result))
+    except TypeError as error:
+        raise OutcomeUnknown(
+            f"the action of {key!r} ran, but its result is {type(result).__name__}",
+            hint="Return bytes or None. forget() allows another attempt.",
+        ) from error
 
 
 def _comes_from_primacy(error: Exception) -> bool:

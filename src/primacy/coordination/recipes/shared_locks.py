@@ -38,7 +38,8 @@ async def in_turn(
                 earlier = [each for each in items.values() if each.create < held.token]
                 if may_enter([each.value for each in earlier]):
                     break
-                if not may_enter([each.value for each in earlier if _TASKS.get(each.key) is task]):
+                own = [each.value for each in earlier if _TASKS.get(each.key) is task]
+                if not may_enter(own) or (own and value == b"read"):  # The writer waits for `own`.
                     await CLOCK.sleep(NESTED_WAIT_S)
                     raise AlreadyHeld(
                         f"this task already holds {prefix}", hint="It is not reentrant."
