@@ -5,22 +5,26 @@ killed or suspended instead, this process does. See docs/protocols/guard.md.
 """
 
 import asyncio
+import io
 import json
 import math
 import os
+import re
+import select
 import shutil
 import socket
 import subprocess
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import redirect_stderr, suppress
+from itertools import takewhile
 from pathlib import Path
 from signal import SIGCONT, SIGKILL
 from typing import Any
 
 import primacy
-from primacy.cli.format import complain
-from primacy.cli.signals import has_terminal
+from primacy.cli.format import Json, complain, complain_json
+from primacy.cli.terminal import has_terminal, save_terminal
 from primacy.clock import SystemClock
 from primacy.engines.guardchild import become_subreaper
 from primacy.engines.guardcommand import IS_LINUX, LOOK_S
@@ -71,6 +75,7 @@ class Command:
         `variables` change its environment. Returns only when all of its processes have exited, and
         a cancellation stops them before it propagates.
         """
+        restore_terminal = save_terminal()
         channel, guard = self._start_guard()
         _RUNNING.add(self)
         task = asyncio.get_running_loop().create_task(self._supervise(channel, guard, variables))
@@ -86,7 +91,8 @@ class Command:
             _RUNNING.discard(self)
             self._channel = None
             channel.close()
-        code = task.result()
+        if (code := task.result()) is None or code < 0:
+            restore_terminal()
         if cancelled is not None:
             raise cancelled
         return code if code is None or code >= 0 else 128 - code
@@ -130,7 +136,7 @@ class Command:
         guard.wait()
         if "exit_code" in outcome:
             return None if outcome["exit_code"] is None else int(outcome["exit_code"])
-        complain("the command's guard has died, so the command is being killed")
+        announce("the command's guard has died, so the command is being killed")
         while IS_LINUX and kill_together(self._orphans):
             await _CLOCK.sleep(LOOK_S)
         return -SIGKILL
@@ -150,7 +156,7 @@ class Command:
     def _note(self, report: dict[str, Any]) -> None:
         self._has_started |= "started" in report
         if pids := ", ".join(map(str, report.get("unreachable", ()))):
-            complain(f"this user cannot stop the command's processes {pids}. Waiting for them.")
+            announce(f"this user cannot stop the command's processes {pids}. Waiting for them.")
 
     def _times(self) -> dict[str, object]:
         return {
@@ -189,6 +195,30 @@ def check_program(command: list[str]) -> None:
         raise Rejected(
             f"{command[0]} is not an executable program", hint="Check its path and permissions."
         )
+    if "--" not in sys.argv and command[0] in sys.argv[1:]:
+        for word in takewhile(command[0].__ne__, reversed(sys.argv)):
+            if re.match("-[A-Za-z]", word):
+                raise Rejected(
+                    f"{word[:40]} could be an option of primacy or of {command[0]}",
+                    hint="Put primacy's options first, then --, then the command.",
+                )
+
+
+def announce(what: Json) -> None:
+    """Write a status line to stderr. It is dropped if the disk or the pipe is full or closed."""
+    line = io.StringIO()
+    with redirect_stderr(line):
+        complain(what) if isinstance(what, str) else complain_json(what)
+    if sys.stderr is None:
+        return
+    try:
+        fd = sys.stderr.fileno()
+    except io.UnsupportedOperation:
+        sys.stderr.write(line.getvalue())
+        return
+    with suppress(OSError):
+        if select.select([], [fd], [], 0)[1]:
+            os.write(fd, line.getvalue().encode(errors="backslashreplace"))
 
 
 def _environment() -> dict[str, str]:

@@ -4,18 +4,12 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from typing import Any
+
+from primacy.cli.terminal import has_terminal
 
 STOPPING = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM")
 KEYBOARD_POLL_S = 0.05
-
-
-def has_terminal() -> bool:
-    with suppress(OSError):
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
-        return True
-    return False
 
 
 def run_until_terminated(
@@ -32,6 +26,7 @@ def run_until_terminated(
     if child_has_keyboard and has_terminal() and hasattr(signal, "sigtimedwait"):
         polled = numbers & {signal.SIGINT, signal.SIGQUIT}  # A handler cannot tell who sent them.
     received: list[int] = []
+    typed: set[int] = set()
 
     async def run() -> int:
         loop = asyncio.get_running_loop()
@@ -48,17 +43,26 @@ def run_until_terminated(
             was_childs = bool(child_has_keyboard and child_has_keyboard())
             await asyncio.wait([task], timeout=KEYBOARD_POLL_S if polled else None)
             while polled and (sent := signal.sigtimedwait(polled, 0)):
+                typed.update(() if sent.si_pid else [sent.si_signo])
                 if sent.si_pid or not was_childs:
                     stop(sent.si_signo)
         return task.result()
 
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, polled)
     try:
-        return asyncio.run(run())
+        code = asyncio.run(run())
     except asyncio.CancelledError:
-        return 128 + (received or [signal.SIGTERM])[0]
+        code = 128 + (received or [signal.SIGTERM])[0]
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    return _die_of_ctrl_c() if code == 128 + signal.SIGINT and signal.SIGINT in typed else code
+
+
+def _die_of_ctrl_c() -> int:
+    """A calling shell script stops only if its command died of the signal."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    os.kill(os.getpid(), signal.SIGINT)
+    return 128 + signal.SIGINT
 
 
 def _is_ignored(number: int) -> bool:

@@ -40,6 +40,8 @@ class LockOptions:
             raise Rejected(f"ttl_s is {self.ttl_s}", hint=f"Use 1 to {LEASE_TTL_MAX_S:g} seconds.")
         if self.timeout_s is not None and not 0 <= self.timeout_s < math.inf:
             raise Rejected(f"timeout_s is {self.timeout_s}", hint="Use 0 or more, or None.")
+        if not (self.on_lost is None or callable(self.on_lost)):
+            raise Rejected("on_lost is not a function", hint="Pass one that takes the reason.")
         value: object = self.value or ""
         if not (
             isinstance(value, str)

@@ -8,8 +8,9 @@ import logging
 import math
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from typing import Any
 
 from primacy.clock import SystemClock
 from primacy.coordination.lease_state import LOOK_S, LeaseState
@@ -87,7 +88,8 @@ class LossNotice:
         if reason is None or self._on_lost is None or not self._unclaimed.acquire(blocking=False):
             return
         try:
-            self._on_lost(reason)
+            if asyncio.iscoroutine(result := self._on_lost(reason)):
+                self._run(result)
         except Exception as error:  # noqa: BLE001 - it is logged.
             if self._needs_loop(error):
                 self._call_on_loop(self._on_lost, reason)
@@ -95,6 +97,13 @@ class LossNotice:
                 _LOG.exception("on_lost raised an exception")
         finally:
             self._delivered.set()
+
+    def _run(self, call: Coroutine[Any, Any, Any]) -> None:
+        """Run an `async def` callback on the holder's event loop, or else on a new one."""
+        if self._loop is not None and self._loop.is_running():
+            asyncio.run_coroutine_threadsafe(call, self._loop)
+        else:
+            start_thread(lambda: asyncio.run(call), "primacy-on-lost")
 
     def _needs_loop(self, error: Exception) -> bool:
         """Whether the callback failed only because it was called outside its event loop."""

@@ -186,6 +186,33 @@ def test_ctrl_z_ends_the_command_before_the_next_holder_starts(service, name):
         converse("fg\n", "was lost")
 
 
+@soak
+def test_ctrl_c_also_stops_the_calling_loop_and_restores_the_terminal(service, name):
+    script = "stty -icanon; echo started; exec sleep 600"
+    line = f'{" ".join(PRIMACY)} lock {name} --store {service.url} --ttl 60 -- sh -c "{script}"'
+    with terminal_shell() as (converse, _):
+        converse(f"bash -c 'trap \"stty -a\" EXIT; {line}; sleep 600'\n", "started")
+        converse("\x03", " icanon")
+
+
+@soak
+def test_unwritable_stderr_does_not_stop_the_command(service, name):
+    with (
+        Path("/dev/full").open("w") as full,
+        locked(service, name, "--", "echo", stderr=full) as run,
+    ):
+        assert (run.stdout.read(), run.wait()) == ("\n", 0)
+
+
+@soak
+def test_ambiguous_option_and_nested_lock_are_refused(service, name):
+    with locked(service, name, "ls", "-n") as run:
+        assert "could be an option of primacy or of ls" in run.stderr.read()
+    inner = (*PRIMACY, "lock", name, "--store", service.url, "--", "true")
+    with locked(service, name, "--ttl=60", "--", *inner) as run:
+        assert "already runs under" in run.communicate(timeout=WITHIN_S)[1]
+
+
 AS_PLAIN_USER = """
 import asyncio, os, sys
 from primacy.cli.child import Command

@@ -15,6 +15,7 @@ from tests.conformance.locks.support import WITHIN_S, on, output_of, python
 from tests.coordination_services import HOST, LEAKY_CLIENTS, SERVICES
 
 import primacy
+from primacy.cli.main import exit_code_of
 from primacy.errors import Conflict, LeaseLost, Rejected, Unavailable
 
 pytestmark = [pytest.mark.integration, LEAKY_CLIENTS]
@@ -125,6 +126,18 @@ def test_forked_child_follows_the_lock_of_its_parent(service, name, end):
         output, _ = parent.communicate("\n", WITHIN_S)
     assert output.startswith("True False True ")
     assert end in output
+
+
+@pytest.mark.soak
+def test_coroutine_function_is_run_on_a_loss(service, name):
+    told = threading.Event()
+
+    async def on_lost(_reason):
+        told.set()
+
+    with suppress(LeaseLost), primacy.lock(service.url, name, 8, on_lost=on_lost):
+        assert exit_code_of(["locks", "break", name, "--store", service.url]) == 0
+        assert told.wait(WITHIN_S)
 
 
 def test_release_is_not_a_loss(service, name):

@@ -10,9 +10,8 @@ from typing import Annotated
 
 import typer
 
-from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command, check_program
+from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command, announce, check_program
 from primacy.cli.commands.lock import CommandArgument, GraceOption
-from primacy.cli.format import complain, complain_json
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.cli.signals import run_until_terminated
 from primacy.cli.store_option import OpeningStore, StoreOption, chosen_store
@@ -54,9 +53,9 @@ async def _run_ticks(
 ) -> int:
     def report(detail: object, **fields: str | int) -> None:
         if as_json:
-            complain_json({"job": name, "detail": str(detail), **fields})
+            announce({"job": name, "detail": str(detail), **fields})
         else:
-            complain(", ".join([f"{name}: {detail}", *(f"{k} {v}" for k, v in fields.items())]))
+            announce(", ".join([f"{name}: {detail}", *(f"{k} {v}" for k, v in fields.items())]))
 
     async def run(tick: Tick) -> None:
         time = tick.time.isoformat()

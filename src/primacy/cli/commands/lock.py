@@ -6,21 +6,24 @@ write to must check `PRIMACY_TOKEN`.
 """
 
 import asyncio
+import os
+import socket
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 import typer
 
-from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command, check_program
+from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command, announce, check_program
 from primacy.cli.commands.peer_election import USAGE, Participant, parse_peers
-from primacy.cli.format import complain, complain_json
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.cli.signals import run_until_terminated
 from primacy.cli.store_option import OpeningLocks, StoreOption, chosen_locks
 from primacy.clock import SystemClock
 from primacy.coordination.holding import HeldLock, LockOptions, hold
 from primacy.coordination.lock_backend import LockBackend
-from primacy.errors import LeaseLost, Rejected, Unavailable
+from primacy.errors import Conflict, LeaseLost, OutcomeUnknown, Rejected, Unavailable
+from primacy.runtime.processes import ProcessName, family, own_name, process_start_time
 
 TERM_SHARE = 0.35
 """SIGTERM is sent when this fraction of the lease remains.
@@ -145,6 +148,7 @@ class _Job:
 
     async def run(self, backend: LockBackend, announcement: str) -> int | str:
         """Run the command under the lock. Return its exit code, or why it had to be stopped."""
+        await self._refuse_nesting(backend)
         default_s = max(GRACE_S, self.options.ttl_s)
         command = Command(self.argv, grace_s=default_s if self.grace_s is None else self.grace_s)
         held: HeldLock[asyncio.Event] | None = None
@@ -166,12 +170,29 @@ class _Job:
                 return code
             return held.lost_reason or held.keeper.obstacle or "its lease was not renewed in time"
 
+    async def _refuse_nesting(self, backend: LockBackend) -> None:
+        """Do not wait for ever for a `primacy lock` that is waiting for this process."""
+        name = self.options.name
+        is_inner = TOKEN_VARIABLE in os.environ  # noqa: TID251 - it is not a setting.
+        if self.options.timeout_s is not None or not is_inner:
+            return
+        backend.check_name(name)
+        with suppress(Unavailable, OutcomeUnknown, ValueError, OSError):
+            holder = await backend.holder(name)
+            host, _, pid = (holder.value if holder else "").rpartition(":")
+            outer = ProcessName(int(pid), process_start_time(int(pid)) or 0)
+            is_below = outer != own_name() and own_name() in family(outer, with_session=False)
+            if host == socket.gethostname() and is_below:
+                raise Conflict(
+                    f"this command already runs under {name}", hint="Locks are not re-entrant."
+                )
+
     def _announce(self, what: str, token: int) -> None:
         """Report the acquisition on stderr, because stdout belongs to the command."""
         if self.is_json:
-            complain_json({"detail": what, "token": token})
+            announce({"detail": what, "token": token})
         else:
-            complain(f"{what}, token {token}")
+            announce(f"{what}, token {token}")
 
 
 async def _locked(opening: OpeningLocks, job: _Job) -> int:
@@ -191,8 +212,8 @@ async def _elected(opening: OpeningLocks, job: _Job) -> int:
             try:
                 outcome = await job.run(backend, f"election {name} is won")
             except Unavailable as error:
-                complain(f"{error.what}. Retrying.")
+                announce(f"{error.what}. Retrying.")
                 continue
             if isinstance(outcome, int):
                 return outcome
-            complain(f"lost election {name} and stopped the command: {outcome}. Campaigning again.")
+            announce(f"lost election {name} and stopped the command: {outcome}. Campaigning again.")

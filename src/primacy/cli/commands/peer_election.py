@@ -6,8 +6,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Literal
 
-from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command
-from primacy.cli.format import complain, complain_json
+from primacy.cli.child import GRACE_S, TOKEN_VARIABLE, Command, announce
 from primacy.clock import SystemClock
 from primacy.config.rules import is_loopback
 from primacy.coordination.cleanup import in_background
@@ -111,6 +110,6 @@ class Participant:
 
     def _print(self, detail: str, **fields: int | None) -> None:
         if self.is_json:
-            complain_json({"detail": detail, "id": self.node_id, **fields})
+            announce({"detail": detail, "id": self.node_id, **fields})
         else:
-            complain(detail)
+            announce(detail)
