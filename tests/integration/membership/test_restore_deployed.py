@@ -3,7 +3,7 @@
 import random
 import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import takewhile
 from urllib.parse import quote
 
@@ -11,7 +11,11 @@ import pytest
 from tests.integration.membership.hosts import PRIMACY, Hosts, wait_for
 
 import primacy
+from primacy.daemon.store_access import singles_of
+from primacy.errors import Unavailable
+from primacy.local.cluster import run_blocking
 from primacy.local.network import Namespaces, why_no_namespaces
+from primacy.replication.restore import FIRST_EPOCH_KEY
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -45,6 +49,13 @@ def sql(hosts, *statements):
         return [connection.execute(each).fetchall() for each in statements][-1]
 
 
+async def knows_of_restore(config, node):
+    """Ask the node's own member of the store, which can lag behind its agent."""
+    with suppress(Unavailable):
+        async with singles_of(config) as singles:
+            return (await singles[node].range(FIRST_EPOCH_KEY, is_serializable=True)).items
+
+
 def test_nodes_finish_the_restore_and_refuse_to_recover_from_an_absent_one(hosts):
     primary = hosts.wait_until_healthy()
     hosts.run("backup", "create")
@@ -65,7 +76,7 @@ def test_nodes_finish_the_restore_and_refuse_to_recover_from_an_absent_one(hosts
 
     hosts.run("pause")  # The absent node then learns of the restore, but is not cloned.
     hosts.start(absent)
-    wait_for(lambda: "discarded" in (hosts.root / absent / "agent.log").read_text())
+    wait_for(lambda: run_blocking(knows_of_restore(hosts.config, absent)))
     hosts.kill(*"abc")
     refusal = hosts.run("recover", "--node", absent, "--yes", on=absent, status=2)
     assert "has discarded the data" in refusal
