@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 from backup import command
@@ -24,6 +25,7 @@ from primacy.cli.archive_options import CATCH_UP_S
 from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.local.engines.postgresql import superuser
+from primacy.runtime.processes import arguments_of
 
 sys.path.append(str(Path(__file__).parents[1]))
 from tests.integration.backup.faulty_proxy import proxied
@@ -41,11 +43,18 @@ def as_postgres(*argv):
     subprocess.run(argv, check=True, user="postgres", cwd="/", stdout=subprocess.DEVNULL)
 
 
-def timed(work):
+def timed(work, pids=()):
+    """Return the elapsed seconds, and the CPU seconds of this process's children and of `pids`."""
+
+    def cpu_s():
+        stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+        ticks = sum(int(each) for fields in stats for each in fields[11:15])
+        return sum(os.times()[2:4]) + ticks / os.sysconf("SC_CLK_TCK")
+
     os.sync()
-    began = time.monotonic()
+    began_s, before_s = time.monotonic(), cpu_s()
     work()
-    return time.monotonic() - began
+    return time.monotonic() - began_s, cpu_s() - before_s
 
 
 class Bench:
@@ -81,15 +90,21 @@ class Bench:
         print(f"database: {size / 1e6:.0f} MB", flush=True)
 
     def own_backup(self, cluster):
-        return timed(lambda: command("backup", "create", "--config", cluster.config_path))
+        pids = service_pid(cluster), postmaster_pid(cluster)
+        times = timed(lambda: command("backup", "create", "--config", cluster.config_path), pids)
+        status = Path(f"/proc/{pids[0]}/status").read_text()
+        return *times, int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
 
     def own_restore(self, *archive):
-        output = self.directory / "restored"
-        os.sync()
-        result = command("restore", *archive, "--output", output)
+        output, results = self.directory / "restored", []
+        times = timed(lambda: results.extend(command("restore", *archive, "--output", output)))
         shutil.rmtree(output)
         output.with_suffix(".store").unlink()
-        return result
+        return *times, results[1]
+
+    def peer_backup(self, cluster):
+        full = [*self.peer, "--type=full", "backup"]
+        return timed(lambda: as_postgres(*full), [postmaster_pid(cluster)])
 
     def configure_peer(self, cluster):
         settings, home = postgres_settings(cluster.config, cluster.primary), self.peer_directory
@@ -112,63 +127,59 @@ class Bench:
             quiet = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL}
             subprocess.run([*server, "postgres"], check=True, user="postgres", cwd="/", **quiet)
 
-        took_s = timed(restore)
+        times = timed(restore)
         shutil.rmtree(data)
-        return took_s
+        return times
 
     def against_peer(self, size_mb):
-        archive, full = self.directory / "archive", [*self.peer, "--type=full", "backup"]
+        archive = self.directory / "archive"
         with self.cluster(url=archive) as cluster:
             self.fill(cluster, size_mb)
             self.configure_peer(cluster)
-            backups = [
-                (self.own_backup(cluster), timed(lambda: as_postgres(*full)))
-                for _ in range(self.rounds)
-            ]
-            backup_mb = service_peak_mb(cluster)
+            own, peer = partial(self.own_backup, cluster), partial(self.peer_backup, cluster)
+            self.compare("backup", own, "pgBackRest", peer)
         time.sleep(CATCH_UP_S)  # A restore waits for an archive that has just been written to.
-        restores = [(*self.own_restore(archive), self.peer_restore()) for _ in range(self.rounds)]
+        self.compare("restore", partial(self.own_restore, archive), "pgBackRest", self.peer_restore)
         (self.peer_directory / "conf").unlink()
-        own_s, peer_s = medians(backups)
-        show("backup", own_s, "pgBackRest", peer_s, backup_mb)
-        own_s, restore_mb, peer_s = medians(restores)
-        show("restore", own_s, "pgBackRest", peer_s, restore_mb)
 
     def with_latency(self, size_mb):
-        def both_ways(measure):
-            results = []
-            for proxy.delay_s in (DELAY_S, 0):
-                results += measure()
-            return results
+        def compare(what, measure):
+            def delayed(delay_s):
+                proxy.delay_s = delay_s
+                return measure()
+
+            self.compare(
+                f"{what} with 50 ms", lambda: delayed(DELAY_S), "without", lambda: delayed(0)
+            )
 
         with minio(self.directory) as (direct, credentials), proxied(direct) as (proxy, url):
             with self.cluster(url=url, credentials_file=str(credentials)) as cluster:
                 self.fill(cluster, size_mb)
-                rounds = range(self.rounds)
-                backups = [both_ways(lambda: [self.own_backup(cluster)]) for _ in rounds]
-                backup_mb = service_peak_mb(cluster)
+                compare("backup", partial(self.own_backup, cluster))
             time.sleep(CATCH_UP_S)
-            archive = (url, "--credentials-file", credentials)
-            restores = [both_ways(lambda: self.own_restore(*archive)) for _ in rounds]
-        slow_s, fast_s = medians(backups)
-        show("backup with 50 ms", slow_s, "without", fast_s, backup_mb)
-        slow_s, restore_mb, fast_s, _ = medians(restores)
-        show("restore with 50 ms", slow_s, "without", fast_s, restore_mb)
+            compare("restore", partial(self.own_restore, url, "--credentials-file", credentials))
+
+    def compare(self, what, own, name, other):
+        rounds = [(*own(), *other()) for _ in range(self.rounds)]
+        own_s, own_cpu_s, peak_mb, other_s, other_cpu_s, *_ = map(
+            statistics.median, zip(*rounds, strict=True)
+        )
+        print(
+            f"{what}: {own_s:.1f} s, {own_cpu_s:.1f} s of CPU, {peak_mb:.0f} MB;"
+            f" {name}: {other_s:.1f} s, {other_cpu_s:.1f} s of CPU;"
+            f" {other_s / own_s:.2f} of the speed",
+            flush=True,
+        )
 
 
-def medians(rounds):
-    return map(statistics.median, zip(*rounds, strict=True))
+def service_pid(cluster):
+    processes = cluster.processes.all_of(cluster.primary)
+    return next(each.pid for each in processes if arguments_of(each.pid)[-2:-1] == ["backup"])
 
 
-def show(what, own_s, other, other_s, peak_mb):
-    speed = f"{other_s / own_s:.2f} of the speed"
-    print(f"{what}: {own_s:.1f} s, {peak_mb:.0f} MB; {other} {other_s:.1f} s; {speed}", flush=True)
-
-
-def service_peak_mb(cluster):
-    paths = [Path(f"/proc/{each.pid}") for each in cluster.processes.all_of(cluster.primary)]
-    (service,) = [each for each in paths if b"\0backup\0" in (each / "cmdline").read_bytes()]
-    return int(re.findall(r"VmHWM:\s*(\d+)", (service / "status").read_text())[0]) / 1024
+def postmaster_pid(cluster):
+    pgdata = postgres_settings(cluster.config, cluster.primary).layout.pgdata
+    return int((pgdata / "postmaster.pid").read_text().split()[0])
 
 
 def main():

@@ -154,6 +154,9 @@ def summary(error: Exception) -> str:
     code = re.search(r"<Code>(\w+)</Code>", str(error))
     line = re.split(r"[\n<{]", str(error))[0]
     line = re.sub(r"\?\S*| in [\d.]+.?s\b|, after \d+ retries.*?(?= - )", "", line)
+    line = re.sub(
+        r"Generic \w+ error: |Error performing |Server returned non-2xx status code: ", "", line
+    )
     cause = re.search("Connection refused|dns error|UnknownIssuer", str(error))
     detail = "(timed out)" if has_timed_out(error) else f"({cause[0]})" if cause else ""
     return f"{line[:300].rstrip()} {code[1] if code else detail}".rstrip(" .:")

@@ -63,16 +63,13 @@ class Directory:
         path, staged = self.root / name, self.root / STAGING / secrets.token_hex(8)
         if not replace and path.exists() and path.stat().st_size:
             return
-        folders = [self.root / each for each in reversed(Path(name).parents[:-1])]
-        for folder in (staged.parent, *folders):  # Never the root, which may be unmounted.
-            if not folder.is_dir():
-                folder.mkdir(exist_ok=True)
-                _sync(folder.parent)
+        self._make_folders(STAGING + staged.name)
         try:
             with os.fdopen(new_file(staged), "wb") as out:
                 shutil.copyfileobj(file, out, 1 << 20)
                 out.flush()
                 os.fsync(out.fileno())
+            self._make_folders(name)  # Only now, so that a failed write leaves no empty folder.
             if replace or _claim(path, staged.stat().st_mtime):
                 staged.replace(path)
         finally:
@@ -85,6 +82,13 @@ class Directory:
         for folder in {Path(name).parent for name in names if name.count("/") > 1}:
             with suppress(OSError):  # It is not empty yet.
                 (self.root / folder).rmdir()
+
+    def _make_folders(self, name: str) -> None:
+        """Never create the root, which may be a volume that is not mounted."""
+        for parent in reversed(Path(name).parents[:-1]):
+            if not (folder := self.root / parent).is_dir():
+                folder.mkdir(exist_ok=True)
+                _sync(folder.parent)
 
     def _entries(self, prefix: str) -> list[os.DirEntry[str]]:
         try:

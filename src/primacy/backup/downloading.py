@@ -28,14 +28,19 @@ class LostPart(Corrupt):
     """A part of a base backup is damaged or missing. Another base backup may do."""
 
 
-def parts(archive: Archive, base: Base, first: int, report: Report) -> Iterator[Iterable[bytes]]:
+def parts(
+    archive: Archive, base: Base, first: int, done: int, report: Report
+) -> Iterator[Iterable[bytes]]:
+    """Parts before number `done` are not read ahead, since only a header in them is needed."""
+
     def download(number: int) -> list[bytes]:
         try:
             return list(archive.read(base.part_name(number), PART_BYTES))
         except (Corrupt, NotFound) as error:
             raise LostPart(error.what, hint=error.hint) from error
 
-    numbers = range(first, base.parts)
+    yield from map(download, range(first, done))
+    numbers = range(max(first, done), base.parts)
     for number, pieces in zip(numbers, in_order(download, numbers), strict=True):
         report(f"reading base backup {base.id}: {number / base.parts:.0%}")
         yield pieces

@@ -248,7 +248,7 @@ def _replay(
         if lost := needed & listing.result().lost_parts:
             error = damaged(min(lost), "it is missing")
             raise LostPart(error.what, hint=error.hint)
-        read = partial(parts, archive, base, report=report)
+        read = partial(parts, archive, base, done=progress.mark.done.number, report=report)
         with workspace.journaling():
             reader = BaseReader(read, base.size_bytes, progress.mark, workspace)
             engine.unpack(base.info, reader, workspace.data)

@@ -13,6 +13,7 @@ import time
 import urllib.request
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tests.integration.backup.object_stores import azurite, minio
@@ -135,7 +136,13 @@ def test_single_node_through_an_outage_to_a_restored_cluster(run):
         cluster.wait_until_archived()
         newest = run("backup", "create", on=cluster)
         assert "Recoverable from" in fetch(cluster, "/dashboard/api/backups")
-    run("restore", "archive", "--to-time", before_s, "-o", "copy.db")
+    with mock.patch("primacy.engines.sqlite.backup.restorer._prepared", side_effect=OSError):
+        run("restore", "archive", "--to-time", before_s, "-o", "copy.db", code=1)
+    unpacked = Path(".copy.db.partial/data").stat().st_ino
+    with Path(".copy.db.partial/data").open():  # Keeps the inode's number from being reused.
+        result = run("restore", "archive", "--to-time", before_s, "-o", "copy.db")
+    assert Path("copy.db").stat().st_ino == unpacked
+    assert result["position"] != run("backup", "list", "archive")["backups"][0]["position"]
     assert "never overwritten" in run("restore", "archive", "-o", "copy.db", code=2)
     assert column("copy.db", "SELECT count(*) FROM blobs") == [20]
     (large,) = run("backup", "find", "insert into blobs", "archive")["matches"]

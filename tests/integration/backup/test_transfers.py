@@ -162,10 +162,13 @@ def test_backup_outlasts_a_stall_with_much_log_and_a_killed_restore_continues(
             assert second.poll() is None
             time.sleep(0.01)
         assert sum(int(each[-6:]) < 8 for each in parts()) <= 2
-        time.sleep(random.uniform(0, 1.5))
+        if engine == "postgresql":  # The server removes this file when recovery has begun.
+            while (partial_directory(output) / "data/backup_label").exists():
+                time.sleep(0.01)
         second.send_signal(signal.SIGKILL)
-    if not output.exists():
-        cli(*restore)
+    bucket.requests.clear()
+    cli(*restore)
+    assert bool(parts()) == (engine != "postgresql")
     assert not partial_directory(output).exists()
     with start(engine, source=output, nodes=1) as restored:
         assert sorted(sql(restored, counts)) == expected

@@ -1,0 +1,82 @@
+"""An archive that release 0.2.0 wrote is restored, continued and pruned."""
+
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tests.integration.backup import test_server_engines as servers
+from tests.integration.backup import test_sqlite_backups as sqlite
+from tests.integration.backup.conftest import ENGINES
+from tests.integration.backup.test_server_engines import cli
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.servers,
+    pytest.mark.soak,
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
+]
+RELEASE = "5772d46e"
+ROWS = "SELECT x FROM t ORDER BY x"
+
+
+@pytest.fixture
+def released(tmp_path):
+    """Runs a command of the released package, which is taken from the repository's history."""
+    command = ["git", "-C", Path(__file__).parents[3], "archive", RELEASE, "src"]
+    if (archive := subprocess.run(command, capture_output=True)).returncode:
+        pytest.skip(f"this checkout does not have commit {RELEASE}")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    environment = os.environ | {"PYTHONPATH": str(tmp_path / "src")}
+    argv = [sys.executable, "-m", "primacy.cli.main"]
+    return lambda *words: subprocess.check_output([*argv, *map(str, words)], env=environment)
+
+
+def restored_rows(engine, archive, output):
+    assert not cli("restore", archive, "--output", output)["warnings"]
+    if engine == "sqlite":
+        with closing(sqlite3.connect(output)) as database:
+            return [x for (x,) in database.execute(ROWS)]
+    with servers.start(engine, source=output, nodes=1) as restored:
+        return servers.sql(restored, ROWS)
+
+
+@pytest.mark.parametrize("engine", ["sqlite3", *ENGINES], indirect=True)
+def test_archive_of_the_last_release(engine, released):
+    engine, home = engine.removesuffix("3"), Path(tempfile.mkdtemp())
+    home.chmod(0o755)
+    archive, place = home / "archive", ("--dir", home / "cluster")
+    config, sql = (
+        ("--config", home / "cluster/primacy.toml"),
+        (sqlite if engine == "sqlite" else servers).sql,
+    )
+    options = ("--engine", engine, "--nodes", 1, "--set", "cluster.lease_ttl_s=20")
+    down = [sys.executable, "-m", "primacy.cli.main", "down", *place]
+    try:
+        cluster = SimpleNamespace(
+            **json.loads(released("up", *place, *options, "--backup", archive, "--json"))
+        )
+        sql(cluster, "CREATE TABLE t (x int)", "INSERT INTO t VALUES (1)")
+        released("backup", "create", *config)
+        sql(cluster, "INSERT INTO t VALUES (2)")
+        released("down", *place)
+        assert list(archive.glob("base/*.000000"))
+        assert restored_rows(engine, archive, home / "old") == [1, 2]
+
+        sql(SimpleNamespace(**cli("up", *place)), "INSERT INTO t VALUES (3)")
+        newest = cli("backup", "create", *config)["id"]
+        subprocess.run(down, check=True)
+        assert len(cli("backup", "list", archive)["ranges"]) == 1
+        cli("backup", "prune", archive, "--retention-days", 0)
+        assert [each.name for each in archive.glob("base/*")] == [f"{newest}.manifest"]
+        assert restored_rows(engine, archive, home / "new") == [1, 2, 3]
+    finally:
+        subprocess.run([*down, "--kill"])
+        shutil.rmtree(home)
