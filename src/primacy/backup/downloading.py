@@ -125,7 +125,11 @@ class LogCopy:
                 deque(envelope.frames(log.name, file), maxlen=0)
                 return log
             self._archive.storage.download(log.name, file, log.size_bytes)
-            deque(envelope.frames(log.name, file), maxlen=0)
+            try:
+                deque(envelope.frames(log.name, file), maxlen=0)
+            except Corrupt as error:
+                hint = f"Replace it from a copy, or restore with --to-position {log.after}."
+                raise Corrupt(error.what, hint=hint) from error
         return log
 
     def _path(self, log: LogObject) -> Path:

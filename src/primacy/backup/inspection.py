@@ -18,6 +18,11 @@ from primacy.engines.seed import Report
 from primacy.errors import Corrupt, Unavailable
 
 SPOT_CHECKS = 64
+_VERB_AND_NAME = re.compile(
+    r"(drop (?:materialized )?\w+|alter table|insert into|delete from|update|truncate)"
+    r"(?: table| concurrently| only)* (?:[\w$]+\.)?([\w$]+)"
+)
+_SUMMARY_END = re.compile(r"( \((\d+ rows?|database .*)\))?")
 PROBLEMS_SHOWN = 20
 
 
@@ -29,10 +34,12 @@ def verify(
     A failure is recorded in the archive if that is writable, so that the cluster reports it.
     """
     catalog = plan.catalog
-    damage = _damage(archive, catalog, report)
+    damage, discarded = {}, list(archive.discarded(catalog))
+    for history in (catalog, *discarded):
+        damage |= _damage(archive, history, report)
     # Marks from earlier checks are replaced by the result of this one.
     unmarked = {k: v for k, v in catalog.objects.items() if not k.startswith(DAMAGED)}
-    listed = replace(catalog, objects=unmarked).problems
+    listed = [p for each in (catalog, *discarded) for p in replace(each, objects=unmarked).problems]
     with suppress(Unavailable):
         archive.mark(list(damage)[:PROBLEMS_SHOWN])
     if problems := [*listed, *catalog.missing_keys, *damage.values()]:
@@ -97,7 +104,6 @@ def find(
     archive: Archive, catalog: Catalog, engine: Restorer, text: str, since_s: float, report: Report
 ) -> Iterator[LoggedTransaction]:
     """Yield the recoverable transactions that contain `text`, with only the matching statements."""
-    wanted = _normalized(text)
     for span in catalog.ranges:
         base = span.base
         for each in catalog.bases:
@@ -105,9 +111,20 @@ def find(
                 base = each
         chunks = read_chunks(archive, catalog.logs_after(base.sequence), base.sequence, report)
         for found in engine.transactions(base.info, chunks):
-            matches = tuple(sql for sql in found.statements if wanted in _normalized(sql))
+            matches = tuple(sql for sql in found.statements if is_match(text, sql))
             if matches and found.time_s >= since_s and found.before.sequence >= base.sequence:
                 yield replace(found, statements=matches)
+
+
+def is_match(text: str, statement: str) -> bool:
+    """A summary has only a verb and a name, so the rest of the text is not compared with it."""
+    wanted, logged = _normalized(text), _normalized(statement)
+    if wanted in logged:
+        return True
+    asked, summary = _VERB_AND_NAME.match(wanted), _VERB_AND_NAME.match(logged)
+    if asked is None or summary is None or not _SUMMARY_END.fullmatch(logged, summary.end()):
+        return False
+    return asked.groups() == summary.groups()
 
 
 def _normalized(sql: str) -> str:

@@ -143,7 +143,7 @@ def unpack_tar(base: BaseReader, output: Path) -> None:
         with tarfile.open(fileobj=cast("IO[bytes]", base), mode="r:", ignore_zeros=True) as tar:
             while member := tar.next():
                 _extract(base, member, path_inside(output, member.name))
-                tar.members.clear()  # type: ignore[attr-defined]
+                tar.members.clear()  # type: ignore[attr-defined]  # It would keep them all.
                 base.seek(tar.offset)
                 base.start_entry()
     except tarfile.TarError as error:

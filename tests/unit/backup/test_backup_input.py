@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from primacy.backup.inspection import is_match
 from primacy.backup.location import parse_location
 from primacy.backup.targets import format_time, parse_position, parse_time
 from primacy.daemon.backup.access import read_credentials
@@ -114,3 +115,19 @@ def test_credentials_file(tmp_path, encoding):
     path.write_text("# To be filled in.\n", encoding)
     with pytest.raises(Rejected, match="no credentials"):
         read_credentials(path)
+
+
+@pytest.mark.parametrize(
+    ("text", "logged", "expected"),
+    [
+        ("DROP TABLE IF EXISTS public.orders CASCADE;", "DROP TABLE orders", True),
+        ("TRUNCATE TABLE orders", "TRUNCATE orders", True),
+        ("ALTER TABLE ONLY orders DROP COLUMN b", "ALTER TABLE orders", True),
+        ("UPDATE orders SET x = 1", "UPDATE orders (2 rows)", True),
+        ("DELETE FROM orders WHERE id = 1", "DELETE FROM orders (database shop)", True),
+        ("DELETE FROM orders WHERE id = 1", "DELETE FROM orders WHERE id = 2", False),
+        ("DROP TABLE public.orders", "DROP TABLE orders_old", False),
+    ],
+)
+def test_whole_statement_finds_its_summary(text, logged, expected):
+    assert is_match(text, logged) == expected

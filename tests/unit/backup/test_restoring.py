@@ -208,3 +208,19 @@ def test_discarded_history_stays_restorable_for_the_retention_period(archive, pr
     assert len(archive.storage.list("parts/")) == 1
     restore(archive, output.with_name("new"))
     assert list(output.with_name("new").read_bytes()) == third.log
+
+
+def test_verification_covers_a_discarded_history(archive, primary, output, tmp_path):
+    path = max(tmp_path.glob("log/*"))
+    Primary(archive, 5, first_epoch=5).backup()
+    plan = plan_restore(archive.catalog(), LATEST)
+    inspection.verify(archive, plan, Engine(), output.parent, ignore)
+    path.write_bytes(b"damaged")
+    with pytest.raises(Corrupt, match=path.name):
+        inspection.verify(archive, plan, Engine(), output.parent, ignore)
+
+
+def test_damaged_log_names_the_last_point_before_it(archive, primary, output, tmp_path):
+    max(tmp_path.glob("log/*")).write_bytes(b"damaged")
+    with pytest.raises(Corrupt, match="--to-position 1/7"):
+        restore(archive, output)

@@ -4,6 +4,7 @@ import asyncio
 import shlex
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
@@ -121,12 +122,13 @@ def list_backups(
         say("Recoverable from {from} ({from_position}) to {to} ({to_position})".format(**each))
     for each in discarded:
         span = "from {from} ({from_position}) to {to} ({to_position})".format(**each)
-        say(f"Discarded by a restore in place, recoverable {span}")
+        say(f"Discarded by a restore in place, recoverable {span}, from backup {each['backup']}")
     rows = [
         [b["id"], b["position"], b["node"], decimal(b["size_bytes"]), b["verified"] or "never"]
         for b in facts["backups"]
     ]
-    say("" if rows else "There is no base backup yet, so nothing can be restored.")
+    lost = "the current history" if discarded else "anything"
+    say("" if rows else f"There is no base backup from which to restore {lost}.")
     if rows:
         console().print(table(("backup", "position", "node", "size", "verified"), rows))
     for problem in dict.fromkeys(facts["gaps"] + facts["problems"]):
@@ -139,14 +141,17 @@ def _complete_catalog(archive: Archive) -> Catalog:
 
 
 def _ranges(catalog: Catalog) -> list[dict[str, str]]:
+    """Log that is known to be damaged splits a range."""
+    intact = {name: each for name, each in catalog.objects.items() if name not in catalog.marked}
     return [
         {
             "from": format_time(each.base.time_s),
             "to": format_time(each.last_s),
             "from_position": str(each.base.info.position),
             "to_position": str(each.last),
+            "backup": each.base.id,
         }
-        for each in catalog.ranges
+        for each in replace(catalog, objects=intact).ranges
     ]
 
 
@@ -263,7 +268,8 @@ def find(  # noqa: PLR0913 - one parameter per option.
         source = shlex.quote(archive.storage.url)
         say(f"  primacy restore {source} --to-position {rows[-1][0]} --output PATH")
     else:
-        say('Nothing matches. Row changes have no WHERE clause in the log: try "DELETE FROM".')
+        say("Nothing matches. The log often has only a verb and the name of a table or partition.")
+        say('Try the name alone, or a verb such as "DROP" or "DELETE FROM".')
     raise typer.Exit(0 if matches else 1)
 
 
