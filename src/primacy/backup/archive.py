@@ -36,7 +36,7 @@ from primacy.backup.catalog import (
 from primacy.backup.envelope import Envelope, damaged
 from primacy.backup.parallel import SMALL_REQUESTS, in_order, spawn
 from primacy.backup.storage import STAGING, Storage, Stored, spool
-from primacy.errors import Corrupt, NotFound, Rejected
+from primacy.errors import Corrupt, NotFound, Rejected, Unavailable
 from primacy.runtime.features import check_version
 
 FORMAT = 2
@@ -142,7 +142,19 @@ class Archive:
 
     def put_encoded(self, name: str, file: IO[bytes]) -> None:
         self.storage.check_mounted(LABEL)
+        self._check_not_replaced()
         self.storage.put(name, file)
+
+    def _check_not_replaced(self) -> None:
+        """A mount can put another archive at the same path, which these objects would not fit."""
+        label = None
+        with suppress(Corrupt):
+            label = read_label(self.storage) if self.storage.is_directory else None
+        if label is not None and label.id != self.label.id:
+            raise Unavailable(
+                f"another archive has taken the place of the one at {self.storage.url}",
+                hint="Check the mount. Archiving continues in it if it belongs to this cluster.",
+            )
 
     def read(self, name: str, size_bytes: int = 0) -> Iterator[bytes]:
         with self.storage.get(name, size_bytes) as file:
@@ -250,6 +262,7 @@ class Archive:
             return None, {name: error.what}
 
     def _catalog(self, before: float) -> Catalog:
+        self._check_not_replaced()
         storage = self.storage
         bases, folders = spawn(self._list_bases), spawn(partial(storage.folders, PARTS))
         others = [spawn(partial(storage.list, each)) for each in (VERIFIED, DAMAGED, STAGING)]

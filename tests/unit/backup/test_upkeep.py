@@ -7,6 +7,7 @@ import random
 import threading
 import time
 
+import msgspec
 import pytest
 from tests.unit.backup.given import Primary, restored
 
@@ -134,3 +135,13 @@ def test_mount_errors_are_retried_but_a_full_disk_is_not(archive, monkeypatch):
         archive.write("x", [b"data"])
     archive.write("x", [b"data"])
     assert list(archive.read("x")) == [b"data"]
+
+
+def test_archive_that_is_mounted_in_place_of_another_is_not_written_to(archive, primary, tmp_path):
+    label = msgspec.structs.replace(archive.label, id="another")
+    (tmp_path / "archive.json").write_bytes(msgspec.json.encode(label))
+    before = archive.storage.list()
+    for action in (lambda: primary.write(1), primary.archiver.save_both_heads, archive.catalog):
+        with pytest.raises(Unavailable, match="taken the place"):
+            action()
+    assert archive.storage.list() == before

@@ -22,7 +22,7 @@ _REMEDIES = {
     " `primacy backup create`, then `primacy backup prune --retention-days 0` to give up the"
     " earlier restore points.",
 }
-_STORAGE = "Repair the storage at backup.url, or the primary's access to it."
+_STORAGE = "Remove that cause. If it is the storage, check backup.url and the primary's access."
 
 
 def check_backups(evidence: Evidence) -> Iterator[Finding]:
