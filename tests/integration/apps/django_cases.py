@@ -91,6 +91,25 @@ class Transactions(TransactionTestCase):
                 assert create(str(applied)) == Group.objects.get(name=str(applied))
         assert hooks == ["True", "False"]
 
+    def test_a_failed_savepoint_leaves_a_manual_transaction_usable(self):
+        transaction.set_autocommit(False)
+        Group.objects.create(name="a")
+        with self.assertRaises(DatabaseError), lost_request(), transaction.atomic():  # noqa: PT027 - Django's runner.
+            pass
+        transaction.rollback()
+        transaction.set_autocommit(True)
+        assert not Group.objects.exists()
+
+    def test_a_list_may_exceed_the_limit_on_parameters(self):
+        ids = [Group.objects.create(name=name).pk for name in ("7", 'é"%s', "other")]
+        many = range(max(ids) + 1, max(ids) + 40_000)
+        found = Group.objects.filter(name__contains="", pk__in=[*ids[:2], *many]).exclude(name="7")
+        assert [each.pk for each in found] == ids[1:2]
+        assert Group.objects.filter(name__in=['é"%s', *map(str, many)]).filter(pk=ids[1]).exists()
+        with connection.cursor() as cursor:
+            sql = f"SELECT '%%s', id FROM auth_group WHERE name IN ({'%s, ' * 40_000}%s)"
+            assert cursor.execute(sql, list(range(40_001))).fetchall() == [("%s", ids[0])]
+
     def test_a_block_that_the_cluster_kept_from_committing_raises(self):
         def in_savepoint():
             with transaction.atomic(), lost_request():
@@ -114,7 +133,13 @@ class Transactions(TransactionTestCase):
             with transaction.atomic():
                 pass
 
-        for fail in (in_savepoint, during_its_own_error, in_save, too_large, before_another_block):
+        def before_closing():
+            with suppress(DatabaseError):
+                in_save()
+            connection.close()
+
+        failures = in_savepoint, during_its_own_error, in_save, too_large, before_another_block
+        for fail in (*failures, before_closing):
             with self.assertRaises(DatabaseError, msg=fail), transaction.atomic():  # noqa: PT027 - Django's runner.
                 Group.objects.create(name="a")
                 with suppress(DatabaseError):

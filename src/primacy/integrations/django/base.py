@@ -18,6 +18,7 @@ from primacy.driver.parameters import value_of
 from primacy.driver.target import Target
 from primacy.integrations.django import NOT_COMMITTED
 from primacy.integrations.django.creation import TEST_MARK, DatabaseCreation
+from primacy.integrations.django.long_lists import PARAMETERS_MAX, packed
 from primacy.sqlwire.protocol import TIME_LIMIT
 
 MIGRATION_LIMIT_S = 3600
@@ -52,6 +53,8 @@ class Cursor(driver.Cursor):
     def execute(self, sql: str, parameters: Any = None, **options: Any) -> Self:
         if parameters is None:
             return super().execute(sql, **options)
+        if isinstance(parameters, list | tuple) and len(parameters) > PARAMETERS_MAX:
+            sql, parameters = packed(sql, parameters)
         return super().execute(_with_sqlite_placeholders(sql), parameters, **options)
 
     def executemany(self, sql: str, rows: Iterable[Any], **options: Any) -> Self:
@@ -63,7 +66,7 @@ class DatabaseFeatures(features.DatabaseFeatures):
     supports_json_field = True  # Django's probe would take the write lock.
     can_alter_table_drop_column = True
     can_return_columns_from_insert = True
-    max_query_params = 32_766
+    max_query_params = PARAMETERS_MAX
 
 
 class DatabaseOperations(operations.DatabaseOperations):
@@ -157,6 +160,24 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def _forget_rollback(self) -> None:
         self.is_rollback_requested, self._unusual_error = False, None
+
+    def _savepoint(self, sid: str) -> None:
+        try:
+            super()._savepoint(sid)
+        except BaseException:
+            if not self.atomic_blocks:  # With autocommit off, `atomic` would leave this flag set.
+                self.in_atomic_block = False
+            raise
+
+    @async_unsafe
+    def close(self) -> None:
+        """Stay open in a block that has lost its transaction, which would else end silently."""
+        is_in_block = self.in_atomic_block and not self.closed_in_transaction
+        if is_in_block and self.connection and (self.connection.is_aborted or self._unusual_error):
+            self.validate_thread_sharing()
+            self.needs_rollback = True
+        else:
+            super().close()
 
     def _savepoint_rollback(self, sid: str) -> None:
         self._forget_rollback()

@@ -1,0 +1,36 @@
+"""Keeps queries with long IN lists within the server's limit on parameters.
+
+Django does not split such lists, and the SQLite of many distributions accepts far longer ones.
+"""
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from primacy.driver.parameters import value_of
+
+PARAMETERS_MAX = 32_766
+
+_PART = re.compile(r"%%|%s|\bIN \((?:%s, ){99,}+%s\)")
+
+
+def packed(sql: str, parameters: Sequence[Any]) -> tuple[str, list[Any]]:
+    """Pass each long list of integers and text as one JSON parameter."""
+    kept: list[Any] = []
+    start = 0
+
+    def replace(match: re.Match[str]) -> str:
+        nonlocal start
+        given = parameters[start : start + match[0].count("%s")]
+        start += len(given)
+        if match[0].startswith("IN"):
+            values = [value_of(each, "in a list") for each in given]
+            if not any(isinstance(each, bytes | float) for each in values):
+                kept.append(json.dumps(values, ensure_ascii=False, separators=(",", ":")))
+                # The plus sign removes the column's affinity, so values compare as in a list.
+                return "IN (SELECT +value FROM json_each(%s))"
+        kept.extend(given)
+        return match[0]
+
+    return _PART.sub(replace, sql), [*kept, *parameters[start:]]
