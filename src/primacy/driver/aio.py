@@ -92,7 +92,7 @@ class AsyncConnection(ConnectionAttributes):
 
     @isolation_level.setter
     def isolation_level(self, level: str | None) -> None:
-        if level is None and (self.in_transaction or self.is_aborted):
+        if level is None and self.in_transaction:
             self._commit_now()
         self._session.isolation_level = checked_level(level)
 

@@ -15,6 +15,9 @@ from primacy.sqlwire.protocol import ConnectionState, Row
 
 LEGACY_TRANSACTION_CONTROL = -1
 
+_LIMITS = (8 << 20, 1 << 20, 2000, 1000, 500, 250_000_000, 1000, 0, 10_000, 32_766, 1000, 0)
+"""The server's fixed limits, indexed by the `SQLITE_LIMIT_*` constants."""
+
 
 class ConnectionAttributes:
     """The properties of a connection."""
@@ -38,7 +41,7 @@ class ConnectionAttributes:
         self._session.core.check_open()
         if not isinstance(value, bool) and value != LEGACY_TRANSACTION_CONTROL:
             raise ValueError("autocommit must be True, False or LEGACY_TRANSACTION_CONTROL")
-        if value is True and (self.in_transaction or self.is_aborted):
+        if value is True and self.in_transaction:
             self._commit_now()
         self._session.is_autocommit = value is True
         self._session.is_manual = value is False
@@ -63,6 +66,17 @@ class ConnectionAttributes:
 
     create_aggregate = create_collation = load_extension = create_function
     create_window_function = set_authorizer = set_progress_handler = create_function
+
+    def getlimit(self, category: int, /) -> int:
+        """Return the server's limit for a constant such as `sqlite3.SQLITE_LIMIT_LENGTH`."""
+        self._session.core.check_open()
+        if not 0 <= category < len(_LIMITS):
+            raise ProgrammingError("'category' is out of bounds", hint="Use SQLITE_LIMIT_*.")
+        return _LIMITS[category]
+
+    def setlimit(self, _category: int, _limit: int, /) -> NoReturn:
+        self._session.core.check_open()
+        raise NotSupportedError("the server's limits are fixed", hint="Read them with getlimit().")
 
     @property
     def is_aborted(self) -> bool:
@@ -90,8 +104,9 @@ class ConnectionAttributes:
 
     @property
     def in_transaction(self) -> bool:
+        """Whether a transaction has yet to be ended. An aborted one counts until `rollback`."""
         self._session.core.check_open()
-        return self._session.core.is_in_transaction
+        return self._session.core.is_in_transaction or self.is_aborted
 
     @property
     def total_changes(self) -> int:

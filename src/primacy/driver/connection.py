@@ -2,6 +2,7 @@
 
 import hashlib
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -110,6 +111,11 @@ class Connection(ConnectionAttributes):
         self.run(self._session.commit())
 
     def rollback(self) -> None:
+        if self._session.has_block_lost_transaction:
+            # pandas rolls back after any error. That is not the application restarting its block.
+            caller = sys._getframe(1).f_globals.get("__name__", "")  # noqa: SLF001 - documented.
+            if caller.startswith("pandas."):
+                return
         self.run(self._session.rollback())
 
     def close(self) -> None:
@@ -134,10 +140,11 @@ class Connection(ConnectionAttributes):
 
         Outside a transaction the connection is read-only until the iterator ends or is closed.
         """
+        self._session.core.check_open()
+        self._session.core.check_not_aborted()
         if self.in_transaction:
             yield from dumped(self._plain_rows, only=table)
             return
-        self._session.core.check_not_aborted()
         self.begin(read_only=True)
         try:
             yield from dumped(self._plain_rows, only=table)

@@ -1,7 +1,7 @@
 """Converts query parameters to protocol values, following Python's sqlite3."""
 
 import datetime
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -38,10 +38,6 @@ def parameters_of(given: Given, sql: str = "") -> Parameters:
     return [value_of(given[index], str(index + 1)) for index in range(len(given))]
 
 
-def rows_of(given: Iterable[Given], sql: str = "") -> list[Parameters]:
-    return [parameters_of(each, sql) for each in given]
-
-
 def _named(given: Mapping[str, object], sql: str) -> Parameters:
     """Sorted, because the server recognizes a repeated idempotent request by its bytes."""
     found = {}
@@ -74,6 +70,8 @@ def value_of(value: object, place: str) -> Value:
             return int(value)
         case bytes() | bytearray() | memoryview():
             return bytes(value)
+        case datetime.date() if _is_missing(value):
+            raise _unsupported(value, place)
         case datetime.datetime():
             return value.isoformat(" ")
         case datetime.date() | datetime.time():
@@ -91,9 +89,14 @@ def _adapted(value: object) -> object:
         return adapt(value, default=value)
     # A subclass such as pandas' Timestamp must be stored in the same form as its base class.
     for kind in (datetime.datetime, datetime.date, datetime.time):
-        if isinstance(value, kind):
+        if isinstance(value, kind) and not _is_missing(value):
             return adapter(value) if (adapter := adapter_for(kind)) else value
     return value
+
+
+def _is_missing(value: object) -> bool:
+    """Recognize pandas' NaT, a datetime that stands for no time."""
+    return value != value
 
 
 def _buffer_of(value: Any, place: str) -> bytes:
@@ -101,7 +104,14 @@ def _buffer_of(value: Any, place: str) -> bytes:
     with suppress(TypeError, ValueError):
         if (buffer := memoryview(value)).ndim and hasattr(value, "__len__"):
             return buffer.tobytes()
-    raise ProgrammingError(
-        f"parameter {place} is of type {type(value).__name__}, which is not supported",
+    raise _unsupported(value, place)
+
+
+def _unsupported(value: object, place: str) -> ProgrammingError:
+    kind = type(value)
+    package = kind.__module__.partition(".")[0]
+    name = f"{package}.{kind.__name__}" if package in ("numpy", "pandas") else kind.__name__
+    return ProgrammingError(
+        f"parameter {place} is of type {name}, which is not supported",
         hint="Values are None, int, float, str, bytes, dates and times. Use an adapter.",
     )

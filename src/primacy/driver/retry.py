@@ -138,7 +138,7 @@ def transactional(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> A
 
 def _wrap(function: F, timeout_s: float) -> F:
     def run(connection: Connection, *args: Any, **kwargs: Any) -> Any:
-        if connection.in_transaction or connection.is_aborted:
+        if connection.in_transaction:
             return function(connection, *args, **kwargs)
         attempts = Attempts(timeout_s)
 
@@ -150,7 +150,7 @@ def _wrap(function: F, timeout_s: float) -> F:
                         attempts.result = function(connection, *args, **kwargs)
                 connection.execute("COMMIT")  # commit() does nothing with `autocommit = True`.
             finally:
-                if connection.in_transaction or connection.is_aborted:
+                if connection.in_transaction:
                     connection.execute("ROLLBACK")
             return attempts.result
 
@@ -161,7 +161,7 @@ def _wrap(function: F, timeout_s: float) -> F:
 
 def _wrap_async(function: F, timeout_s: float) -> F:
     async def run(connection: "AsyncConnection", *args: Any, **kwargs: Any) -> Any:
-        if connection.in_transaction or connection.is_aborted:
+        if connection.in_transaction:
             return await function(connection, *args, **kwargs)
         attempts = Attempts(timeout_s)
 
@@ -173,7 +173,7 @@ def _wrap_async(function: F, timeout_s: float) -> F:
                         attempts.result = await function(connection, *args, **kwargs)
                 await connection.execute("COMMIT")
             finally:
-                if connection.in_transaction or connection.is_aborted:
+                if connection.in_transaction:
                     await connection.execute("ROLLBACK")
             return attempts.result
 

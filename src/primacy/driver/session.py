@@ -19,7 +19,8 @@ from primacy.driver.exceptions import (
     misused,
 )
 from primacy.driver.local_reads import LocalReads
-from primacy.driver.parameters import Given, parameters_of, rows_of
+from primacy.driver.parameters import Given, parameters_of
+from primacy.driver.pending_rows import PendingRows
 from primacy.driver.results import Results
 from primacy.driver.scope import current_scope
 from primacy.driver.scripts import bound, numbered_statements
@@ -75,6 +76,7 @@ class Session:
         """The number of open `with` blocks, now and when the latest transaction began."""
         self.local: LocalReads | None = None
         self._beside = beside
+        self._pending: PendingRows | None = None
         self._open: weakref.ref[Results] | None = None
         """The results for which the server still has rows. It keeps one cursor per connection."""
 
@@ -98,7 +100,7 @@ class Session:
         core, local = self.core, self.local
         if local is None or type(sql) is not str or results.cursor or results.is_closed:
             return False
-        if core.is_in_transaction or core.is_aborted or core.outstanding:
+        if core.is_in_transaction or core.is_aborted or core.outstanding or self._pending:
             return False
         if (scope := current_scope.get()) is not None:
             scope.join(core)
@@ -111,6 +113,8 @@ class Session:
         return True
 
     def execute(self, results: Results, sql: str, given: Given, *, key: str = "") -> Steps[None]:
+        if self._pending:
+            yield from self._pending.flush()
         if results.cursor or results.is_closed or self.core.is_closed:
             self.core.check_open()
             yield from self.discard(results)
@@ -146,6 +150,7 @@ class Session:
         """
         results.check_open()
         checked_sql(script)
+        yield from self._flush()
         self.core.check_open()
         self.core.report_abort()
         if self._depth_at_begin:
@@ -188,12 +193,25 @@ class Session:
                 "executemany() runs INSERT, UPDATE, DELETE and REPLACE only",
                 hint="Use execute().",
             )
-        rows = rows_of(given, sql)
-        if not rows:
-            results.rowcount = 0
-            return
+        yield from self._flush()
+        words = iter([word])  # As in sqlite3, only the first rows can begin a transaction.
+        pending = PendingRows(lambda rows: self._send_rows(sql, rows, next(words, ""), key))
+        outer, self._pending = self._pending, None if key else pending
         try:
-            results.rowcount = (yield from self._run(sql, rows, word=word, key=key)).rows_affected
+            for row in given:
+                pending.add(parameters_of(row, sql))
+        finally:
+            self._pending = outer
+        yield from pending.flush()
+        results.rowcount = pending.rowcount
+
+    def _flush(self) -> Steps[None]:
+        if self._pending:
+            yield from self._pending.flush()
+
+    def _send_rows(self, sql: str, rows: list[Parameters], word: str, key: str) -> Steps[int]:
+        try:
+            return (yield from self._run(sql, rows, word=word, key=key)).rows_affected
         except DataError as error:
             if key or len(rows) == 1 or error.hint != SMALLER_PARTS:
                 raise
@@ -201,7 +219,7 @@ class Session:
                 self.core.defer_begin()
             if not self.core.is_in_transaction:
                 raise
-            results.rowcount = yield from self._execute_in_parts(sql, rows, word)
+            return (yield from self._execute_in_parts(sql, rows, word))
 
     def _execute_in_parts(self, sql: str, rows: list[Parameters], word: str) -> Steps[int]:
         """In a transaction, send rows that exceed one request in several, under a savepoint."""
@@ -243,6 +261,7 @@ class Session:
         return (yield from self.core.run(Asked(made, begin, is_read, key)))
 
     def begin(self, access: Access, *, is_deferred: bool = False) -> Steps[None]:
+        yield from self._flush()
         if self.core.is_in_transaction:
             raise TransactionStateError(
                 "cannot start a transaction within a transaction", hint="Use SAVEPOINT to nest."
@@ -277,6 +296,10 @@ class Session:
             if is_commit:
                 raise
         yield from self.core.end(is_commit=is_commit)
+
+    @property
+    def has_block_lost_transaction(self) -> bool:
+        return bool(self._depth_at_begin) and self.core.is_aborted
 
     def enter_block(self) -> None:
         """A `with` block starts afresh, unless an enclosing block has lost its transaction."""
@@ -356,6 +379,7 @@ class Session:
         A failure is raised when that cursor is read, and also here if it ended the transaction. A
         cursor that has been garbage-collected is skipped.
         """
+        yield from self._flush()
         earlier, self._open = self._open() if self._open is not None else None, None
         if earlier is None or earlier.generation != self.core.generation:
             return

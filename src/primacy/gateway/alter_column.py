@@ -52,7 +52,7 @@ def parse(sql: str) -> AlterColumn | None:
 async def run(connection: AsyncConnection, change: AlterColumn) -> None:
     """Change the column atomically, as part of the open transaction if there is one."""
     pragmas = connection.session_state.pragmas
-    is_alone = not (connection.in_transaction or connection.is_aborted)
+    is_alone = not connection.in_transaction
     are_keys_on = bool(pragmas.get("foreign_keys", 1)) and not is_alone
     limit_s = max(pragmas.get(TIME_LIMIT, 0), REBUILD_LIMIT_S)
     try:
@@ -62,7 +62,7 @@ async def run(connection: AsyncConnection, change: AlterColumn) -> None:
         try:
             await _rebuild(connection, change, are_keys_on=are_keys_on)
         except driver.Error:
-            if connection.in_transaction:
+            if connection.in_transaction and not connection.is_aborted:
                 await connection.execute(f"ROLLBACK TO {_SCRATCH}")
                 await connection.execute(f"RELEASE {_SCRATCH}")
             raise

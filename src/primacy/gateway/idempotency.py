@@ -72,7 +72,8 @@ class _NestedStream(Stream):
         return results
 
     def _report(self, error: driver.Error) -> Json:
-        if isinstance(error, RETRYABLE) or not self.connection.in_transaction:
+        is_open = self.connection.in_transaction and not self.connection.is_aborted
+        if isinstance(error, RETRYABLE) or not is_open:
             raise error
         return super()._report(error)
 

@@ -66,7 +66,8 @@ class Pool:
         connection = stream.connection
         if not stream.is_closed and (stream.stored_sql or not stream.is_autocommit):
             baton = secrets.token_hex(24)
-            idle_s = TRANSACTION_IDLE_S if connection.in_transaction else STREAM_IDLE_S
+            is_open = connection.in_transaction and not connection.is_aborted
+            idle_s = TRANSACTION_IDLE_S if is_open else STREAM_IDLE_S
             self._waiting[login, baton] = (stream, self._clock.now_s() + idle_s)
             return baton
         state = msgspec.msgpack.encode(connection.session_state)

@@ -35,14 +35,16 @@ class Stream:
     @property
     def is_autocommit(self) -> bool:
         """An aborted transaction counts as open, so that its rest cannot commit separately."""
-        return not (self.connection.in_transaction or self.connection.is_aborted)
+        return not self.connection.in_transaction
 
     async def run(self, requests: list[m.Request]) -> list[Json]:
         """Return one result for each request. A failure does not stop the later ones."""
         self._result_bytes = 0
         results: list[Json] = []
-        for request in requests:
+        for index, request in enumerate(requests):
             try:
+                if self.connection.is_aborted and _is_closing(requests[index : index + 2]):
+                    await self.connection.rollback()
                 response = {"type": request.__struct_config__.tag, **await self._respond(request)}
                 results.append({"type": "ok", "response": response})
             except driver.Error as error:
@@ -189,6 +191,14 @@ class Stream:
 def is_read_only_begin(sql: str) -> bool:
     """libSQL's extension. SQLite itself would take READONLY for the transaction's name."""
     return _READ_ONLY.match(sql, blanks_end(sql)) is not None
+
+
+def _is_closing(requests: list[m.Request]) -> bool:
+    """Recognize how libSQL's Rust and Python clients end a COMMIT.
+
+    They apply the answer to their next stream, so an aborted transaction must not count as open.
+    """
+    return [type(each) for each in requests] == [m.GetAutocommit, m.Close]
 
 
 def _columns(names: Iterable[str], types: Iterable[str | None]) -> list[Json]:

@@ -83,7 +83,8 @@ class PrimacyDialect(SQLiteDialect):
         return isinstance(e, ConnectionClosed)
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
-        return ["SERIALIZABLE", "AUTOCOMMIT"]
+        # As on a file without a shared cache, READ UNCOMMITTED is serializable too.
+        return ["READ UNCOMMITTED", "SERIALIZABLE", "AUTOCOMMIT"]
 
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
         return "SERIALIZABLE"
@@ -103,7 +104,7 @@ class PrimacyDialect(SQLiteDialect):
     def do_commit(self, dbapi_connection: Any) -> None:
         try:
             dbapi_connection.commit()
-            if dbapi_connection.in_transaction or dbapi_connection.is_aborted:
+            if dbapi_connection.in_transaction:
                 dbapi_connection.execute("COMMIT")
         except driver.DatabaseError:
             dbapi_connection.rollback()  # SQLAlchemy assumes that the transaction is over.
@@ -111,7 +112,7 @@ class PrimacyDialect(SQLiteDialect):
 
     def do_savepoint(self, connection: Connection, name: str) -> None:
         raw = connection.connection
-        if not (raw.in_transaction or raw.is_aborted):  # Otherwise its RELEASE would commit.
+        if not raw.in_transaction:  # Otherwise its RELEASE would commit.
             connection.exec_driver_sql("BEGIN")
         super().do_savepoint(connection, name)
 

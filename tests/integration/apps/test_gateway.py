@@ -47,6 +47,25 @@ def test_python_client(cluster, db):
     client.close()
 
 
+def test_python_client_begins_a_new_transaction_after_a_failed_commit(cluster, db):
+    client = libsql.connect(cluster.describe()["http_url"])
+    client.execute(
+        "CREATE TABLE late (a PRIMARY KEY, b REFERENCES late DEFERRABLE INITIALLY DEFERRED)"
+    )
+    client.execute("INSERT INTO late VALUES (1, 2)")
+    with pytest.raises(ValueError, match="FOREIGN KEY"):
+        client.commit()
+    assert not client.in_transaction
+    client.rollback()
+    client.execute("INSERT INTO t VALUES (1)")
+    client.rollback()
+    client.execute("INSERT INTO t VALUES (2)")
+    client.commit()
+    client.execute("DROP TABLE late")
+    client.close()
+    assert values(db) == [2]
+
+
 @pytest.mark.servers
 def test_javascript_client_and_drizzle(cluster, db, tmp_path):
     (tmp_path / "node_modules").symlink_to(servers.directory("libsql-js") / "node_modules")

@@ -139,7 +139,7 @@ def test_an_idle_transaction_is_rolled_back_and_others_go_on(tmp_path: Path) -> 
         other.execute("INSERT INTO t VALUES ('other')")  # Waits for the writer.
         with pytest.raises(db.Conflict, match="rolled back"):
             idle.execute("INSERT INTO t VALUES ('late')")
-        assert not idle.in_transaction
+        assert idle.is_aborted
         assert idle.execute("SELECT a FROM t").fetchall() == [("other",)]
 
 
@@ -198,7 +198,7 @@ def test_deferred_foreign_key_violation_rolls_back_transaction(
     with pytest.raises(db.IntegrityError, match="FOREIGN KEY") as caught:
         connection.commit()
     assert caught.value.sqlite_errorname == "SQLITE_CONSTRAINT_FOREIGNKEY"
-    assert not connection.in_transaction
+    assert connection.is_aborted
     assert connection.execute("SELECT count(*) FROM c").fetchone() == (0,)
 
 

@@ -105,7 +105,7 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
         else:
             _run_piped(shell, connection)
     finally:
-        if connection.in_transaction:
+        if connection.in_transaction and not connection.is_aborted:
             complain("the open transaction did not reach a COMMIT and was rolled back")
         connection.close()
 

@@ -9,10 +9,12 @@ import sqlite3
 from contextlib import closing, suppress
 from unittest.mock import patch
 
+import apsw
 import pytest
 
 import primacy.driver as db
 from primacy.driver import session
+from primacy.engines.sqlite.storage.connection import _LIMITS
 
 pytestmark = pytest.mark.integration
 
@@ -190,6 +192,66 @@ def test_executemany_may_exceed_one_request(url, count, width):
                 connection.executemany("INSERT INTO t (a) VALUES (?)", [*zip(range(300)), ("x",)])
             connection.commit()
             assert connection.execute("SELECT * FROM t WHERE a = 0").fetchall() == []
+
+
+@pytest.mark.parametrize("level", ["", None])
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda c: c.execute("SELECT count(*) FROM t").fetchall(),
+        lambda c: c.executemany("UPDATE t SET a = a || ?", [["!"]]).rowcount,
+        lambda c: c.executescript("DELETE FROM t WHERE id % 2"),
+        lambda c: c.commit(),
+        lambda c: c.rollback(),
+    ],
+)
+def test_the_iterator_of_executemany_sees_its_earlier_rows(url, use, level):
+    def program(connection):
+        seen = []
+
+        def rows():
+            for number in range(5):
+                yield (number,)
+                if number % 2:
+                    seen.append(outcome(use, connection))
+
+        cursor = connection.executemany("INSERT INTO t (a) VALUES (?)", rows())
+        return seen, cursor.rowcount, connection.execute("SELECT * FROM t").fetchall()
+
+    ours, theirs = on_both(url, program, isolation_level=level)
+    assert ours == theirs
+
+
+def test_the_iterator_of_executemany_cannot_hide_a_failed_row(url):
+    def program(connection):
+        def rows():
+            yield ("x",)
+            with suppress(sqlite3.Error):
+                connection.execute("SELECT 1")
+
+        return outcome(connection.executemany, "INSERT INTO t (a) VALUES (?)", rows())
+
+    ours, theirs = on_both(url, program)
+    assert ours == theirs
+
+
+def test_missing_times_and_numpy_booleans_are_refused_by_name(url):
+    pd, np = pytest.importorskip("pandas"), pytest.importorskip("numpy")
+    with closing(db.connect(url)) as connection, patch.dict(sqlite3.adapters):
+        sqlite3.register_adapter(dt.datetime, str)
+        for value, name in (pd.NaT, "pandas.NaTType"), (np.True_, "numpy.bool"):
+            with pytest.raises(sqlite3.ProgrammingError, match=name):
+                connection.execute("SELECT ?", [value])
+
+
+def test_getlimit_returns_the_limits_of_the_server(url):
+    with closing(db.connect(url)) as connection, closing(apsw.Connection("")) as default:
+        for category in range(12):
+            assert connection.getlimit(category) == _LIMITS.get(category, default.limit(category))
+        with pytest.raises(sqlite3.ProgrammingError):
+            connection.getlimit(-1)
+        with pytest.raises(sqlite3.NotSupportedError):
+            connection.setlimit(0, 1)
 
 
 def test_the_url_can_turn_foreign_keys_off(url):

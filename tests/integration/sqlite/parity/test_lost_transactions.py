@@ -87,6 +87,33 @@ def test_with_block(connection, then):
     assert count(connection) == 1
 
 
+def test_in_transaction_is_true_until_a_lost_transaction_is_rolled_back(connection):
+    connection.execute(INSERT)
+    lose(connection.execute, INSERT)
+    assert connection.in_transaction
+    with pytest.raises(db.TransactionAborted):
+        connection.commit()
+    assert connection.in_transaction
+    connection.rollback()
+    assert not connection.in_transaction
+
+
+@pytest.mark.filterwarnings("ignore:pandas only supports")
+def test_the_rollback_of_pandas_does_not_restart_a_block(connection):
+    pd = pytest.importorskip("pandas")
+
+    def block():
+        with connection:
+            connection.execute(INSERT)
+            with lost_request(), suppress(pd.errors.DatabaseError):
+                pd.read_sql("SELECT * FROM t", connection)
+            connection.execute(INSERT)
+
+    with pytest.raises(db.TransactionAborted):
+        block()
+    assert count(connection) == 0
+
+
 def test_an_inner_block_that_lost_only_its_own_transaction_can_be_retried(connection):
     with connection:
         with suppress(db.Error), connection:
@@ -158,7 +185,7 @@ def test_sqlalchemy_session_may_be_rolled_back_on_purpose(engine, connection):
     assert count(connection) == 0
 
 
-@pytest.mark.parametrize("level", ["SERIALIZABLE", "AUTOCOMMIT"])
+@pytest.mark.parametrize("level", ["READ UNCOMMITTED", "SERIALIZABLE", "AUTOCOMMIT"])
 def test_sqlalchemy_connection(engine, level):
     def block():
         with engine.execution_options(isolation_level=level).begin() as connection:
