@@ -278,6 +278,30 @@ def test_restore_that_cannot_start_is_given_another_target(tmp_path):
         assert orders(cluster) == [1, 2, 3]
 
 
+@soak
+def test_present_state_that_the_archive_cannot_restore_is_not_discarded(tmp_path):
+    with start(tmp_path, nodes=1) as cluster:
+        before = drop_orders(cluster)
+        done = restore(cluster, before, "--yes")
+        end, parts = done["discarded_end"]["position"], tmp_path / "archive/parts"
+        run(cluster, "backup", "create")  # The nodes then have no reason to take another.
+        intact = {
+            part: part.read_bytes()
+            for part in parts.glob("*/part.000000")
+            if part.parent.name != done["backup"]
+        }
+        for part, data in intact.items():
+            part.write_bytes(data[:-20] + bytes(20))
+        assert "present state" in restore(cluster, end, "--yes", code=2)
+        run(cluster, "jobs", "cancel", wait_for_job(cluster, "failed")["id"])
+        for part, data in intact.items():
+            part.write_bytes(data)
+        cluster.wait_until_ready()
+        (parts / done["backup"] / "part.000000").unlink()
+        assert "is incomplete" in restore(cluster, end, "--dry-run", code=2)
+        assert orders(cluster) == [1, 3, 4]
+
+
 def status(cluster):
     done = subprocess.run(command(cluster, "status"), text=True, capture_output=True, timeout=60)
     return json.loads(done.stdout or "{}")

@@ -82,7 +82,9 @@ def _described(config: Config, goal: Goal, preview: Preview) -> Iterator[str]:
         yield f"  {count}{first}"
     elif preview.transactions:
         yield f"  at least {count}{first}"
-    elif not preview.is_complete:
+    elif preview.is_complete:
+        yield "  no transactions since that history's first base backup"
+    else:
         yield "  the log is too long to count its transactions now"
     for text, number in preview.statements:
         yield f"  {number:>8,}  {text}"

@@ -11,15 +11,16 @@ from typing import Protocol, runtime_checkable
 
 from primacy.backup import restoring
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import Catalog
+from primacy.backup.catalog import Base, Catalog
 from primacy.backup.keys import companion
+from primacy.backup.parallel import in_order
 from primacy.clock import Clock
 from primacy.config import Config
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.restore.orders import Order, Preview, Staged, shard_refusal
 from primacy.engines.archiving import LoggedTransaction, Restorer
 from primacy.engines.seed import Report
-from primacy.errors import Rejected
+from primacy.errors import Corrupt, Rejected
 from primacy.runtime.files import free_bytes, make_open_folder
 
 COUNT_WITHIN_S = 20.0
@@ -94,6 +95,8 @@ class Staging:
         done = restoring.restore_target(
             self.archive, plan.catalog, goal.target, engine, output, self.report, goal.base_id
         )
+        if self.order.is_discarding:
+            self._check_present_state(current, done.base)
         return Staged(
             backup=done.base.id,
             position=done.point.position,
@@ -113,13 +116,32 @@ class Staging:
 
     def _plan(self) -> tuple[Catalog, restoring.Plan]:
         goal, current = self.order.goal, self.archive.catalog()
+        current = self.archive.with_parts(current, current.bases)
         if self.order.is_discarding and not current.reaches_end:
-            raise Rejected(
-                "the archive cannot restore the cluster's present state, which would be lost",
-                hint="Run `primacy backup create` first.",
-            )
+            raise _unprotected("".join(f"; {each}" for each in current.problems[:3]))
         catalog = goal.history(self.archive, current)
-        return current, restoring.plan_restore(catalog, goal.target, goal.base_id)
+        if catalog is not current:
+            catalog = self.archive.with_parts(catalog, catalog.bases)
+        plan = restoring.plan_restore(catalog, goal.target, goal.base_id)
+        usable = [each for each in catalog.whole_bases if goal.base_id in (None, each.id)]
+        if not any(each.sequence <= plan.base.sequence for each in usable):
+            raise Corrupt(
+                f"base backup {plan.base.id} is incomplete: {'; '.join(catalog.problems[:3])}",
+                hint="Repair it, or choose a later target.",
+            )
+        return current, plan
+
+    def _check_present_state(self, current: Catalog, restored: Base) -> None:
+        """Read the objects that a restore of the present state needs, before it is discarded."""
+        start = current.ranges[-1].base
+        is_read = restored in current.bases and restored.sequence >= start.sequence
+        base = restored if is_read else current.whole_bases[-1]
+        names = [each.name for each in current.logs_after(base.log_start)]
+        names += [] if is_read else base.part_names
+        for number, error in enumerate(in_order(self.archive.damage_in, names), 1):
+            self.report(f"checking the history to be discarded: object {number} of {len(names)}")
+            if isinstance(error, Corrupt):  # A missing object has been merged since the listing.
+                raise _unprotected(f"; {error.what}")
 
     def _check_space(self, plan: restoring.Plan) -> None:
         directory = self.config.state_dir(self.order.node)
@@ -156,6 +178,13 @@ class Staging:
                     is_after = is_after or each.before.sequence >= (target.sequence or 0)
                 if is_after:
                     yield each
+
+
+def _unprotected(details: str) -> Rejected:
+    return Rejected(
+        f"the archive cannot restore the cluster's present state, which would be lost{details}",
+        hint="Run `primacy backup create` first, while writes are enabled.",
+    )
 
 
 def _summary(statement: str) -> str:
