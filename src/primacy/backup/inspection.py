@@ -34,7 +34,8 @@ def verify(
     A failure is recorded in the archive if that is writable, so that the cluster reports it.
     """
     catalog = plan.catalog
-    damage, discarded = {}, list(archive.discarded(catalog))
+    damage: dict[str, str] = {}
+    discarded = list(archive.discarded(catalog))
     for history in (catalog, *discarded):
         damage |= _damage(archive, history, report)
     # Marks from earlier checks are replaced by the result of this one.

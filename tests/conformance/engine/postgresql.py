@@ -133,7 +133,7 @@ class PostgresHarness:
         await self.sql(node, statement.format(t=TABLE))
 
     def login(self, node):
-        return self.settings[node].login(node) | {"user": "app", "password": "app"}
+        return self.settings[node].login(node) | {"user": "app", "password": "app", "options": ""}
 
     async def write(self, node, row, *, within_s):
         with suppress(Unavailable, TimeoutError):  # The tests are faster than the periodic task.

@@ -120,11 +120,12 @@ class Pool:
         """Close each connection once it is idle. The pool remains usable."""
         self._generation += 1
         while self._idle:
-            self._idle.pop().pgconn.finish()
+            connection = self._idle.pop()  # It must outlive the call, or it warns of a leak.
+            connection.pgconn.finish()
 
     async def _connect(self) -> Connection:
         with self._login() as login:
-            return await _connect({**login, **SESSION})
+            return await _connect({**SESSION, **login})
 
 
 class AgentPool(Pool):

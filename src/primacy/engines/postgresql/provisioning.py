@@ -11,6 +11,7 @@ from primacy.engines.api import Progress, ProgressSink, ServerState
 from primacy.engines.directory import DataDirectory, Mark, new_incarnation
 from primacy.engines.postgresql import slots
 from primacy.engines.postgresql.config_file import Role, remove_overrides, write_files
+from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.programs import VERSION_MIN, data_version
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import ARCHIVE_RECORD, FIRST_TIMELINE
@@ -98,6 +99,8 @@ class Provisioner:
         if settings.clone_mb_s:
             options.append(f"--max-rate={settings.clone_mb_s}M")
         if server.process.is_alive() and not server.role.is_primary:
+            with peer_pool(settings, donor) as sql:
+                await sql.value("SELECT 1")  # Without a donor, the node goes on as it is.
             with suppress(Unavailable, Conflict):
                 await self._standby.detach()  # The copy takes over this node's slot.
         held = slots.CopySlots(settings, donor)
