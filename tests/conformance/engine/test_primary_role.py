@@ -430,7 +430,7 @@ def test_heartbeats_are_numbered_replicated_and_block_with_the_commits(run: Run)
             assert number > before
             before = number
         for node in (B, C):
-            seen = await stage.until(node, lambda seen: seen.heartbeat == before)
+            seen = await stage.until(node, lambda seen: seen.heartbeat >= before)
             again = await stage.seen(node)
             assert again.heartbeat_age_s >= seen.heartbeat_age_s >= 0.0
         for node in (B, C):

@@ -21,7 +21,10 @@ SCRAM_ITERATIONS = 4096
 MARKER = "SELECT pg_logical_emit_message(true, 'primacy', '') - '0/0'"
 """Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump."""
 
-CLIENTS = f"datid IS NOT NULL AND application_name <> '{APPLICATION}'"
+CLIENTS = (
+    f"datid IS NOT NULL AND (application_name = '{APPLICATION}'"
+    f" AND (client_port = -1 OR usesysid = to_regrole('{AGENT_ROLE}'))) IS NOT TRUE"
+)
 """A condition for the sessions and workers in a database, other than those of agents."""
 
 CREATE_DATABASE = "CREATE DATABASE postgres TEMPLATE template0"

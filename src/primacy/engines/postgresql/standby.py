@@ -154,7 +154,11 @@ class Standby:
 
     async def _hurry(self, sample: Sample) -> None:
         """A standby connects only after it has replayed the WAL that it has."""
-        if not self._server.settings.keeps_readers and sample.receiver is None:
+        server, target = self._server, self.target
+        if target is None or server.settings.keeps_readers or sample.receiver is not None:
+            return
+        # A pause is deliberate, so only a change of primary ends it.
+        if sample.startup.is_blocked or server.wal.position(sample.replayed).epoch < target.epoch:
             await self._unblock(sample)
 
     async def follow(self, target: Target) -> None:
