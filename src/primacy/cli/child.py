@@ -26,7 +26,7 @@ import primacy
 from primacy.cli.format import Json, complain, complain_json
 from primacy.cli.terminal import has_terminal, save_terminal
 from primacy.clock import SystemClock
-from primacy.engines.guardchild import become_subreaper
+from primacy.engines.guardchild import become_subreaper, resign_as_subreaper
 from primacy.engines.guardcommand import IS_LINUX, LOOK_S
 from primacy.errors import Rejected
 from primacy.runtime.process_tree import descendants, kill_together, signal_each
@@ -89,6 +89,8 @@ class Command:
                     self.stop()
         finally:
             _RUNNING.discard(self)
+            if IS_LINUX and not _RUNNING:
+                resign_as_subreaper()  # Nothing here would reap other orphans.
             self._channel = None
             channel.close()
         if (code := task.result()) is None or code < 0:

@@ -127,6 +127,10 @@ def become_subreaper() -> None:
     _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
+def resign_as_subreaper() -> None:
+    _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+
+
 def bind_to_parent(parent_pid: int, number: int) -> None:
     """Ask for a signal when the parent dies, and exit if it already has."""
     if _LIBC.prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0) != 0:
