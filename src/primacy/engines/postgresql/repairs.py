@@ -68,7 +68,7 @@ class Repairs:
             message = f"these roles were changed or dropped, and are restored: {listed(restored)}"
             self._notices.add(message, _LEAVE)
         self._known_roles = set(wanted)
-        if damaged:  # A session of a dropped role would be a stranger to the next agent.
+        if damaged:  # A session of a dropped role would be unknown to the next agent.
             await catalog.disconnect(self._sql, _IS_ORPHAN)
         was_left, self._left_over = self._left_over, present.keys() - wanted.keys()
         for name in was_left & self._left_over:

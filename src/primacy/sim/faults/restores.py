@@ -26,9 +26,9 @@ CANCELLED_SHARE = 0.15
 class RestoreFaults:
     """Runs one restore at a time. One in progress continues after the faults are repaired."""
 
-    def __init__(self, scene: FaultContext) -> None:
-        self._scene = scene
-        self._lot = scene.world.stream("restores")
+    def __init__(self, context: FaultContext) -> None:
+        self._context = context
+        self._lot = context.world.stream("restores")
         self._attempts = 0
         self.is_running = False
         self._is_archived = False
@@ -39,20 +39,20 @@ class RestoreFaults:
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {"restore": self._restore}
 
     def _restore(self, name: NodeId) -> None:
-        scene, rng = self._scene, self._scene.rng
-        if self.is_running or not scene.ledger.durability:
+        context, rng = self._context, self._context.rng
+        if self.is_running or not context.ledger.durability:
             return
         self.is_running, self._is_archived = True, False
         self._is_cancelled = rng.random() < CANCELLED_SHARE
-        scene.spawn(self._job)
-        absent, ttl_s = scene.a_replica() or name, scene.ttl_s
+        context.spawn(self._job)
+        absent, ttl_s = context.a_replica() or name, context.ttl_s
         if rng.random() < 0.6:  # After the crash of an agent alone, its server keeps reconnecting.
-            rng.choice((scene.crash_host, scene.crash_agent))(absent, 10 * ttl_s, ttl_s)
+            rng.choice((context.crash_host, context.crash_agent))(absent, 10 * ttl_s, ttl_s)
         if rng.random() < 0.6:
             moment = rng.choice((Trigger.CLAIMED, Trigger.ROW, Trigger.CLONED, Trigger.OPENED))
-            scene.at_next(moment, scene.crash_host, within_s=ttl_s)
+            context.at_next(moment, context.crash_host, within_s=ttl_s)
         if rng.random() < 0.3:
-            scene.later(0.0, ttl_s, scene.crash_host, scene.primary() or name)
+            context.later(0.0, ttl_s, context.crash_host, context.primary() or name)
 
     async def _job(self, store: Store, clock: Clock) -> None:
         has_begun = False
@@ -71,10 +71,10 @@ class RestoreFaults:
     async def _step(
         self, store: Store, clock: Clock, view: StoreView, record: RestoreRecord
     ) -> None:
-        scene, trace = self._scene, self._scene.world.trace
-        node = scene.nodes[record.node]
+        context, trace = self._context, self._context.world.trace
+        node = context.nodes[record.node]
         if node.agent_process.is_running:
-            self._seen_s = scene.world.now_s
+            self._seen_s = context.world.now_s
         if protocol.is_complete(view):
             trace.sometimes("restore completed")
             await store.txn(protocol.end_txn(view))
@@ -83,9 +83,9 @@ class RestoreFaults:
         elif self._is_cancelled:
             trace.sometimes("restore cancelled")
             await store.txn(protocol.end_txn(view))
-        elif record.failure or scene.world.now_s - self._seen_s > SILENT_TTLS * scene.ttl_s:
+        elif record.failure or context.world.now_s - self._seen_s > SILENT_TTLS * context.ttl_s:
             trace.sometimes("restore begun again")
-            able = [each for each in scene.data if each not in node.policy.never_promote]
+            able = [each for each in context.data if each not in node.policy.never_promote]
             await self._begin(store, view, self._lot.choice(able))
         elif record.attempt not in self._staged:
             await clock.sleep(self._lot.uniform(0.0, STAGING_MAX_S))
@@ -99,12 +99,12 @@ class RestoreFaults:
         end = record.stopped_at
         if end is None or view.primary is None:
             return
-        engine = self._scene.nodes[view.primary.node].engine
+        engine = self._context.nodes[view.primary.node].engine
         if engine.process.is_running and engine.epoch == end.epoch:
-            self._scene.ledger.restores.archive(engine.files.log[: end.sequence])
+            self._context.ledger.restores.archive(engine.files.log[: end.sequence])
             self._is_archived = True
 
     async def _begin(self, store: Store, view: StoreView, node: NodeId) -> None:
         self._attempts += 1
-        self._seen_s = self._scene.world.now_s
+        self._seen_s = self._context.world.now_s
         await store.txn(protocol.begin_txn(view, f"r{self._attempts}", node))
