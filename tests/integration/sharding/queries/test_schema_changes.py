@@ -154,6 +154,44 @@ def test_a_waiting_schema_change_does_not_deadlock_with_a_write(group, db, monke
         change.result()
 
 
+@pytest.mark.parametrize("group", engines("postgresql")[1:2], indirect=True)
+@pytest.mark.parametrize("order", [("s1", "s2"), ("s2", "s1")])
+@pytest.mark.soak
+def test_a_schema_change_yields_to_a_transaction_that_needs_another_shard(group, db, order):
+    shard_map = db._executor.sessions.map  # noqa: SLF001 - the driver does not name a key's shard.
+    keys = {shard_map.shard_for(shard_map.tables["users"], key): key for key in range(20)}
+    waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+    with (
+        ThreadPoolExecutor(1) as pool,
+        connect(group) as writer,
+        open_session(group.members[order[0]].url) as observer,
+    ):
+        writer.execute("BEGIN")
+        writer.execute("UPDATE users SET n = n WHERE id = ?", (keys[order[0]],))
+        change = pool.submit(db.execute, f"ALTER TABLE users ADD after_{order[0]} int")
+        until(lambda: observer.query(waiting) == [(1,)])
+        writer.execute("UPDATE users SET n = n WHERE id = ?", (keys[order[1]],))
+        writer.execute("COMMIT")
+        change.result()
+    assert command(group, "schema") == CLEAN
+
+
+@pytest.mark.parametrize("group", engines("postgresql")[1:2], indirect=True)
+@pytest.mark.soak
+def test_a_schema_change_outwaits_a_long_transaction(group, db, monkeypatch):
+    in_name_order, started = SchemaChanger._in_name_order, []  # noqa: SLF001 - the last resort.
+    monkeypatch.setattr(
+        SchemaChanger, "_in_name_order", lambda *given: started.append(1) or in_name_order(*given)
+    )
+    with ThreadPoolExecutor(1) as pool, open_session(group.members["s2"].url) as reader:
+        with reader.transaction():
+            reader.query("SELECT count(*) FROM users")
+            change = pool.submit(db.execute, "ALTER TABLE users ADD patiently int")
+            until(lambda: started)
+        change.result()
+    assert db.execute("SELECT count(patiently) FROM users").fetchall() == [(0,)]
+
+
 def test_failed_insert_changes_no_shard(db):
     for duplicate in range(1, 5):
         with pytest.raises(db.IntegrityError):

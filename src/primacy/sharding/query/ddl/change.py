@@ -5,8 +5,8 @@ first shard goes first, so that most mistakes change nothing.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ALL_COMPLETED, FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -25,9 +25,14 @@ from primacy.sharding.query.drift import find_drift, fingerprint
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import quote, words
 from primacy.sharding.sessions.base import ShardSession
+from primacy.sharding.sessions.errors import LockTimeout
 from primacy.sqlwire.keywords import first_word
 
 T = TypeVar("T")
+
+PARALLEL_ATTEMPTS = 3
+PARALLEL_LOCK_WAIT_S = 0.5
+"""Shorter than a transaction's deadlock timeout, so that the schema change is the one to yield."""
 
 
 def is_transactional(sql: str, engine: str) -> bool:
@@ -45,6 +50,10 @@ def schema_lock(shards: Shards, engine: str) -> Iterator["SchemaChanger"]:
         yield SchemaChanger(shards, engine, sessions, journal)
     finally:
         shards.with_store(journal.release)
+
+
+class _LocksBusy(Exception):
+    """An attempt has given up waiting for a lock, and has changed nothing."""
 
 
 class SchemaChanger:
@@ -107,13 +116,27 @@ class SchemaChanger:
         return self._shards.with_store(lambda store: self._journal.record(store, pending))
 
     def _in_transactions(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
+        """Locking shards in parallel can deadlock with a write, which takes them in name order."""
+        attempt = partial(self._attempt, sql, shard_map, lacking)
+        if self._engine == "sqlite":
+            return attempt(self._after_taking_writers)
+        for _ in range(PARALLEL_ATTEMPTS):
+            with suppress(_LocksBusy):
+                return attempt(self._unless_locked)
+        return attempt(self._in_name_order)
+
+    def _attempt(
+        self,
+        sql: str,
+        shard_map: ShardMap,
+        lacking: dict[str, Catalog],
+        execute: Callable[[str, list[str]], None],
+    ) -> None:
         first = next(iter(lacking))
         with ExitStack() as transactions:
             for name in lacking:
                 transactions.enter_context(self._sessions[name].transaction())
-            if self._engine == "sqlite":
-                self._take_writers(sorted(lacking))
-            self._on_each(lacking, partial(self._execute, sql), keeps_alive=True)
+            execute(sql, sorted(lacking))
             if first_word(sql) == "DO":
                 self._check_same_effect(lacking)
             tables = self._check(sql, shard_map, lacking[first], self._catalog(first))
@@ -121,10 +144,25 @@ class SchemaChanger:
             self._may_have_changed = True
             self._shards.with_store(partial(announce, tables))
 
-    def _take_writers(self, names: list[str]) -> None:
-        """Take them one by one in the order that writes use, or the two could deadlock."""
-        for count in range(1, len(names) + 1):
-            self._on_each(names[:count], partial(self._execute, "SELECT 1"), keeps_alive=True)
+    def _after_taking_writers(self, sql: str, names: list[str]) -> None:
+        self._in_name_order("SELECT 1", names)
+        self._on_each(names, partial(self._execute, sql), keeps_alive=True)
+
+    def _unless_locked(self, sql: str, names: list[str]) -> None:
+        for name in names:
+            self._sessions[name].lock_timeout_s = PARALLEL_LOCK_WAIT_S
+        try:
+            self._on_each(names, partial(self._execute, sql), keeps_alive=True)
+        except LockTimeout as error:
+            raise _LocksBusy from error
+
+    def _in_name_order(self, sql: str, names: list[str]) -> None:
+        for index, current in enumerate(names):
+
+            def execute(name: str, current: str = current) -> None:
+                self._execute(sql if name == current else "SELECT 1", name)
+
+            self._on_each(names[: index + 1], execute, keeps_alive=True)
 
     def _check(self, sql: str, shard_map: ShardMap, before: Catalog, after: Catalog) -> list[Table]:
         first = self._sessions[shard_map.first_shard]
@@ -199,10 +237,11 @@ class SchemaChanger:
         self, names: Iterable[str], action: Callable[[str], T], *, keeps_alive: bool = False
     ) -> dict[str, T]:
         """Run in parallel. With `keeps_alive`, a finished shard's transaction is not left idle."""
+        until = FIRST_EXCEPTION if keeps_alive else ALL_COMPLETED
         with ThreadPoolExecutor(len(self._sessions)) as pool:
             futures = {name: pool.submit(action, name) for name in names}
             try:
-                while wait(futures.values(), timeout=1).not_done:
+                while wait(futures.values(), timeout=1, return_when=until).not_done:
                     for name, future in futures.items():
                         if keeps_alive and future.done():
                             future.result()
