@@ -176,6 +176,24 @@ def test_an_idle_session_that_the_server_has_ended_stays_ended(cluster):
 
 
 @pytest.mark.soak
+def test_a_session_that_may_have_package_variables_is_ended(cluster):
+    if cluster.config.cluster.engine != "mariadb":
+        pytest.skip("only MariaDB has packages")
+    with closing(opened(cluster, cluster.url)) as counting:
+        rows(counting, "SET sql_mode = 'ORACLE'")
+        rows(counting, "CREATE PACKAGE counter AS FUNCTION up RETURN int; END")
+        body = "n int := 0; FUNCTION up RETURN int AS BEGIN n := n + 1; RETURN n; END;"
+        rows(counting, f"CREATE PACKAGE BODY counter AS {body} END")
+        assert rows(counting, "SELECT counter.up()") == ((1,),)
+        cluster.switchover()
+        with pytest.raises(pymysql.OperationalError, match=r"package body app\.counter"):
+            rows(counting, "SELECT counter.up()")
+    with closing(opened(cluster, cluster.url)) as other:
+        rows(other, "SET sql_mode = 'ORACLE'")
+        rows(other, "DROP PACKAGE counter")
+
+
+@pytest.mark.soak
 def test_every_session_variable_moves(cluster):
     def variables(connection):
         found = rows(connection, "SHOW SESSION VARIABLES")

@@ -111,6 +111,10 @@ def test_the_insert_id_is_known_again_after_the_next_one(insert_id, alarm):
         ("VIEW", "select get_lock('a',0)", "stateful"),
         ("PROCEDURE", "SET @a = 1; SET TRANSACTION READ ONLY; START TRANSACTION", ""),
         ("PROCEDURE", "SET TRANSACTION READ ONLY", "transactional"),
+        ("PACKAGE", "AS FUNCTION f RETURN int; END", "stateful"),
+        ("PACKAGE BODY", "AS /* */ FUNCTION f RETURN int AS BEGIN RETURN 1; END; END", "stateful"),
+        ("PACKAGE BODY", "IS n int; PROCEDURE p AS BEGIN n := 1; END; END", "stateful package"),
+        ("PACKAGE BODY", "DECLARE n int; PROCEDURE p() SET n = 1; END", "stateful package"),
     ],
 )
 def test_stored_code_that_can_change_a_session_is_found(kind, body, fields):

@@ -361,6 +361,8 @@ class MySqlMovableSession(MovableSession):
             ):
                 raise Unmovable(Ended.OTHER_STATE, f"{name} may have left it a SET TRANSACTION")
             variables, is_mariadb = partial(self._variables, found), self._greeting.is_mariadb
+            if is_mariadb and (name := (await self._stored_code(found, age_s=RECENT_S)).package):
+                raise Unmovable(Ended.OTHER_STATE, f"it may have used the variables of {name}")
             read = await state.read_state(server, tracker.facts, variables, is_mariadb=is_mariadb)
             read.defaults = await self._defaults(found)
         except Corrupt:

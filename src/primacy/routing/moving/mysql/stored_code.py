@@ -38,6 +38,10 @@ _SETS_TRANSACTION = regex.compile(
     rb"(?!.*\b(?:commit|start\s++transaction)\b)" % (GAP, GAP),
     _FLAGS,
 )
+_STARTS_WITH_ROUTINE = regex.compile(
+    rb"%b(?:[ai]s\b)?%b(?:function|procedure|end)\b" % (GAP, GAP), _FLAGS
+)
+"""A package's body declares its variables and cursors before its routines."""
 
 
 class StoredCode(msgspec.Struct, frozen=True, tag=True):
@@ -49,13 +53,17 @@ class StoredCode(msgspec.Struct, frozen=True, tag=True):
     """It runs as part of other statements, and may set a user variable."""
     transactional: str = ""
     """A procedure that may leave a SET TRANSACTION to its caller."""
+    package: str = ""
+    """A package with variables, which cannot be read from outside it."""
 
 
 def analyse(sources: Iterable[tuple[str, str, bytes]], system_variables: Set[bytes]) -> StoredCode:
     """Take the rows of `SOURCES`."""
-    stateful = assigning = transactional = ""
+    stateful = assigning = transactional = package = ""
     for kind, name, body in sources:
         label = f"the {kind.lower()} {name}"
+        if kind == "PACKAGE BODY" and not _STARTS_WITH_ROUTINE.match(body):
+            package = label
         if kind == "PROCEDURE":
             transactional = label if _SETS_TRANSACTION.search(body) else transactional
         elif _ASSIGNS.search(body):
@@ -66,4 +74,4 @@ def analyse(sources: Iterable[tuple[str, str, bytes]], system_variables: Set[byt
             or not system_variables.isdisjoint(_TARGET.findall(body.lower()))
         ):
             stateful = label
-    return StoredCode(stateful, assigning, transactional)
+    return StoredCode(stateful, assigning, transactional, package)
