@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -25,7 +25,7 @@ from tests.polling import until
 import primacy
 from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.messages import SYNC, message, parse
-from primacy.routing.pgwire.queries import Bind
+from primacy.routing.pgwire.queries import DESCRIBE_PORTAL, Bind
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -89,6 +89,8 @@ def extended(sql, *values, formats=()):
 
 ALL = "SELECT id, n, note, price, x, day, at, u, j, b, span FROM items"
 COUNT = query("SELECT count(*), sum(n) FROM items")
+REPEATED = "SELECT 6 / n, repeat('x', 100000 * (n / 6)) FROM items WHERE id = "
+"""It fails for every seventh key, and has a long result for the key before."""
 CONVERSATIONS = {
     "text": [query(f"{ALL} ORDER BY {each}, id") for each in ("at", "day DESC", "x", "u", "b")],
     "binary": [extended(f"{ALL} WHERE id > $1 ORDER BY id", b"3", formats=(1,)) + SYNC],
@@ -120,6 +122,19 @@ CONVERSATIONS = {
     ],
     "repetitions": [
         extended("SELECT n FROM items WHERE id = $1", b"%d" % key) + SYNC for key in range(12)
+    ],
+    "repeated reads": [
+        *(query(f"{REPEATED}{key};") for key in range(40) if key % 7),
+        *(extended(f"{REPEATED}$1", b"%d" % key, formats=(key % 2,)) + SYNC for key in range(40)),
+        bind(b"1") + execute() + SYNC,
+        query(f"{REPEATED}1"),
+        bind(b"1") + execute() + SYNC,
+        parse(b"s", f"{REPEATED}$1".encode()) + SYNC,
+        *(bind(b"%d" % k, statement=b"s") + DESCRIBE_PORTAL + execute() + SYNC for k in range(40)),
+        *(bind(*each, statement=b"s") + execute() + SYNC for each in ([], [None], [b"x"])),
+        bind(b"1", statement=b"s", formats=(0, 0, 0)) + execute() + SYNC,
+        *map(query, ("BEGIN", "UPDATE items SET n = 2", f"{REPEATED}1", "ROLLBACK")),
+        *map(query, ("SET search_path = ''", f"{REPEATED}1", "RESET ALL", f"{REPEATED}1")),
     ],
     "describe": [
         parse(b"s", b"UPDATE items SET n = $1 WHERE day < $2 RETURNING x")
@@ -193,6 +208,28 @@ def test_messages_are_answered_as_by_one_server(site, requests):
     with closing(Wire(site.url)) as ours, closing(Wire(site.plain_url)) as plain:
         for each in requests:
             assert ours.exchange(each) == plain.exchange(each), each
+
+
+@pytest.mark.parametrize("prepare", [True, None])
+def test_a_repeated_read_runs_once_and_follows_changes(site, db, prepare):
+    def read(key):
+        sql = REPEATED + ("%s" if prepare else str(key))
+        return db.execute(sql, [key] if prepare else None, prepare=bool(prepare)).fetchall()
+
+    def read_all():
+        for key in range(1, 31):
+            with pytest.raises(errors.DivisionByZero) if key % 7 == 0 else nullcontext():
+                assert read(key) == [(6 // (key % 7 or 1), "x" * 100_000 * (key % 7 // 6))]
+
+    own = "FROM pg_stat_activity WHERE query LIKE '%' || '6 / n' || '%' AND pid <> pg_backend_pid()"
+    read_all()
+    backends = site.on_shards(f"SELECT max(backend_start) {own}")
+    read_all()
+    assert site.on_shards(f"SELECT max(backend_start) {own}") == backends
+    assert all(site.on_shards(f"SELECT bool_and(pg_terminate_backend(pid)) {own}"))
+    read_all()
+    site.on_both("CREATE INDEX raises_the_fence ON items (n); DROP INDEX raises_the_fence")
+    read_all()
 
 
 def test_an_error_keeps_its_fields_and_a_refusal_gives_its_reason(site, db):
@@ -275,6 +312,8 @@ def test_binary_parameters_reach_their_shards(db):
 @pytest.mark.parametrize("where", ["id = 1", "true"])
 def test_cancel_stops_a_statement(site, db, where):
     sql = f"SELECT pg_sleep(600) FROM items WHERE {where}"
+    for key in range(100, 110):  # The gateway then knows how to route it.
+        db.execute(f"SELECT pg_sleep(600) FROM items WHERE id = {key}")
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(db.execute, sql)
         count = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"

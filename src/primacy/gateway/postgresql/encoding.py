@@ -36,13 +36,14 @@ def translated_fields(
 
 def description_of(executor: GatewayExecutor, shard: str, columns: bytes) -> bytes:
     """The RowDescription message for the body of a shard's one."""
-    return _plain_description(columns) or queries.row_description(
+    return plain_description(columns) or queries.row_description(
         translated_fields(executor, shard, queries.decode_fields(columns))
     )
 
 
 @lru_cache(maxsize=256)
-def _plain_description(columns: bytes) -> bytes:
+def plain_description(columns: bytes) -> bytes:
+    """Empty if a type's OID has to be translated."""
     fields = [each._replace(table=0, position=0) for each in queries.decode_fields(columns)]
     has_user_types = any(each.type >= FIRST_USER_OID for each in fields)
     return b"" if has_user_types else queries.row_description(fields)

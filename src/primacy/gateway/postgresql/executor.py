@@ -137,6 +137,19 @@ class GatewayExecutor(ConsistentExecutor):
         is_latest = self.is_scope_known and self._maps.current is self.sessions.map
         return is_latest and epoch is self.schema()
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether nothing has to be read, ended or checked before the next statement."""
+        return (
+            self.is_scope_known
+            and self._maps.current is self.sessions.map
+            and not (
+                self.is_reconfigured or self.transaction.is_open or self.transaction.is_aborted
+            )
+            and self.open_query is None
+            and self.state.lock_holder is None
+        )
+
     def _writable_schema(self) -> Schema:
         """An old snapshot shows an old catalog, which other sessions must not get."""
         schema = self.schema()

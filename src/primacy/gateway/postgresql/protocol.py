@@ -10,6 +10,7 @@ from primacy.gateway.postgresql.copying import run_copy
 from primacy.gateway.postgresql.database import Database
 from primacy.gateway.postgresql.errors import SqlError, cancelled, move_position, response
 from primacy.gateway.postgresql.output import ALL_ROWS, Portal
+from primacy.gateway.postgresql.shortcut import FIRST_MESSAGES, Shortcut
 from primacy.gateway.postgresql.text import Signature, Statement, decoded, split
 from primacy.routing.pgwire import messages, queries
 from primacy.sharding.query.refusal import refused
@@ -36,6 +37,7 @@ class Conversation:
         self._reported: dict[bytes, bytes] = {}
         self._parsed: dict[bytes, Statement] = {}
         """Recent statements without a name, by their Parse messages."""
+        self._shortcut = Shortcut(client, database, self._parsed)
         self._is_busy = False
         """A request has arrived since the last ReadyForQuery."""
         self._is_skipping = False
@@ -61,14 +63,15 @@ class Conversation:
         link = self._client.link
         self._ready()
         while (kind := link.peek()) != _TERMINATE:
+            if not self._is_busy and kind in FIRST_MESSAGES and self._takes_shortcut():
+                continue
             if (handler := self._handlers.get(kind)) is None and kind not in _COPY_MESSAGES:
                 raise messages.violation(f"invalid frontend message type {kind}")
             body = link.take_body()
             if handler is None or (self._is_skipping and kind != _SYNC):
                 continue
-            if not self._is_busy:  # A cancel request may have arrived after the last statement.
-                self._database.executor.is_cancelled = False
-                self._is_busy = True
+            if not self._is_busy:
+                self._begin_request()
             try:
                 handler(body)
             except ClientGone:
@@ -80,6 +83,16 @@ class Conversation:
                     self._client.flush()
             if kind in (_QUERY, _SYNC, _FUNCTION_CALL):
                 self._ready()
+
+    def _begin_request(self) -> None:
+        """A cancel request may have arrived after the last statement."""
+        self._database.executor.is_cancelled = False
+        self._is_busy = True
+
+    def _takes_shortcut(self) -> bool:
+        self._begin_request()
+        self._is_busy = not self._shortcut.answer()
+        return not self._is_busy
 
     def _fail(self, error: Exception) -> None:
         database = self._database
@@ -101,6 +114,7 @@ class Conversation:
         database = self._database
         executor = database.executor
         self._is_busy = executor.is_cancelled = False
+        self._shortcut.end_request()
         if not database.blocks.is_open:
             database.end_portals(is_rollback=False)
             if executor.is_reconfigured:

@@ -123,7 +123,9 @@ class Runner:
         else:
             key, literals = router.generalized(statement.sql)
         if (route := schema.routes.get(key)) is not None:
-            value = literals.get(route.key) if literals else _value(statement, bind, route.key)
+            value = (
+                literals.get(route.key) if literals else parameter_value(statement, bind, route.key)
+            )
             try:
                 shard = executor.sessions.map.shard_for(route.table, value)
             except InvalidKey:
@@ -240,7 +242,7 @@ class Runner:
         return self._executor.tags.get(verb.encode(), verb.encode())
 
 
-def _value(statement: Statement, bind: Bind | None, number: str) -> object:
+def parameter_value(statement: Statement, bind: Bind | None, number: str) -> object:
     """A parameter's value, or None if it has to be read more carefully."""
     index = int(number) - 1
     if bind is None or statement.signature is None or (data := bind.values[index]) is None:

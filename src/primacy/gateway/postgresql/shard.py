@@ -28,7 +28,7 @@ from primacy.sharding.sessions.errors import (
     TransactionConflict,
     rejection,
 )
-from primacy.sharding.sessions.postgresql import FENCE_VIEW, PostgresSession
+from primacy.sharding.sessions.postgresql import FENCE_VIEW, PostgresSession, with_fence
 from primacy.sharding.sessions.results import CopyInput, Parameters, Result, Row, copy_input
 
 PREPARED_MAX = 200
@@ -36,8 +36,6 @@ RESULT_BYTES_MAX = 64 << 20
 """The limit for a result that the planner needs all at once."""
 COPY_PIECE_BYTES = 16 << 10
 
-_EXECUTE = messages.message(b"E", bytes(5)) + messages.SYNC
-_DESCRIBE_PORTAL = messages.message(b"D", b"P\0")
 _PERCENT = re.compile(r"%(?:%|(?:\(([^)]+)\))?s)")
 
 
@@ -91,6 +89,8 @@ class WireSession(PostgresSession):
         self._prepared: dict[object, bytes] = {}
         self._parsing: tuple[object, bytes] | None = None
         self._numbers = count()
+        self._early = b""
+        """The request of `ask_early` whose answer has not been read."""
 
     @property
     def is_connected(self) -> bool:
@@ -112,12 +112,14 @@ class WireSession(PostgresSession):
         self._was_unreplicated = self._is_waiting = False
         self._status = b"I"
         self._prepared = {}
+        self._parsing = None
 
     def _disconnect(self) -> None:
         with self._server.link.socket as connected, suppress(OSError):
             if not self._is_waiting:
                 connected.sendall(messages.TERMINATE)
         self._is_waiting = False
+        self._early = b""
 
     def _was_closed(self) -> bool:
         link = self._server.link
@@ -207,17 +209,50 @@ class WireSession(PostgresSession):
         self._enter(version)
         return Result(iter(()), rowcount=sum(self._run(sql, each).rowcount for each in rows))
 
+    def ask_early(self, sql: str, passage: Passage, version: int) -> bytes:
+        """Send a read outside a transaction, and return the start of its answer without taking it.
+
+        If `execute` is then given the same read, it uses that answer. Returns b"" if the session
+        needs more than one request for it.
+        """
+        if not self.is_configured or self._stream is not None or not 0 <= self._fence <= version:
+            return b""
+        sql = with_fence(sql, self._fence, version)
+        if not sql or (
+            passage.bind and (sql, passage.types, passage.prepare_as) not in self._prepared
+        ):
+            return b""
+        link = self._server.link
+        try:
+            self._send(request := self._encoded(sql, passage), passage)
+            self._early = request
+            link.peek()
+        except (OSError, Corrupt):
+            self.close()
+            return b""
+        return link.buffer
+
+    def take_early_answer(self) -> None:
+        """Call it only if that answer was complete."""
+        self._server.link.clear()
+        self._is_waiting = False
+        self._early = b""
+
+    def abandon_early_answer(self) -> None:
+        if self._early:
+            self.close()
+
+    def _encoded(self, sql: str, passage: Passage) -> bytes:
+        if passage.bind is not None:
+            return self._bound(sql, passage, passage.bind)
+        text = sql.encode()
+        if passage.is_described:
+            return messages.parse(b"", text, passage.types) + messages.describe(b"") + messages.SYNC
+        return messages.HEADER.pack(81, len(text) + 5) + text + b"\0"
+
     def _pass(self, sql: str, passage: Passage) -> Result:
         passage.columns, passage.tag = None, b""
-        if passage.bind is not None:
-            request = self._bound(sql, passage, passage.bind)
-        elif passage.is_described:
-            parse = messages.parse(b"", sql.encode(), passage.types)
-            request = parse + messages.describe(b"") + messages.SYNC
-        else:
-            text = sql.encode()
-            request = messages.HEADER.pack(81, len(text) + 5) + text + b"\0"
-        self._send(request, passage)
+        self._send(self._encoded(sql, passage), passage)
         try:
             first: Any = self._receive()
         except psycopg.Error as error:
@@ -238,7 +273,7 @@ class WireSession(PostgresSession):
             preparation += messages.parse(name, sql.encode(), passage.types)
         rest = bind.encoded or bytes(Bind(b"", b"", *bind[2:5]))[7:]
         header = messages.HEADER.pack(66, len(name) + len(rest) + 6)
-        return b"%b%b\0%b\0%b%b" % (preparation, header, name, rest, _EXECUTE)
+        return b"%b%b\0%b\0%b%b" % (preparation, header, name, rest, queries.EXECUTE_AND_SYNC)
 
     def _copy(self, sql: str, data: CopyInput) -> Result:
         link = self._server.link
@@ -275,7 +310,11 @@ class WireSession(PostgresSession):
         self._answer = answer
         self._error = None
         self._is_waiting = True
-        self._server.link.write(request)
+        early, self._early = self._early, b""
+        if not early:
+            self._server.link.write(request)
+        elif early != request:
+            raise ConnectionAbortedError("the answer to another request is in the way")
 
     def _receive(self) -> list[bytes]:
         """The next rows of the first result. There are none at the end."""
@@ -394,4 +433,4 @@ def _request(sql: str, parameters: Parameters) -> bytes:
     values: Values = [each.data for each in typed]
     bind = Bind(b"", b"", tuple(each.format for each in typed), values, ())
     parse = messages.parse(b"", text, [each.type for each in typed])
-    return parse + bytes(bind) + _DESCRIBE_PORTAL + _EXECUTE
+    return parse + bytes(bind) + queries.DESCRIBE_PORTAL + queries.EXECUTE_AND_SYNC

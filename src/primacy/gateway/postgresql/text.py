@@ -7,6 +7,7 @@ from functools import cached_property
 
 from primacy.gateway.postgresql.catalogs import without_own_objects
 from primacy.gateway.postgresql.errors import SqlError
+from primacy.gateway.postgresql.oids import may_differ
 from primacy.routing.pgwire.queries import NO_DATA, Field, each_format, row_description
 from primacy.sharding.query.sql.lexer import Token, tokens
 from primacy.sqlwire.keywords import first_word
@@ -21,13 +22,18 @@ _PLACEHOLDER = re.compile(r"\$([0-9]{1,9})")
 _ROUTINE = re.compile("CREATE (OR REPLACE )?(FUNCTION|PROCEDURE) ")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Signature:
     """The types of a statement's parameters and columns, with the first shard's OIDs."""
 
     types: tuple[int, ...] = ()
     fields: tuple[Field, ...] | None = None
     _messages: dict[tuple[int, ...], bytes] = field(default_factory=dict, compare=False)
+
+    @cached_property
+    def is_portable(self) -> bool:
+        """Whether its parameters and rows are the same bytes on every shard."""
+        return not any(map(may_differ, (*self.types, *(each.type for each in self.fields or ()))))
 
     def description(self, formats: tuple[int, ...]) -> bytes:
         """The answer to Describe, with the result formats of a Bind message."""

@@ -98,6 +98,10 @@ class BlockingLink:
             self._offset = 0
         return self._data[self._offset]
 
+    def clear(self) -> None:
+        """Take all that has arrived."""
+        self._offset = len(self._data)
+
     def _next_end(self) -> int:
         """Wait for the whole next message, and return where it ends."""
         if len(self._data) - self._offset < 5:

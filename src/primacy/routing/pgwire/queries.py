@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from primacy.routing.pgwire.messages import HEADER, decode_values, message, violation
+from primacy.routing.pgwire.messages import HEADER, SYNC, decode_values, message, violation
 
 Values = Sequence[bytes | None]
 
@@ -18,6 +18,9 @@ NO_DATA = message(b"n")
 SUSPENDED = message(b"s")
 EMPTY_QUERY = message(b"I")
 COPY_DONE = message(b"c")
+DESCRIBE_PORTAL = message(b"D", b"P\0")
+EXECUTE_AND_SYNC = message(b"E", bytes(5)) + SYNC
+"""This and `DESCRIBE_PORTAL` are for the unnamed portal."""
 
 _FIELD = struct.Struct("!IhIhih")
 _LENGTH = struct.Struct("!i")

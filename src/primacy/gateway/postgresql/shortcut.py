@@ -1,0 +1,126 @@
+"""Answers a repeated read of one key outside a transaction, without the layers that it can skip.
+
+The client's request is only looked at. If the shard answers with anything but a short result,
+`Conversation` handles the request as usual, and finds that answer waiting.
+"""
+
+from collections.abc import Mapping
+
+from primacy.errors import PrimacyError
+from primacy.gateway.postgresql.client import Client
+from primacy.gateway.postgresql.database import Database
+from primacy.gateway.postgresql.encoding import plain_description
+from primacy.gateway.postgresql.runner import parameter_value
+from primacy.gateway.postgresql.shard import Passage, WireSession
+from primacy.gateway.postgresql.shared import Route, Schema
+from primacy.gateway.postgresql.text import Statement, decoded, split
+from primacy.routing.pgwire import messages, queries
+from primacy.sharding.query.router import generalized
+
+FIRST_MESSAGES = b"QPB"
+
+_QUERY, _PARSE, _BIND = FIRST_MESSAGES
+_IDLE = messages.message(b"Z", b"I")
+_ENDINGS = {
+    queries.EXECUTE_AND_SYNC: False,
+    queries.DESCRIBE_PORTAL + queries.EXECUTE_AND_SYNC: True,
+}
+"""What may follow Bind, and whether it asks for the columns."""
+
+
+class Shortcut:
+    def __init__(
+        self, client: Client, database: Database, parsed: Mapping[bytes, Statement]
+    ) -> None:
+        self._client = client
+        self._database = database
+        self._parsed = parsed
+        self._waiting: WireSession | None = None
+
+    def answer(self) -> bool:
+        """Call it when a request starts to arrive. Returns whether it has been answered."""
+        database = self._database
+        executor = database.executor
+        if database.blocks.is_open or database.portals.items or not executor.is_settled:
+            return False
+        request = self._client.link.buffer
+        try:
+            read = self._simple if request[0] == _QUERY else self._extended
+            reply = read(request, executor.schema())
+        except PrimacyError:
+            return False
+        if not reply or self._waiting is None:
+            return False
+        self._waiting.take_early_answer()
+        self._waiting = None
+        self._client.link.clear()
+        self._client.flush(reply)
+        return True
+
+    def end_request(self) -> None:
+        """An answer that the request has not used must not be taken for that of a later one."""
+        if self._waiting is not None:
+            self._waiting.abandon_early_answer()
+            self._waiting = None
+
+    def _simple(self, request: bytes, schema: Schema) -> bytes:
+        if _end(request, 0) != len(request):
+            return b""
+        found = split(decoded(queries.decode_query(request[5:])))
+        key, literals = generalized(sql := found[0][1] if len(found) == 1 else "")
+        if not literals or (route := schema.routes.get(key)) is None:
+            return b""
+        answer = self._ask(route, literals.get(route.key), sql, Passage(len(sql)))
+        if not (answer.startswith(b"T") and _is_result(answer, rows := _end(answer, 0))):
+            return b""
+        self._database.statements.remove(b"")
+        return (description := plain_description(answer[5:rows])) and description + answer[rows:]
+
+    def _extended(self, request: bytes, schema: Schema) -> bytes:
+        start = _end(request, 0) if request[0] == _PARSE else 0
+        end = _end(request, start)
+        if (is_described := _ENDINGS.get(request[end:])) is None or request[start] != _BIND:
+            return b""
+        bind = queries.decode_bind(request[start + 5 : end])
+        statements = self._database.statements.items
+        statement = self._parsed.get(request[5:start]) if start else statements.get(bind.statement)
+        if statement is None or statement.epoch is not schema or not statement.is_named:
+            return b""
+        signature = statement.signature
+        if bind.portal or (start and bind.statement) or not (signature and signature.is_portable):
+            return b""
+        route = schema.routes.get(statement.template)
+        if route is None or len(bind.values) != len(signature.types):
+            return b""
+        queries.each_format(bind.formats, len(bind.values))
+        description = signature.description(bind.result_formats)
+        head = queries.PARSE_COMPLETE * bool(start) + queries.BIND_COMPLETE
+        version = self._database.executor.sessions.map.schema_version
+        passage = Passage(len(statement.sql), signature.types, bind, version)
+        value = parameter_value(statement, bind, route.key)
+        answer = self._ask(route, value, statement.sql, passage)
+        if not (answer.startswith(queries.BIND_COMPLETE) and _is_result(answer, 5)):
+            return b""
+        if start:
+            statements[b""] = statement
+        return head + description * is_described + answer[5:]
+
+    def _ask(self, route: Route, key: object, sql: str, passage: Passage) -> bytes:
+        sessions = self._database.executor.sessions
+        session = sessions.get(sessions.map.shard_for(route.table, key))
+        if route.writes or not isinstance(session, WireSession):
+            return b""
+        self._waiting = session
+        return session.ask_early(sql, passage, sessions.map.version)
+
+
+def _end(data: bytes, start: int) -> int:
+    """Where the message at `start` ends."""
+    return start + 1 + int.from_bytes(data[start + 1 : start + 5])
+
+
+def _is_result(answer: bytes, offset: int) -> bool:
+    """Whether only rows, their tag and the end of the request follow."""
+    while answer.startswith(b"D", offset):
+        offset = _end(answer, offset)
+    return answer.startswith(b"C", offset) and answer[_end(answer, offset) :] == _IDLE
