@@ -40,6 +40,7 @@ UNMOVABLE = {
     "HANDLER notes OPEN": "HANDLER",
     "SET @text = 'SELECT 1'; PREPARE p FROM @text": "PREPARE",
     "SET timestamp = 1000": "timestamp",
+    "SET sql_auto_is_null = 1": "sql_auto_is_null",
 }
 VARIABLES = "@i = -1, @u = CAST(1 AS UNSIGNED), @d = 1.50, @f = 2e0, @b = X'FF00', @`a b` = 'é'"
 STATE = """SELECT @i, @u, @d, @f, @b, @`a b`, COLLATION(@`a b`), @@time_zone, @@sql_mode,
@@ -47,7 +48,7 @@ STATE = """SELECT @i, @u, @d, @f, @b, @`a b`, COLLATION(@`a b`), @@time_zone, @@
   @@sql_big_selects, LAST_INSERT_ID(), DATABASE(), CURRENT_ROLE()"""
 UNSET = re.compile(
     r"timestamp|\w*insert_id|identity|rand_seed\d|pseudo_\w+|gtid_\w+|server_id|autocommit"
-    r"|max_(statement|execution)_time|(original|immediate|wsrep)_\w+"
+    r"|sql_auto_is_null|max_(statement|execution)_time|(original|immediate|wsrep)_\w+"
 )
 """The variables that end a session, or that would disturb the test."""
 
@@ -144,6 +145,7 @@ def test_a_switchover_moves_state_and_ends_only_the_sessions_that_would_lose_som
         busy.commit()
         assert switched.result() == target
 
+        assert rows(rich, "SHOW WARNINGS") == ()
         assert repr(rows(rich, STATE)) == repr(before)
         assert rows(rich, "EXECUTE twice USING @i") == ((-2,),)
         assert server_of(rich) == server_of(busy) == port
@@ -173,6 +175,16 @@ def test_an_idle_session_that_the_server_has_ended_stays_ended(cluster):
         with pytest.raises(pymysql.OperationalError) as caught:
             rows(victim, "SELECT 1")
         assert "cannot be moved" not in str(caught.value)
+
+
+@pytest.mark.soak
+def test_many_sessions_with_computed_variables_move(cluster):
+    with ExitStack() as stack:
+        crowd = [stack.enter_context(closing(opened(cluster, cluster.url))) for _ in range(120)]
+        for number, each in enumerate(crowd):
+            rows(each, f"SELECT {number} + 1 INTO @a")
+        cluster.switchover()
+        assert [rows(each, "SELECT @a - 1")[0][0] for each in crowd] == list(range(120))
 
 
 @pytest.mark.soak

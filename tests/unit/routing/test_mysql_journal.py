@@ -38,6 +38,7 @@ def test_ordinary_statements_leave_the_state_known(statement):
         "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
         "SET @@SESSION.sql_mode = CONCAT(CONCAT(@@sql_mode, ',A'), ',B'), @tenant := 'é';",
         "USE `my db`",
+        "/* app */ SET @a = 1 /* trace */",
     ],
 )
 def test_plain_settings_are_repeated(statement):
@@ -82,6 +83,43 @@ def test_a_prepared_statement_still_counts_after_the_state_was_read(text, is_kno
     assert tracker.journal.is_complete is is_known
 
 
+@pytest.mark.parametrize(
+    ("statement", "has_only_variables"),
+    [
+        *((each, True) for each in ("SELECT 1 INTO @a", "SET @a = NOW()", "SET @a = 'temporary'")),
+        *((each, False) for each in ("CALL p()", "SET @a = GET_LOCK('a', 0)", "DO 1; CALL p()")),
+    ],
+)
+def test_a_session_with_unknown_variables_can_still_leave_early(statement, has_only_variables):
+    tracker = Tracker(int)
+    run(tracker, "DO @b := 1", statement, "SELECT 1")
+    assert tracker.journal.has_only_variables is has_only_variables
+
+
+@pytest.mark.parametrize(
+    ("between", "alarm"),
+    [
+        *((each, Alarm.LEFT_BEHIND) for each in (b"", b"COMMIT", b"SELECT 1")),
+        *((each, None) for each in (b"SELECT n FROM t", b"UPDATE t SET n = 1")),
+    ],
+)
+@pytest.mark.parametrize("is_before_move", [True, False])
+def test_warnings_last_until_a_statement_uses_a_table(between, alarm, is_before_move):
+    tracker = Tracker(int)
+    tracker.from_client(command(Command.QUERY, b"INSERT IGNORE INTO t VALUES ('long')"))
+    tracker.from_server(OK[:-2] + b"\1\0")
+    assert tracker.expects_follow_up
+    assert tracker.is_follow_up(command(Command.PING))
+    if not is_before_move:
+        tracker.on_new_server()
+    tracker.from_client(command(Command.QUERY, between) if between else command(Command.PING))
+    tracker.from_server(OK)
+    if is_before_move:
+        tracker.on_new_server()
+    tracker.from_client(command(Command.QUERY, b"SHOW WARNINGS"))
+    assert tracker.alarm is alarm
+
+
 def test_a_failed_setting_makes_the_state_unknown():
     tracker = Tracker(int)
     tracker.from_client(command(Command.QUERY, b"SET a = 1"))
@@ -89,11 +127,13 @@ def test_a_failed_setting_makes_the_state_unknown():
     assert not tracker.journal.is_complete
 
 
-@pytest.mark.parametrize(("insert_id", "alarm"), [(0, Alarm.LEFT_BEHIND), (7, None)])
+@pytest.mark.parametrize(
+    ("insert_id", "alarm"), [(0, Alarm.LEFT_BEHIND), (7, None), (72, Alarm.LEFT_BEHIND)]
+)
 def test_the_insert_id_is_known_again_after_the_next_one(insert_id, alarm):
     tracker = Tracker(int)
     tracker.has_lost_insert_id = True
-    tracker.from_client(command(Command.QUERY, b"INSERT IGNORE INTO t VALUES ()"))
+    tracker.from_client(command(Command.QUERY, b"INSERT IGNORE INTO t VALUES (72)"))
     tracker.from_server(OK[:6] + bytes([insert_id]) + OK[7:])
     run(tracker, "SELECT LAST_INSERT_ID()")
     assert tracker.alarm is alarm

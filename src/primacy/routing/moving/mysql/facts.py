@@ -10,7 +10,6 @@ from primacy.routing.moving.reasons import Ended, Unmovable
 VARIABLES_MAX = 1000
 STATEMENT_BYTES_MAX = 16 * 1024 * 1024
 """For all prepared statements of a session."""
-EXECUTE_HEAD_BYTES = 10
 
 
 @dataclass(slots=True, repr=False)
@@ -38,7 +37,7 @@ class Statement:
             self.early_execute = execute
         if not self.parameter_count:
             return execute
-        flag_at = EXECUTE_HEAD_BYTES + (self.parameter_count + 7) // 8
+        flag_at = sql_text.EXECUTE_HEAD_BYTES + (self.parameter_count + 7) // 8
         lacked, self.lacks_types = self.lacks_types, False
         if number(execute, flag_at, 1):
             self.types = execute[flag_at + 1 : flag_at + 1 + 2 * self.parameter_count]

@@ -21,7 +21,9 @@ _HARMLESS = frozenset(
     b" savepoint release show explain describe desc create alter drop truncate rename analyze"
     b" optimize grant revoke kill unlock".split()
 )
-_MARKERS = (b"@", b"get_lock", b"temporary", b"atomic")
+_ONLY_VARIABLES = _HARMLESS | {b"set", b"use"}
+_OBSTACLES = (b"get_lock", b"temporary", b"atomic")
+_MARKERS = (b"@", *_OBSTACLES)
 _EFFECT = regex.compile(
     rb":=|\binto\b(?:[^a-z`]|m!)*@|\bload\b.*@|get_lock|temporary|atomic", _FLAGS
 )
@@ -40,7 +42,10 @@ _ASSIGNMENT = (
     rb"|(?:(?:session|local)\s++|@@(?:session\.|local\.)?)?(?P<name>(?!password\b)\w++)\s*+:?=\s*+%b)"
     % (_LITERAL, _DERIVED)
 )
-_PLAIN_SET = regex.compile(rb"\s*+set\s++(?:%b\s*+(?:,\s*+|;?\s*+\Z))++" % _ASSIGNMENT, _FLAGS)
+_COMMENTS = rb"(?:\s|/\*(?!M?!)[^*]*+\*/)*+"
+_PLAIN_SET = regex.compile(
+    rb"%bset\s++(?:%b\s*+(?:,\s*+|%b;?\s*+\Z))++" % (_COMMENTS, _ASSIGNMENT, _COMMENTS), _FLAGS
+)
 _OTHER_ENTRY = regex.compile(
     rb"\s*+(?:use\s++(?:\w++|`[\w$ -]++`)|set\s++session\s++transaction\s[a-z\s,]++)[\s;]*+", _FLAGS
 )
@@ -54,6 +59,8 @@ class Journal:
         self._entries: list[tuple[Hashable, bytes]] = []
         self._unconfirmed = 0
         self._has_gap = False
+        self.has_only_variables = True
+        """Whatever it lacks can be read from the server, and will not keep the session there."""
 
     @property
     def is_complete(self) -> bool:
@@ -64,13 +71,17 @@ class Journal:
         """The payloads to send again, in this order."""
         return [payload for _, payload in self._entries]
 
+    def on_unread_text(self) -> None:
+        self.has_only_variables = False
+        self.give_up()
+
     def give_up(self) -> None:
         self._has_gap = True
         self._entries.clear()
 
     def on_query(self, text: bytes, commands: list[bytes], *, has_escapes: bool) -> bool:
         """Take a statement as it is sent. Return whether `confirm` has to follow its success."""
-        if self._has_gap or _is_harmless(text, commands, has_escapes=has_escapes):
+        if not self._is_change(text, commands, has_escapes=has_escapes) or self._has_gap:
             return False
         if len(text) <= ENTRY_BYTES_MAX and (key := _key(text)) is not None:
             return self.add(key, bytes([Command.QUERY]) + text)
@@ -79,10 +90,18 @@ class Journal:
         return False
 
     def on_prepare(self, text: bytes, *, has_escapes: bool) -> None:
-        if not self._has_gap and not _is_harmless(
-            text, sql_text.commands(text), has_escapes=has_escapes
-        ):
+        if self._is_change(text, sql_text.commands(text), has_escapes=has_escapes):
             self.give_up()
+
+    def _is_change(self, text: bytes, commands: list[bytes], *, has_escapes: bool) -> bool:
+        if not self.has_only_variables:
+            return True
+        if _is_harmless(text, commands, has_escapes=has_escapes):
+            return False
+        lower = text.lower()
+        if not _ONLY_VARIABLES.issuperset(commands) or any(each in lower for each in _OBSTACLES):
+            self.has_only_variables = len(text) <= ENTRY_BYTES_MAX and _key(text) is not None
+        return True
 
     def on_reset(self) -> None:
         """A reset keeps only the default database."""

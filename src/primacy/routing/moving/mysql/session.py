@@ -52,6 +52,8 @@ RECENT_S = 1.0
 FIRST_ID = 1 << 30
 """The router's connection IDs are random numbers from here to twice as much."""
 USERS_KEPT = 10_000
+READINGS_AT_ONCE = 32
+"""Otherwise a crowd of sessions would finish together, and could all miss the end of a drain."""
 
 _SHUTTING_DOWN, _TOO_MANY = 1053, (1040, 1203, 1226)
 _BAD_HANDSHAKE = b"\xff\x13\x04#08S01"
@@ -68,6 +70,7 @@ class MySqlMode(SessionMode):
         self.stored_code: SharedReadings[StoredCode] = SharedReadings()
         self.defaults: SharedReadings[Mapping[bytes, bytes]] = SharedReadings()
         self.unsettable: set[bytes] = set()
+        self.readings = asyncio.Semaphore(READINGS_AT_ONCE)
 
     @classmethod
     def for_node(
@@ -318,7 +321,7 @@ class MySqlMovableSession(MovableSession):
     # ---- state
 
     async def _stays_for_next_request(self) -> bool:
-        if self._tracker.asks_follow_ups and not self._client.buffer:
+        if self._tracker.expects_follow_up and not self._client.buffer:
             with suppress(TimeoutError, ConnectionError):
                 async with asyncio.timeout(FOLLOW_UP_S):
                     await self._client.wait()
@@ -326,11 +329,13 @@ class MySqlMovableSession(MovableSession):
 
     async def _may_leave_early(self) -> bool:
         """Only a session in which the reading can find no obstacle, since it would have to end."""
-        if self._tracker.asks_follow_ups or self._destination is None:
+        tracker, found = self._tracker, self._destination
+        if tracker.asks_follow_ups or found is None or not tracker.journal.has_only_variables:
             return False
         with suppress(Unmovable, ConnectionError):
-            self._check_journal()
-            return not (await self._stored_code(self._destination, age_s=RECENT_S)).stateful
+            tracker.check_movable()
+            self._login.check_repeatable()
+            return not (await self._stored_code(found, age_s=RECENT_S)).stateful
         return False
 
     def _check_journal(self) -> None:
@@ -363,7 +368,10 @@ class MySqlMovableSession(MovableSession):
             variables, is_mariadb = partial(self._variables, found), self._greeting.is_mariadb
             if is_mariadb and (name := (await self._stored_code(found, age_s=RECENT_S)).package):
                 raise Unmovable(Ended.OTHER_STATE, f"it may have used the variables of {name}")
-            read = await state.read_state(server, tracker.facts, variables, is_mariadb=is_mariadb)
+            async with self._mode.readings:
+                read = await state.read_state(
+                    server, tracker.facts, variables, is_mariadb=is_mariadb
+                )
             read.defaults = await self._defaults(found)
         except Corrupt:
             raise Unmovable(Ended.OTHER_STATE, "its variables are too large") from None
@@ -401,6 +409,7 @@ class MySqlMovableSession(MovableSession):
             if tracker.option:
                 await server.run(Command.SET_OPTION, tracker.option)
             await state.restore_statements(server, tracker.facts)
+            await server.query(state.CLEAR_WARNINGS)
         except ServerError as error:
             raise Unmovable(Ended.STATE_REFUSED, f"that server says: {error}") from None
 

@@ -6,6 +6,8 @@ counters reveal commands that these patterns miss.
 
 import regex  # The possessive quantifiers of `re` match wrongly on groups in Python 3.11.
 
+EXECUTE_HEAD_BYTES = 10
+
 _FLAGS = regex.DOTALL | regex.IGNORECASE
 GAP = rb"(?:\s|/\*M?!\d*+|/\*.{0,2000}?\*/|(?:--\s|#)[^\n]{0,2000}+\n){0,500}+"
 _STRING = rb"""'(?:[^'\\]|\\.|'')*+'|"(?:[^"\\]|\\.|"")*+\""""
@@ -29,7 +31,8 @@ USES_TABLE = regex.compile(
 )
 SET_ONE_SHOT = regex.compile(
     rb"(?<![\w@])(?:@@)?(timestamp|insert_id|rand_seed\d|pseudo_\w+|gtid_\w+|server_id"
-    rb"|system_versioning_asof|(?:character_set|collation)_database)\s*+:?=",
+    rb"|system_versioning_asof|(?:character_set|collation)_database"
+    rb"|sql_auto_is_null(?!\s*+:?=\s*+(?:0|off|false|default)\b))\s*+:?=",
     _FLAGS,
 )
 SET_PARSING = regex.compile(rb"names|sql_mode|character|charset|collation", _FLAGS)
@@ -62,6 +65,12 @@ CONDITIONS = regex.compile(
     rb"|\bget\s++(?:\w++\s++)?diagnostics\b",
     _FLAGS,
 )
+CLEARS_CONDITIONS = regex.compile(
+    rb"%b(?:insert|update|delete|replace|create|alter|drop|(?:select|with)\b.*?\bfrom)\b" % GAP,
+    _FLAGS,
+)
+"""On MariaDB, a statement that uses no table leaves the warnings of an earlier one."""
+_COPIES_ID = regex.compile(rb"\bselect\b|\bduplicate\b|[(,=]\s*+@", _FLAGS)
 LAST_VALUE = regex.compile(rb"\b(?:lastval\s*+\(|previous\s++value\s++for\b)|\.currval\b", _FLAGS)
 INSERT_ID = regex.compile(rb"\blast_insert_id\b|@@(?:\w++\.)?identity\b", _FLAGS)
 NEXT_VALUE = regex.compile(rb"\b(?:nextval\b|next\s++value\s++for\b)", _FLAGS)
@@ -85,6 +94,14 @@ def without_data(text: bytes, *, has_escapes: bool) -> bytes:
     """Replace strings and comments with a space. Executable comments are code."""
     code: bytes = _DATA_BY_ESCAPES[has_escapes].sub(rb"\1 ", text)
     return code
+
+
+def may_give_id(text: bytes, request: bytes, found: int) -> bool:
+    """Whether an insert may have supplied this key itself, which leaves LAST_INSERT_ID() alone."""
+    binary = found.to_bytes(8, "little").rstrip(b"\0")
+    is_parameter = request[:1] != b"\3" and binary in request[EXECUTE_HEAD_BYTES:]
+    digits = rb"(?<!\d)%d(?!\d)" % found
+    return is_parameter or bool(_COPIES_ID.search(text) or regex.search(digits, text + request))
 
 
 def binds_at_prepare(text: bytes) -> bool:

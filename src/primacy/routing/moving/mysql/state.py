@@ -14,6 +14,9 @@ from primacy.routing.moving.mysql.facts import VARIABLES_MAX, Facts
 from primacy.routing.moving.mysql.packets import Command
 from primacy.routing.moving.reasons import Ended, Unmovable
 
+CLEAR_WARNINGS = b"DO (SELECT 1 FROM (SELECT 1) t)"
+"""The client must not see those of the router's own statements."""
+
 _ALL = b" LIMIT 100000"
 """It overrides the session's `sql_select_limit`."""
 _CHARACTER_SETS = (b"character_set_client", b"collation_connection", b"character_set_results")
@@ -27,8 +30,8 @@ _DERIVED = re.compile(
     rb"|(original|immediate)_\w+"
 )
 """They follow from others, belong to the server, or change with every statement."""
-_RESTRICTED = 1227
-_NOT_FOR_SESSION = (1193, _RESTRICTED, 1229, 1238, 1621)
+_RESTRICTED, _WRONG_SCOPE = 1227, 1238
+_NOT_FOR_SESSION = (1193, _RESTRICTED, 1229, _WRONG_SCOPE, 1621)
 """The errors for a variable that is unknown, restricted, global or read-only."""
 _PLAIN = b"SET NAMES utf8mb4, sql_mode = '', max_join_size = %d, sql_select_limit = %d" % (
     (2**64 - 1,) * 2
@@ -107,7 +110,14 @@ async def _column(server: Channel, query: bytes) -> list[bytes]:
 async def _read_settings(server: Channel, names: list[bytes]) -> dict[bytes, bytes]:
     if not names:
         return {}
-    result = await server.query(b"SELECT " + b", ".join(b"@@session." + n for n in names) + _ALL)
+    query = b"SELECT " + b", ".join(b"@@session." + name for name in names) + _ALL
+    try:
+        result = await server.query(query)
+    except ServerError as error:  # MySQL lists a global variable that changes during the listing.
+        others = [name for name in names if b"'%b'" % name not in error.payload]
+        if error.code != _WRONG_SCOPE or others == names:
+            raise
+        return await _read_settings(server, others)
     values = zip(result.columns, result.rows[0], strict=True)
     literals = (_number(column, value) or _text(value or b"") for column, value in values)
     return dict(zip(names, literals, strict=True))

@@ -62,6 +62,8 @@ class Awaited:
     statement: Statement | None = None
     text: bytes = b""
     is_in_journal: bool = False
+    request: bytes = b""
+    """The command, if it runs a statement and a value that it may renew is being followed."""
     ends_left: int = 0
     """The EOF packets up to the end of the current result. 0 before its first packet."""
 
@@ -80,7 +82,10 @@ class Tracker:
         self._is_text = self._is_uploading = self._is_opaque = self._has_changed_user = False
         self._last_prepared: Statement | None = None
         self._last_id = self._follow_ups = 0
-        self._has_moved = self._is_first = self._has_next_value = self._has_conditions = False
+        self._has_moved = self._is_first = self._has_next_value = False
+        self._has_conditions = self._has_left_conditions = False
+        """The server, or a former one, keeps warnings or an error for SHOW WARNINGS."""
+        self._has_new_warnings = False
         self._left_behind: dict[bytes, tuple[bytes, ...]] = {}
         self.facts = Facts()
         self.journal = Journal()
@@ -120,7 +125,8 @@ class Tracker:
 
     def on_new_server(self) -> None:
         self._has_moved = self._is_first = True
-        self._has_next_value = False
+        self._has_next_value = self._has_new_warnings = False
+        self._has_left_conditions = self._has_conditions
         self._left_behind = dict(sql_text.RENEWED_BY)
 
     # ---- from the client
@@ -128,8 +134,14 @@ class Tracker:
     def is_goodbye(self, data: bytes | bytearray) -> bool:
         return data.startswith(packets.command(Command.QUIT))
 
+    @property
+    def expects_follow_up(self) -> bool:
+        return self.asks_follow_ups or self._has_new_warnings
+
     def is_follow_up(self, data: bytes) -> bool:
         """Whether `data` begins with a question that only the previous server can answer."""
+        if self._has_new_warnings and data.startswith(packets.command(Command.PING)):
+            return self._follow_ups < FOLLOW_UPS_MAX  # Connector/Python pings before it asks.
         text = data[HEADER_BYTES + 1 : HEADER_BYTES + min(number(data, 0, 3), KEPT_BYTES_MAX)]
         is_question = sql_text.ROW_COUNTS.search(text) or sql_text.CONDITIONS.search(text)
         return bool(is_question) and self._follow_ups < FOLLOW_UPS_MAX
@@ -226,10 +238,12 @@ class Tracker:
     def _on_simple(self, kind: int, payload: bytes) -> None:
         if kind == Command.RESET_CONNECTION:
             self.facts, self.has_lost_insert_id = Facts(), False
+            self._has_conditions = self._has_left_conditions = False
             self.journal.on_reset()
         elif kind == Command.INIT_DB:
             self.journal.add(payload, payload)
         self.facts.context += kind == Command.INIT_DB
+        self._follow_ups += kind == Command.PING and self._has_new_warnings
         if kind == Command.SET_OPTION:
             self.option = payload[1:3]
             self.facts.explained[b"com_set_option"] += 1
@@ -255,7 +269,7 @@ class Tracker:
         self._text_tail = text[-OVERLAP_BYTES:]
         has_escapes = not self.status & packets.NO_BACKSLASH_ESCAPES
         if not is_whole:
-            self.journal.give_up()
+            self.journal.on_unread_text()
         if payload[0] == Command.PREPARE:
             self.journal.on_prepare(text, has_escapes=has_escapes)
             statement = self._last_prepared = self.facts.prepare(text if is_whole else None)
@@ -268,12 +282,15 @@ class Tracker:
         commands = sql_text.commands(text)
         is_in_journal = self.journal.on_query(text, commands, has_escapes=has_escapes)
         tracked = self.facts.on_text(text, is_whole=is_whole, commands=commands)
-        self._await(Awaited(Shape.RESULTS, text=tracked, is_in_journal=is_in_journal))
+        self._await(Awaited(Shape.RESULTS, None, tracked, is_in_journal, self._kept(payload)))
         if commands[0] == b"kill" and (kill := sql_text.KILL.fullmatch(text)):
             if (target := self._map_kill(int(kill[1]))) is None:
                 return _REFUSED_KILL % int(kill[1])
             return b"%b%b%d" % (payload[:1], text[: kill.start(1)], target)
         return payload
+
+    def _kept(self, payload: bytes) -> bytes:
+        return payload if self._has_conditions or self.has_lost_insert_id else b""
 
     def _needs_former_server(self, text: bytes) -> bool:
         """Raise the alarm for a statement that would get a wrong answer because of a move."""
@@ -286,7 +303,8 @@ class Tracker:
         asks_conditions = may_ask and bool(sql_text.CONDITIONS.search(text))
         self._follow_ups = self._follow_ups + 1 if asks_count or asks_conditions else 0
         self.asks_follow_ups |= self._follow_ups > 0
-        is_lost = is_first and (asks_count or (asks_conditions and self._has_conditions))
+        self._has_new_warnings = False
+        is_lost = (is_first and asks_count) or (asks_conditions and self._has_left_conditions)
         is_lost |= self.has_lost_insert_id and bool(sql_text.INSERT_ID.search(text))
         self.has_asked_id |= b"connection_id" in lower
         for name, commands in tuple(self._left_behind.items()):
@@ -312,7 +330,10 @@ class Tracker:
         if kind == Command.CLOSE:
             self.facts.forget(statements.pop(self._last_id if is_last else client_id, None))
         elif kind != Command.SEND_LONG_DATA and self.alarm is None:
-            self._await(Awaited(Shape.RESULTS, statement, ends_left=kind == Command.FETCH))
+            request = self._kept(payload) if kind == Command.EXECUTE else b""
+            self._await(
+                Awaited(Shape.RESULTS, statement, request=request, ends_left=kind == Command.FETCH)
+            )
         return payload
 
     def _use(self, kind: int, statement: Statement, payload: bytes) -> bytes:
@@ -377,7 +398,7 @@ class Tracker:
     def _on_error(self, awaited: Awaited) -> None:
         """An error has no status. Without autocommit, a transaction may have begun."""
         self._awaited.popleft()
-        self._has_conditions = True
+        self._has_conditions, self._has_left_conditions = True, False
         if awaited.shape is Shape.PREPARED:
             self.facts.forget(awaited.statement)
         elif not self.status & packets.AUTOCOMMIT:
@@ -394,9 +415,11 @@ class Tracker:
 
     def _on_end_of_result(self, awaited: Awaited, head: bytes) -> None:
         self.status, warning_count = packets.decode_ok(head)
-        self._has_conditions = warning_count > 0
-        if self.has_lost_insert_id and head[0] == OK and packets.insert_id_of(head):
-            self.has_lost_insert_id = False
+        if warning_count:
+            self._has_conditions = self._has_new_warnings = True
+            self._has_left_conditions = False
+        if awaited.request:
+            self._note_renewed(awaited, head, has_warnings=warning_count > 0)
         if awaited.statement is not None:
             cursor = self.status & (packets.CURSOR_EXISTS | packets.LAST_ROW_SENT)
             awaited.statement.has_cursor = cursor == packets.CURSOR_EXISTS
@@ -406,6 +429,13 @@ class Tracker:
                 self.facts.on_success(awaited.text)
             if awaited.is_in_journal:
                 self.journal.confirm()
+
+    def _note_renewed(self, awaited: Awaited, head: bytes, *, has_warnings: bool) -> None:
+        text = (awaited.statement.text or b"") if awaited.statement else awaited.request[1:]
+        if not has_warnings and sql_text.CLEARS_CONDITIONS.match(text):
+            self._has_conditions = self._has_left_conditions = False
+        if self.has_lost_insert_id and head[0] == OK and (found := packets.insert_id_of(head)):
+            self.has_lost_insert_id = sql_text.may_give_id(text, awaited.request, found)
 
     def _on_prepared(self, awaited: Awaited, statement: Statement, head: bytes) -> bytes:
         statement.server_id, statement.parameter_count = number(head, 1, 4), number(head, 7, 2)
