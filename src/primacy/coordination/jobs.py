@@ -38,6 +38,7 @@ from primacy.coordination.lock import Claim
 from primacy.coordination.pagination import read_all
 from primacy.errors import Conflict, LeaseLost, NotFound, PrimacyError, Rejected
 from primacy.model import Revision
+from primacy.runtime.wait import wait_until
 
 RECORDS_PREFIX = "cluster/jobs/records/"
 ACTIVE_PREFIX = "cluster/jobs/active/"
@@ -46,6 +47,8 @@ LOCKS_PREFIX = "cluster/jobs/locks/"
 LOCK_TTL_S = 10.0
 PROGRESS_EVERY_S = 1.0
 FINISHED_KEPT = 50
+
+_CANCELLING = "cancelling"
 
 Report = Callable[[str], None]
 
@@ -103,7 +106,7 @@ class JobRun:
         self.fence = Compare(lock_key, Field.CREATE, Test.EQUAL, claim.token)
         """True while this runner holds the lock. Add it to a step's own transactions."""
         self._jobs = jobs
-        self._report = report
+        self.report = report
         self._progress_at_s = -math.inf
 
     async def save(self, **values: object) -> None:
@@ -116,7 +119,7 @@ class JobRun:
         is_new = (text, fraction) != (self.job.progress, self.job.fraction)
         if is_new and now_s - self._progress_at_s >= PROGRESS_EVERY_S:
             self._progress_at_s = now_s
-            self._report(f"  {text}")
+            self.report(f"  {text}")
             await self.update(progress=text, fraction=fraction)
 
     async def update(self, **fields: object) -> None:
@@ -215,6 +218,25 @@ class Jobs:
         An error from a step marks the job as failed and is raised again. Cancelling the caller
         leaves the job interrupted. In both cases it can be run again.
         """
+        try:
+            return await self._run(job_id, steps, report)
+        except LeaseLost:
+            if await self._was_cancelled(job_id):
+                raise LeaseLost(f"job {job_id} was cancelled", hint="See `primacy jobs`.") from None
+            raise
+
+    async def _was_cancelled(self, job_id: str) -> bool:
+        """A cancellation is recorded just after it has taken the lock."""
+
+        async def probe() -> bool:
+            job = await self.get(job_id)
+            return job.state == "cancelled" or job.error == _CANCELLING
+
+        with contextlib.suppress(PrimacyError):
+            return await wait_until(probe, self.clock, within_s=1.0, every_s=0.1)
+        return False
+
+    async def _run(self, job_id: str, steps: Sequence[Step], report: Report) -> Job:
         names = tuple(step.name for step in steps)
         async with self._locked(job_id, report) as run:
             if run.job.state == "cancelled":
@@ -244,7 +266,7 @@ class Jobs:
         async with self._locked(job_id, report) as run:
             _check_cancellable(run.job)
             for index, step in reversed(list(enumerate(steps[: run.job.steps_done + 1]))):
-                await run.update(state="failed", error="cancelling", steps_done=index)
+                await run.update(state="failed", error=_CANCELLING, steps_done=index)
                 if step.undo is not None:
                     report(f"Undoing: {step.name}")
                     await step.undo(run)

@@ -42,6 +42,9 @@ def test_upgrade_keeps_writes_sessions_and_backups(tmp_path):
             "CREATE TABLE big AS SELECT g AS id, md5(g::text) FROM generate_series(1, 20000) g",
             "CREATE INDEX ON big (md5)",
             "CREATE UNLOGGED TABLE scratch AS SELECT 7 AS id",
+            "CREATE TABLE parent (id int) PARTITION BY LIST (id)",
+            "CREATE TABLE part PARTITION OF parent DEFAULT; INSERT INTO parent VALUES (1)",
+            "CREATE VIEW activity AS SELECT pid, E'\\n;' AS text FROM pg_stat_activity",
             "SELECT lo_from_bytea(4242, 'large')",
             "VACUUM big",
             "SELECT pg_relation_filepath('big')",
@@ -58,9 +61,9 @@ def test_upgrade_keeps_writes_sessions_and_backups(tmp_path):
             assert any("citext" in each for each in done["warnings"])
             assert sql(cluster, "SELECT id FROM scratch") == [7]
             assert sql(cluster, "SHOW work_mem") == ["5MB"]
-            assert sql(cluster, "SELECT count(*) > 0 FROM pg_stats WHERE tablename = 'big'") == [
-                True
-            ]
+            assert {"big", "parent"} <= set(sql(cluster, "SELECT tablename FROM pg_stats"))
+            own = "SELECT 'primacy.heartbeat'::regclass::oid >= 16384"
+            assert as_superuser(cluster, cluster.primary, own, database="postgres") == [True]
             assert "upgrade --finish" in str(run(cluster, "status", code=1)["findings"])
             assert "--finish" in upgrade(cluster, "--check", code=1)["blockers"][0]
 
@@ -121,6 +124,7 @@ def test_check_lists_every_obstacle():
             "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')",
             "SELECT pg_create_physical_replication_slot('outside')",
             "CREATE EXTENSION adminpack",
+            "CREATE VIEW monitor AS SELECT buffers_backend FROM pg_stat_bgwriter",
             "ALTER DATABASE app SET force_parallel_mode = off",
             'CREATE TABLE names (name text COLLATE "en-x-icu" PRIMARY KEY)',
             "BEGIN; CREATE TABLE pending (); PREPARE TRANSACTION 'forgotten'",
@@ -134,6 +138,7 @@ def test_check_lists_every_obstacle():
         for name in (
             "feed",
             "adminpack",
+            "monitor",
             "force_parallel_mode",
             "vacuum_defer",
             "icu",
@@ -153,12 +158,17 @@ def test_failure_of_pg_upgrade_goes_back_with_nothing_lost():
         sql(
             cluster,
             "DROP TABLE typed",
-            "CREATE VIEW v AS SELECT buffers_backend FROM pg_stat_bgwriter",
+            "CREATE UNLOGGED TABLE scratch AS SELECT 7 AS id",
+            "CREATE VIEW mixed AS SELECT buffers_backend FROM pg_stat_bgwriter, scratch",
         )
+        primary = cluster.primary
+        as_superuser(cluster, primary, "ALTER SYSTEM SET work_mem = '5MB'")
         message = upgrade(cluster, "--yes", code=2)
         assert "buffers_backend" in message
-        assert "nothing was lost" in message
+        assert "VIEW mixed" in message
+        assert "nothing was lost." in message
         ledger.check()
+        assert sql(cluster, "SELECT id || current_setting('work_mem') FROM scratch") == ["75MB"]
         cluster.wait_until_ready()
         assert set(majors(cluster).values()) == {"15"}
         assert findings(cluster, "jobs") == []

@@ -58,7 +58,7 @@ async def test_cancel_fences_the_runner_and_undoes_started_steps(jobs):
     assert not await jobs.is_interrupted(job)
     await jobs.cancel(job.id, steps)
     go.set()
-    with pytest.raises(LeaseLost):
+    with pytest.raises(LeaseLost, match="was cancelled"):
         await runner
     job = await jobs.get(job.id)
     assert (job.state, job.data) == ("cancelled", {"count": 1})

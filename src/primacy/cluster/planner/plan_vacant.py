@@ -25,6 +25,7 @@ from primacy.replication.durability import (
     seals_needed,
 )
 from primacy.replication.records import DurabilityRecord, NodeStatus, SealNote
+from primacy.replication.upgrade import BEFORE_SWITCH
 
 ERRANT_WAIT_TTLS = 2.0
 """How many leases a node with errant transactions defers to an equally advanced node."""
@@ -44,6 +45,10 @@ def plan_vacant(view: View, policy: Policy) -> Plan:
             return _return(view, policy, record, returning)
     if view.node in policy.delayed and not record.names(view.node, view.incarnation):
         return wait("a delayed replica takes no part in elections")
+    former, left_s = record.primary.node, policy.lease_ttl_s - view.store.vacant_for_s
+    is_expected = former != view.node and not is_silent(view, policy, former)
+    if _has_left_for_upgrade(view, record) and is_expected and left_s > 0:
+        return wait(f"the upgrade has failed, so {former} may return first", look_again_s=left_s)
     return _seal_or_claim(view, policy, Epoch(view.store.epoch + 1))
 
 
@@ -96,7 +101,7 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
     """Re-elect the previous primary, which has every write, unless a replica claims first."""
     candidates, timeout_s = _who_may_go_first(view, policy, record)
     left_s = timeout_s - view.store.vacant_for_s
-    if candidates and left_s > 0:
+    if candidates and left_s > 0 and not _has_left_for_upgrade(view, record):
         return wait(
             f"{', '.join(candidates)} may go first for {timeout_s:.1f} s; then {view.node}"
             " returns as the recorded primary",
@@ -104,6 +109,14 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
         )
     epoch = Epoch(view.store.epoch + 1)
     return _claim(view, policy, Claim(epoch=epoch, kind="restart", reason=returning.reason))
+
+
+def _has_left_for_upgrade(view: View, record: DurabilityRecord) -> bool:
+    """Such a primary is sound, and has what is not replicated, such as unlogged tables."""
+    upgrade = view.store.upgrade
+    if upgrade is None or upgrade.phase not in BEFORE_SWITCH or not upgrade.failure:
+        return False
+    return upgrade.epoch == record.epoch == view.store.epoch
 
 
 def _who_may_go_first(

@@ -34,6 +34,10 @@ SETTLE_WITHIN_S = 60.0
 ARCHIVE_WITHIN_S = 60.0
 
 _UNCHANGED = "The cluster runs the old version, and nothing was lost."
+_FAILED_OVER = (
+    "The cluster runs the old version, and nothing was lost that survives a failover. Unlogged"
+    " tables and settings of ALTER SYSTEM may not."
+)
 
 
 class Converting(Steps):
@@ -74,7 +78,10 @@ class Converting(Steps):
             return "finishing"
         if record.failure and not self._is_cancelled:
             what = f"the upgrade failed: {record.failure.rstrip('.')}"
-            await self.give_up(run, what, _UNCHANGED)
+            is_same = not record.first_epoch and view.primary and view.primary.node == record.node
+            await self.give_up(
+                run, what, _UNCHANGED if is_same or not record.node else _FAILED_OVER
+            )
         held = record.held if record.holds else None
         await run.save(primary=view.primary and view.primary.node, held=held)
         return ""

@@ -66,6 +66,7 @@ class Rolling(Steps):
             return "" if await self.end(run, view, record) else "cancelling"
 
         await self.polling(poll)(run)
+        run.report("  Nodes keep the version that they have reached; see `primacy status`.")
 
     async def _next_replica(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> str:
         """Upgrade one replica if all nodes are healthy. An empty result means that none is left."""

@@ -34,6 +34,12 @@ CREATE_HEARTBEAT = (
     " WITH (autovacuum_enabled = false)",
     "INSERT INTO primacy.heartbeat VALUES (1, 0) ON CONFLICT DO NOTHING",
 )
+RENUMBER_HEARTBEAT = f"""
+DO $$ BEGIN IF to_regclass('primacy.heartbeat')::oid < 16384 THEN
+  SET LOCAL lock_timeout = '10s'; DROP TABLE primacy.heartbeat; {"; ".join(CREATE_HEARTBEAT)};
+END IF; END $$
+"""
+"""Single-user mode assigns OIDs from the system's range, which a later version may use itself."""
 
 SECURE_SUBSCRIPTIONS = (
     "WITH changed AS (UPDATE pg_subscription SET subsynccommit = 'on'"

@@ -15,6 +15,12 @@ _DATABASES = "SELECT array_agg(datname) FROM pg_database WHERE datallowconn AND 
 _OUTDATED = (
     "SELECT array_agg(name) FROM pg_available_extensions WHERE installed_version <> default_version"
 )
+_UNANALYZED_PARENTS = """
+SELECT array_agg(c.oid::regclass::text) FROM pg_class c
+WHERE relkind = 'p' AND relpersistence <> 't' AND NOT EXISTS (
+  SELECT FROM pg_statistic WHERE starelid = c.oid)
+"""
+"""Neither vacuumdb nor autovacuum analyzes a partitioned table."""
 
 
 async def analyze(server: Server, report: Report) -> list[str]:
@@ -46,6 +52,10 @@ async def analyze(server: Server, report: Report) -> list[str]:
     notes = []
     for database in await server.sql.value(_DATABASES):
         with peer_pool(settings, settings.node, database) as sql:
+            only = "ONLY " * (server.version >= KEEPS_STATISTICS_VERSION)
+            for name in await sql.value(_UNANALYZED_PARENTS) or ():
+                report(f"analyzing {name} in database {database}")
+                await sql.value(f"ANALYZE {only}{name}", within_s=None)
             if names := await sql.value(_OUTDATED):
                 notes.append(
                     f"newer versions of {listed(names)} are available in database {database}."

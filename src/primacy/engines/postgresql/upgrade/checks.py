@@ -38,18 +38,26 @@ _DATABASE = """
 WITH used AS (
   SELECT unnest(indcollation::oid[]) AS oid FROM pg_index WHERE indexrelid >= 16384
   UNION SELECT unnest(partcollation::oid[]) FROM pg_partitioned_table),
-collations (name, provider, locale, version) AS (
+collations (name, provider, locale, version, actual) AS (
   SELECT collname::text, collprovider,
-         coalesce(j ->> 'colllocale', j ->> 'colliculocale', j ->> 'collcollate'), collversion
+         coalesce(j ->> 'colllocale', j ->> 'colliculocale', j ->> 'collcollate'), collversion,
+         CASE WHEN collversion IS NOT NULL THEN pg_collation_actual_version(oid) END
   FROM pg_collation c JOIN used USING (oid), to_json(c) j
   UNION ALL
   SELECT 'default', datlocprovider,
-         coalesce(j ->> 'datlocale', j ->> 'daticulocale', datcollate), datcollversion
+         coalesce(j ->> 'datlocale', j ->> 'daticulocale', datcollate), datcollversion,
+         pg_database_collation_actual_version(oid)
   FROM pg_database d, to_json(d) j
   WHERE datname = current_database() AND 100 IN (SELECT oid FROM used))
 SELECT json_strip_nulls(json_build_object(
   'extensions', (SELECT json_agg(extname) FROM pg_extension),
   'collations', (SELECT json_agg(c) FROM collations c WHERE version IS NOT NULL),
+  'catalog_views', (SELECT json_object_agg(oid::regclass, pg_get_viewdef(oid)) FROM (
+    SELECT c.oid FROM pg_class c JOIN pg_rewrite r ON ev_class = c.oid AND rulename = '_RETURN'
+    WHERE c.oid >= 16384 AND relpersistence <> 't' AND NOT EXISTS (
+      SELECT FROM pg_depend WHERE (classid, objid) = (r.tableoid, r.oid)
+      AND refobjid >= 16384 AND (refclassid, refobjid) <> (c.tableoid, c.oid))
+    ORDER BY 1 LIMIT 1000) views),
   'function_settings', (SELECT json_agg(DISTINCT split_part(item, '=', 1))
                         FROM pg_proc, unnest(proconfig) item),
   'catalog_bytes', (SELECT sum(pg_total_relation_size(oid))::int8 FROM pg_class
@@ -74,6 +82,8 @@ class _Collation(msgspec.Struct, frozen=True):
     provider: str
     locale: str
     version: str
+    actual: str = ""
+    """The version in the running server's library."""
 
 
 class _Database(msgspec.Struct, frozen=True):
@@ -81,29 +91,44 @@ class _Database(msgspec.Struct, frozen=True):
     objects: int
     extensions: list[str] = []
     collations: list[_Collation] = []
+    catalog_views: dict[str, str] = {}
+    """The definitions of the views that use nothing but system objects."""
     function_settings: list[str] = []
 
 
 @dataclass(slots=True)
-class MajorCheck:
+class VersionCheck:
     """One assessment. Each check yields blockers."""
 
     server: Server
     workspace: Workspace
     databases: dict[str, _Database] = field(default_factory=dict)
 
-    async def run(self, version: str) -> Assessment:
+    async def _read(self) -> _Cluster:
         server = self.server
         cluster = msgspec.json.decode(await server.sql.value(_CLUSTER), type=_Cluster)
         for name in cluster.databases:
             with peer_pool(server.settings, server.settings.node, name) as sql:
                 text = await sql.value(_DATABASE, within_s=CATALOG_QUERY_S)
             self.databases[name] = msgspec.json.decode(text, type=_Database)
+        return cluster
+
+    async def minor(self) -> list[str]:
+        """Programs from another source can bring another version of ICU or the C library."""
+        await self._read()
+        if not any(each.collations for each in self.databases.values()):
+            return []
+        await self.workspace.create()
+        return [each async for each in self._of_collations(only_changed=True)]
+
+    async def major(self, version: str) -> Assessment:
+        cluster = await self._read()
         await self.workspace.create()
         blockers = list(self._of_cluster(cluster))
         settings = [each async for each in self._of_settings(cluster)]
         blockers += settings
         blockers += [each async for each in self._of_databases()]
+        blockers += [each async for each in self._of_collations(only_changed=False)]
         try:
             if not settings:  # Otherwise the new server would not start.
                 await self.workspace.check()
@@ -171,10 +196,20 @@ class MajorCheck:
         counts = await self._ask(query.format(_text(name)) for name in names)
         for name in (name for name, count in zip(names, counts, strict=True) if count != "1"):
             yield f"the extension {name} is not installed for the new version. Install or drop it."
+        for database, found in self.databases.items():
+            views = found.catalog_views
+            results = await self._ask(map(_create_view, views.values()))
+            if names := [name for name, result in zip(views, results, strict=True) if not result]:
+                yield (
+                    f"these views in database {database} use parts of the catalog that the new"
+                    f" version lacks: {listed(names)}. Drop them, and adapt them afterwards."
+                )
+
+    async def _of_collations(self, *, only_changed: bool) -> AsyncIterator[str]:
         used = [(name, each) for name, found in self.databases.items() for each in found.collations]
         versions = await self._ask(_collation_version(each) for _, each in used)
         for (database, each), version in zip(used, versions, strict=True):
-            if version != each.version:
+            if version != each.version and not (only_changed and version == each.actual):
                 change = f"version {version}" if version else "no version"
                 yield (
                     f"indexes in database {database} are sorted by version {each.version} of the"
@@ -200,6 +235,14 @@ class MajorCheck:
 def _text(value: str) -> str:
     """Return a string constant on one line."""
     return "U&'" + "".join(f"\\+{ord(letter):06x}" for letter in value) + "'"
+
+
+def _create_view(definition: str) -> str:
+    return (
+        f"SET LOCAL primacy.definition = {_text(definition)};"
+        " DO $$ BEGIN EXECUTE 'CREATE VIEW probe AS ' || current_setting('primacy.definition');"
+        " END $$; SELECT 1"
+    )
 
 
 def _collation_version(collation: _Collation) -> str:

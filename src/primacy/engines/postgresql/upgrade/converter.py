@@ -10,12 +10,13 @@ from typing import Literal
 import msgspec
 
 from primacy.engines.api import Diverged
-from primacy.engines.postgresql import diverged
+from primacy.engines.postgresql import catalog, diverged
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.handover import Handover
 from primacy.engines.postgresql.notices import listed
 from primacy.engines.postgresql.provisioning import Fill, Provisioner
 from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.settings import DATABASES
 from primacy.engines.postgresql.standby import Standby
 from primacy.engines.postgresql.upgrade import bundle
 from primacy.engines.postgresql.upgrade.afterwards import analyze
@@ -74,6 +75,8 @@ class PostgresConverter:
         await self._upgrader.register(bin_dir)
         if self._server.role.is_primary:
             await Workspace(self._server, attempt, bin_dir).create()
+            with peer_pool(self._settings, self._settings.node, DATABASES[0]) as sql:
+                await sql.value(catalog.RENUMBER_HEARTBEAT, within_s=None)
         await self._server.sql.value("CHECKPOINT", within_s=None)
 
     async def stop_primary(self, replicas: Sequence[NodeId]) -> tuple[int, int]:

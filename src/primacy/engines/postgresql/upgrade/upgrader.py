@@ -14,10 +14,11 @@ from primacy.engines.installations import (
     series_name,
     write_installations,
 )
+from primacy.engines.postgresql import risks
 from primacy.engines.postgresql.config_file import render_parameters, write_owned
 from primacy.engines.postgresql.programs import chosen_bin_dir
 from primacy.engines.postgresql.server import Server
-from primacy.engines.postgresql.upgrade.checks import MajorCheck
+from primacy.engines.postgresql.upgrade.checks import VersionCheck
 from primacy.engines.postgresql.upgrade.workspace import Workspace, trusted_version
 from primacy.engines.programs import run_collecting
 from primacy.engines.upgrading import Assessment
@@ -42,10 +43,14 @@ class PostgresUpgrader:
     async def assess(self, bin_dir: str) -> Assessment:
         version = await asyncio.to_thread(trusted_version, self._settings, bin_dir)
         workspace = Workspace(self._server, f"check{secrets.token_hex(4)}", bin_dir)
-        if series_of(version)[0] <= self._server.version:
-            return Assessment(version=version, blockers=await self._refused(workspace, bin_dir))
+        check = VersionCheck(self._server, workspace)
         try:
-            return await MajorCheck(self._server, workspace).run(version)
+            if series_of(version)[0] > self._server.version:
+                return await check.major(version)
+            blockers = await self._refused(workspace, bin_dir) or await check.minor()
+            unlogged = await risks.in_databases(self._settings, self._server.sql)
+            warnings = [f"{each.message}. {each.remedy}" for each in unlogged]
+            return Assessment(version=version, blockers=blockers, warnings=warnings)
         finally:
             await to_its_end(workspace.remove)
 

@@ -49,6 +49,7 @@ _QUIET = {
     "lc_messages": "C",
     "wal_log_hints": True,
 }
+_CAUSE = re.compile(r"(?:ERROR|FATAL):(?! +terminating).*|from TOC entry .*")
 _STAND_IN = "base global pg_multixact pg_subtrans pg_tblspc pg_twophase pg_wal pg_xact"
 
 
@@ -218,9 +219,10 @@ class Workspace:
         for path in sorted(self.pgdata.glob("pg_upgrade_output.d/**/*.*")):
             if str(path) in text and path.is_file() and not path.is_symlink():
                 content = path.read_text(errors="replace")
-                errors = re.findall(r"(?:ERROR|FATAL|Command was):.*", content)
+                errors = _CAUSE.findall(content)
+                is_aborted = not errors and "terminating connection" in content
                 quoted = " ".join(" ".join(errors or [content]).split())[:DETAIL_CHARS_MAX]
-                text = f"{text.replace(str(path), path.name)} [{quoted}]"
+                text = text.replace(str(path), path.name) + f" [{quoted}]" * (not is_aborted)
         return text
 
 
