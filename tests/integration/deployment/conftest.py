@@ -1,0 +1,41 @@
+"""Provides hosts on which primacy was installed by the commands of the installation guide."""
+
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+from tests import servers
+from tests.integration.deployment.hosts import Network
+from tests.integration.manual import sandbox
+from tests.integration.manual.blocks import ROOT, blocks_of
+
+COPIED = ["pyproject.toml", "README.md", "LICENSE", "src"]
+"""What the Dockerfile copies."""
+
+
+@pytest.fixture(scope="session")
+def image(tmp_path_factory):
+    servers.directory("hosts")
+    if not sandbox.is_available():
+        pytest.skip("creating namespaces needs root")
+    with closing(Network(tmp_path_factory.mktemp("image"))) as network:
+        host = network.host("disk", 1)
+        home = host.disk / "root"
+        (home / "copy").mkdir()
+        subprocess.run(["cp", "-r", *COPIED, home / "copy"], cwd=ROOT, check=True)
+        download = [sys.executable, "-m", "pip", "download", "--quiet", "--dest", home / "index"]
+        subprocess.run([*download, "hatchling", ".[postgresql,etcd]"], cwd=ROOT, check=True)
+        host.boot("sleep", "infinity")
+        offline = "export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/index"
+        for block in blocks_of(ROOT / "docs/guides/installing.md"):
+            host.sh(f"{offline}\ncd copy\n{block.text}")
+    shutil.rmtree(home)
+    return host.disk
+
+
+@pytest.fixture
+def network(image, tmp_path):
+    with closing(Network(tmp_path, image)) as network:
+        yield network
