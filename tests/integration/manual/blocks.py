@@ -16,6 +16,8 @@ PATTERNS = [
 ]
 ON_BOOTED_HOSTS = {"installing", "deployment"}
 """These pages need hosts with systemd, which a sandbox does not have."""
+FIRST_STEPS = {"README", "getting-started"}
+"""These pages have tests of their own, which run in CI."""
 
 LANGUAGES = {"sh": "sh", "bash": "sh", "shell": "sh", "console": "sh", "python": "python"}
 FENCED = re.compile(

@@ -9,6 +9,7 @@ from tests.integration.manual.blocks import blocks_of
 class Reader:
     def __init__(self, page, sandbox):
         blocks = blocks_of(page)
+        self.page = page
         self.not_run = [block for block in blocks if block.why_not_run]
         self.run_count = 0
         self._waiting = deque(block for block in blocks if not block.why_not_run)

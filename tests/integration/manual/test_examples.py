@@ -9,18 +9,14 @@ import sys
 import pytest
 from tests import servers
 from tests.integration.manual import wheels
-from tests.integration.manual.blocks import pages
-from tests.integration.manual.preparations import (
-    PREPARATIONS,
-    check_getting_started,
-    check_readme,
-)
+from tests.integration.manual.blocks import FIRST_STEPS, pages
+from tests.integration.manual.preparations import PREPARATIONS
+from tests.integration.manual.preparations.first_steps import check_getting_started, check_readme
 from tests.integration.manual.sandbox import BlockFailedError
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 PAGES = pages()
-FIRST_STEPS = ("README", "getting-started")
 EXTRAS = "[django,sqlalchemy,postgresql,mysql,mariadb,etcd]"
 
 
@@ -34,8 +30,6 @@ def venv(tmp_path_factory):
 @pytest.mark.soak
 @pytest.mark.parametrize("name", [name for name in PAGES if name not in FIRST_STEPS])
 def test_examples_of_page(name, venv, reader_of):
-    if name not in PREPARATIONS:
-        pytest.skip(f"{name} has no preparation, so its examples are not tested")
     reader = reader_of(PAGES[name], venv)
     PREPARATIONS[name](reader)
     reader.finish()
@@ -73,10 +67,6 @@ def test_getting_started_with_the_python_of_conda(reader_of, tmp_path_factory):
     allow_for_a_slow_machine(reader)
     check_getting_started(reader)
     reader.finish()
-
-
-def test_every_preparation_has_a_page():
-    assert set(PREPARATIONS) <= set(PAGES)
 
 
 @pytest.fixture

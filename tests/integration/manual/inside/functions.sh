@@ -18,8 +18,20 @@ start_nodes() {
     for node; do
         mkdir -p hosts
         cp -rp "bundles/$node" "hosts/$node"
+        [ ! -e primacy.seed ] || cp -rp primacy.seed* "hosts/$node"
         primacy run --config "$PWD/hosts/$node/primacy.toml" --node "$node" >"hosts/$node.log" 2>&1 &
     done
+}
+
+# Starts a MariaDB server of no cluster in /tmp/NAME, with further options.
+start_mariadb() {
+    local directory=/tmp/$1
+    shift
+    install -d -o mysql "$directory"
+    mariadb-install-db --no-defaults --user=mysql --datadir="$directory/data" --skip-test-db >/dev/null
+    mariadbd --no-defaults --user=mysql --datadir="$directory/data" --socket="$directory/socket" \
+        --skip-name-resolve "$@" >"$directory.log" 2>&1 &
+    eventually mariadb --socket "$directory/socket" -e 'SELECT 1'
 }
 
 # Prints one field of the local cluster, which is started if necessary.

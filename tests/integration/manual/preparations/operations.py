@@ -1,0 +1,160 @@
+"""Preparations for the pages about running a cluster."""
+
+import json
+
+from tests.integration.manual.preparations.steps import (
+    deploy,
+    prepares,
+    printed,
+    query,
+    rows,
+    status,
+)
+
+ORDERS = "CREATE TABLE orders (item); INSERT INTO orders VALUES ('tea')"
+
+
+def has_order(reader, options=""):
+    return rows(reader, "SELECT item FROM orders", options) == [("tea",)]
+
+
+def deploy_for_switchover_to_b(reader):
+    deploy(reader)
+    if status(reader)["primary"] == "b":
+        reader.sh("primacy switchover; eventually primacy status")
+
+
+@prepares
+def faults(reader):
+    output = reader.run_through("primacy demo")
+    assert all(fault in output for fault in ("crash", "host", "partition", "switchover"))
+
+
+@prepares
+def api(reader):
+    deploy_for_switchover_to_b(reader)
+    reader.run_through("/switchover")
+    assert status(reader)["primary"] == "b"
+    assert "prometheus" in reader.run_through("token list")
+    assert "prometheus" not in reader.sh("primacy token list")
+
+
+@prepares
+def objectives(reader):
+    reader.finish()
+    reader.sh("primacy config check primacy.toml")
+    reader.sh("grep '^rpo_s = 5' primacy.toml; grep '^on_timeout = .degrade' primacy.toml")
+
+
+@prepares
+def operations(reader):
+    deploy_for_switchover_to_b(reader)
+    query(reader, ORDERS)
+    reader.run_through("switchover")
+    assert status(reader)["primary"] == "b"
+    reader.run_through("restart")
+    assert status(reader)["primary"] != "b"
+    reader.sh("""printf '[backup]\\nurl = "/tmp/archive"\\n' | cat primacy.toml - >new.toml""")
+    reader.run_through("config apply")
+    reader.sh("for file in primacy.toml hosts/*/primacy.toml; do grep /tmp/archive $file; done")
+    assert "degrade" in reader.run_through("durability show")
+    assert "degrade" not in reader.sh("primacy durability show")
+    assert has_order(reader)
+
+
+@prepares
+def upgrading(reader):
+    deploy(reader)
+    query(reader, ORDERS)
+    before = status(reader)
+    reader.finish()
+    assert status(reader)["epoch"] == before["epoch"] + 1
+    assert has_order(reader)
+
+
+@prepares
+def membership(reader):
+    deploy(reader)
+    query(reader, ORDERS)
+    reader.replace(
+        "e=10.0.0.5",
+        """e=10.0.0.5 >add.log 2>&1 & adding=$!
+        eventually grep bundles/e add.log
+        start_nodes d e
+        wait $adding
+        primacy node list | grep 10.0.0.5""",
+    )
+    reader.run_through("node remove")
+    assert len(status(reader)["nodes"]) == 3
+    reader.sh("""
+        primacy pause
+        for node in c b a; do primacy stop -c hosts/$node/primacy.toml --node $node --force; done
+        cd hosts/a
+    """)
+    reader.replace("recover --node a\n", "recover --node a --yes\n")
+    reader.finish()
+    reader.sh("primacy run --node a >../recovered.log 2>&1 &")
+    assert len(status(reader)["nodes"]) == 1
+    assert has_order(reader)
+
+
+@prepares
+def security(reader):
+    deploy(reader)
+    query(reader, ORDERS)
+    assert '"primary"' in reader.run_through("curl")
+    reader.sh("(umask 077; openssl rand -hex 16 >new.password); cp -p tls/admin.pem old.pem")
+    reader.run_through("user set")
+    assert has_order(reader, "--user app --password-file new.password")
+    assert "reports" not in reader.sh("primacy user list")
+    store = "primacy-store://a=10.0.0.1:7102,b=10.0.0.2:7102,c=10.0.0.3:7102?tls_ca=tls/ca.crt"
+    lock_as = f"primacy lock --store '{store}&tls_cert={{}}' nightly -- echo locked".format
+    reader.replace("primacy user revoke", f"{lock_as('tls/user-jobs.pem')}; primacy user revoke")
+    assert "locked" in reader.run_through("user grant")
+    reader.sh(f"{lock_as('old.pem')}; if {lock_as('tls/user-jobs.pem')}; then false; fi")
+    reader.finish()
+    reader.sh(f"{lock_as('tls/admin.pem')}; if {lock_as('old.pem')}; then false; fi")
+    assert has_order(reader)
+
+
+@prepares
+def troubleshooting(reader):
+    reader.sh("primacy up")
+    before = status(reader)
+    reader.finish()
+    assert status(reader)["epoch"] == before["epoch"]
+
+
+@prepares
+def doctor(reader):
+    reader.sh("primacy up")
+    before = status(reader)
+    reader.replace("primacy drill\n", "primacy drill --yes\n")
+    reader.finish()
+    assert status(reader)["primary"] != before["primary"]
+    (drill,) = json.loads(printed(reader, "primacy drill --list --json"))["drills"]
+    assert drill["acknowledged"] > drill["lost"] == 0
+
+
+@prepares
+def purpose_replicas(reader):
+    reader.finish()
+    query(reader, ORDERS)
+    reader.sh("eventually primacy sql --tag analytics -c 'SELECT * FROM orders'")
+    assert rows(reader, "SELECT 1 FROM sqlite_schema WHERE name = 'orders'", "--tag delayed") == []
+
+
+@prepares
+def regions(reader):
+    reader.run_through("primacy init")
+    reader.sh("grep '^ack_from = .other-site' primacy.toml; mkdir local; cd local")
+    reader.finish()
+    assert status(reader)["primary"] == "d"
+    query(reader, ORDERS)
+    assert has_order(reader)
+
+
+@prepares
+def containers(reader):
+    """Every example needs Docker or Kubernetes, so they are only counted."""
+    assert reader.not_run
