@@ -25,9 +25,12 @@ class StepTimer:
         """The duration of the most recent action of each kind."""
 
     def restart(self, detection_s: float) -> None:
-        """Start timing a failover. `detection_s` is the time since the primary was last seen."""
+        """Start timing a failover. `detection_s` is the time since the primary was last seen.
+
+        Detection lasts until the next step begins, so it includes a pause of failovers.
+        """
         self._laps = {"detection": detection_s}
-        self._lap = None
+        self._lap = ("detection", self._clock.now_s())
 
     def adopt(self, store: StoreView, node: NodeId, epoch: Epoch) -> None:
         """Reconstruct from the store what is known about a claim that a previous agent made."""

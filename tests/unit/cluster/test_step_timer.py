@@ -1,5 +1,7 @@
 """Step timing for an epoch that an earlier agent of this node won."""
 
+from unittest.mock import Mock
+
 import pytest
 from tests.unit.cluster.situations import ACCEPTED, E1, E2, A, B, durability, store
 
@@ -45,3 +47,12 @@ def test_a_loss_that_was_accepted_or_allowed_is_not_forgotten() -> None:
     assert told(store(durability=ALONE), A).may_have_lost == ""
     assert "epoch 1" in told(store(durability=ALONE), B).may_have_lost
     assert told(store(durability=durability(E2, B)), B).may_have_lost == ""
+
+
+def test_time_before_the_first_step_counts_as_detection():
+    clock = Mock(**{"now_s.side_effect": [100.0, 160.0, 161.0]})
+    steps = StepTimer(clock)
+    steps.restart(3.0)
+    steps.begin("sealing")
+    steps.kind = "failover"
+    assert steps.history(2, "a").steps_s == {"detection": 63.0, "sealing": 1.0}
