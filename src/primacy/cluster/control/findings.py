@@ -95,7 +95,9 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
     # A missed RTO is either in the past or an outage that is already listed.
     for each in objectives(snapshot):
         if each.name == "rpo" and not each.is_met:
-            remedy = "Repair the lagging replica, or make replication synchronous."
+            remedy = "Start or repair the lagging replica, or reduce the write load."
+            if each.target_s == 0 and snapshot.policy is not None:
+                remedy = "Undo the override with `primacy durability reset`."
             yield _problem("objectives", "critical", describe(each), remedy)
     for message in snapshot.router_problems:
         remedy = "Check the network and the firewall between the two hosts."
