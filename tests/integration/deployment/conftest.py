@@ -22,13 +22,13 @@ def image(tmp_path_factory):
         pytest.skip("creating namespaces needs root")
     with closing(Network(tmp_path_factory.mktemp("image"))) as network:
         host = network.host("disk", 1)
-        home = host.disk / "root"
+        home = host.home
         (home / "copy").mkdir()
         subprocess.run(["cp", "-r", *COPIED, home / "copy"], cwd=ROOT, check=True)
         download = [sys.executable, "-m", "pip", "download", "--quiet", "--dest", home / "index"]
         subprocess.run([*download, "hatchling", ".[postgresql,etcd]"], cwd=ROOT, check=True)
         host.boot("sleep", "infinity")
-        offline = "export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/index"
+        offline = "export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS=~/index"
         for block in blocks_of(ROOT / "docs/guides/installing.md"):
             host.sh(f"{offline}\ncd copy\n{block.text}")
     shutil.rmtree(home)

@@ -63,7 +63,7 @@ def _ip(pid, *commands):
 
 class Host:
     def __init__(self, disk, image, network_pid, address):
-        self.disk, self.address = disk, address
+        self.disk, self.home, self.address = disk, disk / "root", address
         self._image, self._network_pid = image, network_pid
         self._running = ExitStack()
         for name in ("data", "root", "enabled", "units/service.d", "units/multi-user.target.wants"):
@@ -102,7 +102,7 @@ class Host:
         pid = self.process.pid
         assert self.process.poll() is None, (self.disk / "console").read_text()
         for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-            if Path(f"/proc/{child}/root/run/booted").exists():
+            if Path(f"/proc/{child}/root", "run/booted").exists():
                 return int(child)
         return None
 

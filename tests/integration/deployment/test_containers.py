@@ -35,7 +35,7 @@ def create_pods(network, admin):
     admin.sh(steps.text.partition("kubectl")[0])
     for pod in pods.values():
         pod.boot("sleep", "infinity")
-        shutil.copytree(admin.path("/root/secret"), pod.path("/opt/bundles"))
+        shutil.copytree(admin.home / "secret", pod.path("/opt/bundles"))
         shutil.copy(ROOT / "deploy/entrypoint.sh", pod.path("/usr/local/bin/primacy-node"))
         pod.sh(f"""
             echo '{names}' >>/etc/hosts

@@ -34,7 +34,7 @@ def deploy(admin, hosts, engine):
     for name, host in hosts.items():
         # The hosts have no SSH server.
         source, target = re.fullmatch(r"scp -rp (\S+)/a root@10.0.0.1:(\S+)\n", copy).groups()
-        shutil.copytree(admin.path(f"/root/{source}/{name}"), host.path(target))
+        shutil.copytree(admin.home / f"{source}/{name}", host.path(target))
         host.sh(re.sub(r"\ba$", name, start, flags=re.MULTILINE))
     primary = wait_until_healthy(admin)["node"]
     admin.sh("rm -r bundles tls/node-*.pem")
@@ -44,7 +44,7 @@ def deploy(admin, hosts, engine):
         connect = connect.replace("PASSWORD", password)
         admin.sh(f"{PYTHON} <<'END'\n{connect}db.execute('SELECT 1')\nEND")
         return re.search('"(.*)"', connect)[1]
-    shutil.copy(admin.path("/root/app.sql"), hosts[primary].path("/root"))
+    shutil.copy(admin.home / "app.sql", hosts[primary].home)
     create_user = re.search(r"`(psql [^`]*)`", steps)[1]
     hosts[primary].sh(" ".join(create_user.split()).replace("PRIMARY", primary))
     assert "app" in admin.sh(f"echo 'SELECT user' | PGPASSWORD={password} {psql}")
@@ -52,7 +52,7 @@ def deploy(admin, hosts, engine):
 
 
 def wait_for_writes(admin):
-    ledger = admin.path("/root/ledger")
+    ledger = admin.home / "ledger"
     ledger.touch()
     count = len(ledger.read_text().split())
     until(lambda: len(ledger.read_text().split()) > count + 20, "acknowledged writes")
@@ -90,7 +90,7 @@ def test_reboots_stops_and_a_crash_lose_nothing(network, engine):
         host.boot_systemd()
     url = deploy(admin, hosts, engine)
 
-    shutil.copy(Path(__file__).with_name("writer.py"), admin.path("/root"))
+    shutil.copy(Path(__file__).with_name("writer.py"), admin.home)
     with admin.start(f"{PYTHON} writer.py '{url}' >writer.log 2>&1") as writer:
         try:
             wait_for_writes(admin)
