@@ -50,6 +50,7 @@ function update(current, next) {
 /** Shows the `quoted` parts of a message as code. */
 export const prose = (text) => text.split("`").map((part, i) => (i % 2 ? h("code", part) : part));
 export const badge = (text, tone = "neutral") => h(`span.badge.${tone}`, text);
-export const dateTime = (atS) => new Date(atS * 1000).toLocaleString([], { timeZoneName: "short" });
+/** The same form as in findings and in the commands' output. */
+export const dateTime = (atS) => `${new Date(atS * 1000).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 export const duration = (s) => (s < 1 ? `${Math.round(s * 1000)} ms` : `${s.toFixed(1)} s`);
 export const number = new Intl.NumberFormat("en", { notation: "compact" }).format;

@@ -11,6 +11,14 @@ const CELLS = {
 
 const content = (value) => CELLS[value.type]?.(value) ?? String(value);
 
+const SHORT_CHARACTERS_MAX = 24;
+
+function cell(value) {
+  const element = h("div", content(value));
+  element.classList.toggle("short", element.textContent.length <= SHORT_CHARACTERS_MAX);
+  return element;
+}
+
 const pairs = (rows) =>
   h("dl.pairs", rows.map(([name, value]) => [h("dt", name), h("dd", content(value))]));
 
@@ -19,7 +27,7 @@ const grid = (columns, rows) =>
   h("table.wrapping",
     h("thead", h("tr", columns.map((column) => h("th", { scope: "col" }, column)))),
     h("tbody", rows.map((row) =>
-      h("tr", row.map((value, i) => h("td", { "data-label": columns[i] }, h("div", content(value))))))));
+      h("tr", row.map((value, i) => h("td", { "data-label": columns[i] }, cell(value)))))));
 
 export function tablesPage(tables) {
   return tables.map(({ title, columns, rows, empty, note }) =>
