@@ -16,15 +16,18 @@ from contextlib import ExitStack, closing, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 
+from primacy.clock import SystemClock
 from primacy.config import CONFIG_NAME, Config, load
 from primacy.errors import Rejected
 from primacy.local.network import LOOPBACK
-from primacy.local.processes import processes_under
+from primacy.local.processes import kill_all, processes_under
 from primacy.model import Address
 from primacy.net.network import BACKLOG
 from primacy.runtime.descriptors import allow_open_files
+from primacy.runtime.features import NEWEST_LEVEL
 from primacy.runtime.files import replace_file
 from primacy.runtime.ports import PortBlocks
+from primacy.runtime.processes import arguments_of
 
 PORTS_FILE = "forwarder.json"
 UNREACHABLE_FILE = "unreachable"
@@ -32,12 +35,24 @@ UNREACHABLE_FILE = "unreachable"
 CHUNK_BYTES = 1 << 16
 OPEN_FILES = 65_536
 PORTS = ("rw", "ro", "http", "etcd")
+LEVEL_OPTION = f"-Xprimacy_level={int(NEWEST_LEVEL)}"
+"""Python ignores this option. It shows which release a running process belongs to."""
 
 
 def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> Address:
     """Return the address for writes, reads or one of `PORTS`, starting the forwarder if needed."""
     ports = served_ports("primacy.local.forwarder", config.directory / PORTS_FILE, len(PORTS))
     return Address(LOOPBACK, ports[PORTS.index(port) if port else is_read])
+
+
+def replace_outdated(config: Config) -> None:
+    """Restart a forwarder of another release, which fails on settings that it does not know."""
+    path = config.directory / PORTS_FILE
+    if not path.exists():
+        return
+    if any(LEVEL_OPTION not in arguments_of(each.pid) for each in processes_under(path)):
+        asyncio.run(kill_all(partial(processes_under, path), SystemClock()))
+        stable_address(config)
 
 
 def served_ports(module: str, path: Path, count: int) -> list[int]:
@@ -71,7 +86,7 @@ def _start(module: str, path: Path, ports: list[int]) -> None:
         listeners = [stack.enter_context(_listen(path, each)) for each in ports]
         fds = [each.fileno() for each in listeners]
         subprocess.run(  # Returns when the process has forked into the background.
-            [sys.executable, "-P", "-m", module, str(path), *map(str, fds)],
+            [sys.executable, "-P", LEVEL_OPTION, "-m", module, str(path), *map(str, fds)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

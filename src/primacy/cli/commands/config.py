@@ -22,6 +22,7 @@ from primacy.config.loader import read_config_text
 from primacy.daemon.adapter import server_setting_problems
 from primacy.daemon.config_apply import TEXT_BYTES_MAX, apply_plan, plan_change, validate
 from primacy.errors import PrimacyError
+from primacy.local.forwarder import replace_outdated
 
 app = typer.Typer(help="Check or apply a configuration file.", no_args_is_help=True)
 
@@ -63,6 +64,7 @@ def apply(
     before = loaded(config)
     text = read_config_text(file, bytes_max=TEXT_BYTES_MAX)
     plan = plan_change(before, path_of(config), text, str(file))
+    replace_outdated(before)
     progress = Progress()
     applying = apply_plan(
         plan,

@@ -12,12 +12,14 @@ from primacy.cli.options import (
     JsonOption,
     StepTimeoutOption,
     TokenFileOption,
+    loaded,
 )
 from primacy.cli.progress import step_printer
 from primacy.cluster.control import bodies, operations, tasks
 from primacy.cluster.control.answers import as_json
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.errors import PrimacyError, Rejected
+from primacy.local.forwarder import replace_outdated
 
 
 def restart(  # noqa: PLR0913 - one parameter per option.
@@ -60,6 +62,8 @@ def restart(  # noqa: PLR0913 - one parameter per option.
         if is_json:
             echo_json(as_json(progress.answer(is_done=False, detail=str(error))))
         raise
+    if agents and api is None:
+        replace_outdated(loaded(config))
     if is_json:
         echo_json(as_json(answer))
     else:
