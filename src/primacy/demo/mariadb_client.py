@@ -1,6 +1,7 @@
 """A demo writer's connection to MariaDB."""
 
 import pymysql
+from pymysql.constants import CLIENT
 
 from primacy.demo.writers import (
     CONNECT_TIMEOUT_S,
@@ -27,25 +28,20 @@ class MariaDbClient:
         if self._connection is not None:
             return
         try:
-            connection = pymysql.connect(
+            self._connection = pymysql.connect(
                 host=self._spec.host,
                 port=self._spec.port,
                 user=self._whole.user,
                 password=self._whole.password,
                 autocommit=True,
+                client_flag=CLIENT.MULTI_STATEMENTS,
                 connect_timeout=CONNECT_TIMEOUT_S,
                 read_timeout=READ_TIMEOUT_S,
                 write_timeout=READ_TIMEOUT_S,
                 ssl_disabled=True,  # Making an unused TLS context costs more than the connection.
             )
-            with connection.cursor() as cursor:
-                cursor.execute("SELECT @@server_id")
-                found = cursor.fetchone()
         except (pymysql.err.Error, OSError) as error:
             raise _unavailable(error) from error
-        place = int(found[0]) // SERVER_IDS_PER_NODE if found else 1
-        self.node = self._whole.nodes[place - 1]  # The engine numbers nodes from 1, sorted by name.
-        self._connection = connection
 
     def insert(self, row: int, endpoint: str, sent_s: float) -> None:
         connection = self._connection
@@ -54,12 +50,17 @@ class MariaDbClient:
         try:
             with connection.cursor() as cursor:
                 cursor.execute(
-                    f"INSERT INTO {TABLE} (id, endpoint, sent_s) VALUES (%s, %s, %s)",
+                    f"INSERT INTO {TABLE} (id, endpoint, sent_s) VALUES (%s, %s, %s);"
+                    " SELECT @@server_id",
                     (row, endpoint, sent_s),
                 )
+                cursor.nextset()
+                [(server_id,)] = cursor.fetchall()
         except (pymysql.err.Error, OSError) as error:
             self.close()
             raise _unavailable(error) from error
+        # The engine numbers nodes from 1, sorted by name.
+        self.node = self._whole.nodes[int(server_id) // SERVER_IDS_PER_NODE - 1]
 
     def close(self) -> None:
         connection, self._connection = self._connection, None

@@ -36,10 +36,12 @@ class PostgresClient:
             )
         except psycopg.Error as error:
             raise Unavailable(f"cannot connect: {error}", hint="Try again.") from error
-        self.node = self._value("SHOW primacy.node")
 
     def insert(self, row: int, endpoint: str, sent_s: float) -> None:
-        self._value(f"INSERT INTO {TABLE} VALUES ($1, $2, $3) RETURNING id", row, endpoint, sent_s)
+        insert = (
+            f"INSERT INTO {TABLE} VALUES ($1, $2, $3) RETURNING current_setting('primacy.node')"
+        )
+        self.node = self._value(insert, row, endpoint, sent_s)
 
     def close(self) -> None:
         connection, self._connection = self._connection, None

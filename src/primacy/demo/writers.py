@@ -95,7 +95,7 @@ class Client(Protocol):
 
     @property
     def node(self) -> str:
-        """The node whose server answered."""
+        """The node whose server answered the last insert. A router may move the connection."""
         ...
 
     def insert(self, row: int, endpoint: str, sent_s: float) -> None:
