@@ -88,6 +88,11 @@ def is_refusal(error):
     return "NotSupportedError" in kinds or bool(re.search(r"\bsharded\b", str(error)))
 
 
+def is_late_snapshot(error):
+    """At MySQL's default level, a commit in the second before a transaction can cause this."""
+    return "is older than those of the other shards" in str(error)
+
+
 def is_conflict(error):
     """Whether concurrent work made a transaction fail, so that it could be run again."""
     kinds = {each.__name__ for each in type(error).mro()}
@@ -183,8 +188,8 @@ class Comparison(ExitStack):
     def _statement(self, step):
         sharded, plain = self._connections(step.client)
         actual = self._attempt(sharded, step.sql)
-        if isinstance(actual, Exception) and is_refusal(actual):
-            if step.is_required:
+        if isinstance(actual, Exception) and (is_refusal(actual) or is_late_snapshot(actual)):
+            if step.is_required and is_refusal(actual):
                 raise Difference(f"refused, although it is documented to work: {actual}")
             self._end_if_aborted(step)
             return f"refused: {actual}"
@@ -192,6 +197,7 @@ class Comparison(ExitStack):
         if isinstance(actual, Exception) and isinstance(expected, Exception):
             if step.is_required:
                 raise Difference(f"the test expected this to work on both: {expected}")
+            self._abandon_if_unfinished(actual)
             self._end_if_aborted(step)
             return f"failed on both: {expected}".partition("\n")[0]
         if isinstance(actual, Exception) or isinstance(expected, Exception):
@@ -205,6 +211,11 @@ class Comparison(ExitStack):
         if step.sql.startswith(_WRITES) and actual.rowcount != expected.rowcount:
             raise Difference(f"changed {actual.rowcount} rows instead of {expected.rowcount}")
         return "accepted"
+
+    def _abandon_if_unfinished(self, error):
+        """These engines cannot undo a change that only a later shard rejects."""
+        if self.engine in ("mysql", "mariadb") and "not reached every shard" in str(error):
+            assert self._databases.command(["schema", "--abandon"])
 
     def _end_if_aborted(self, step):
         """An error may abort the transaction. If it does not, the transaction must be intact."""

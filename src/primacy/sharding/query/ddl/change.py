@@ -108,7 +108,8 @@ class SchemaChanger:
             self._record(replace(pending, before=before, rejecting=frozenset(self._rejecting)))
             raise OutcomeUnknown(
                 f"the schema change `{sql[:80]}` has not reached every shard: {error.what}",
-                hint="Remove the cause, then run it again or use `primacy shard schema --resume`.",
+                hint="Remove the cause, then run it again or use `primacy shard schema --resume`."
+                " With --abandon, the shards stay as they are.",
             ) from error
         self.publish()
 
