@@ -20,6 +20,8 @@ PYTEST := $(BIN)/python -m pytest -q
 # Each file stays with one worker, so that its tests can share a cluster. Such tests often
 # wait, so it takes one more worker than processors to keep these busy.
 PARALLEL := -n $$(($(WORKERS) + 1)) --dist loadfile --no-loadscope-reorder
+# The quick tier's clusters are small, and wait more than they compute.
+PARALLEL_QUICK := $(subst + 1,+ 2,$(PARALLEL))
 QUICK := not servers and not soak
 INSTALL_SERVERS := $(BIN)/python scripts/install_servers.py
 # Installs the server for ENGINE, unless it is built in, and puts its programs on the path.
@@ -46,8 +48,8 @@ $(STAMP): requirements.lock pyproject.toml scripts/make-venv.sh
 demo: install  ## Show a cluster surviving four faults (ENGINE=..., ARGS="--fault all")
 	@$(WITH_ENGINE) $(BIN)/primacy demo --engine $(ENGINE) $(ARGS)
 
-test: lint types layers sim-seeds  ## Run the static checks and the tests that need only Python
-	$(PYTEST) tests -m "$(QUICK)" $(PARALLEL) --durations=15 $(ARGS)
+test: lint types layers  ## Run the static checks and the tests that need only Python
+	$(PYTEST) tests -m "$(QUICK)" $(PARALLEL_QUICK) --durations=15 $(ARGS)
 
 test-servers: servers  ## Install outside servers and test against them (Debian, as root)
 	$(PYTEST) tests -m "servers and not soak" $(PARALLEL) --durations=15 $(ARGS)

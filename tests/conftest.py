@@ -24,6 +24,8 @@ def pytest_collection():
 
 
 def pytest_collection_finish():
+    """The imported modules stay, so later collections need not examine them."""
+    gc.freeze()
     gc.enable()
 
 

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from tests.sim.mutants import MUTANTS
 
+from primacy.cli.main import exit_code_of
 from primacy.cluster.actions import Claim, Plan
 from primacy.cluster.agent import Agent
 from primacy.cluster.view import View
@@ -50,6 +51,11 @@ def test_seal_with_lower_position_loses_acknowledged_write() -> None:
     verdict = run_seed(714, 60.0, assembly=MUTANTS["says-less-than-before"])
     assert verdict.broken is not None
     assert verdict.broken.name == "no-acknowledged-write-lost"
+
+
+def test_the_command_runs_a_seed(capsys) -> None:
+    assert exit_code_of(["sim", "run", "--seeds", "1", "--seconds", "10"]) == 0
+    assert "1 seeds, 0 failed" in capsys.readouterr().out
 
 
 def test_seed_is_deterministic() -> None:

@@ -4,7 +4,6 @@ import ast
 import re
 import tomllib
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ BENCHMARKS = sorted((ROOT / "benchmarks").rglob("*.py"))
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 
 FUNCTION_LINES_MAX = 60
+DOCSTRING = re.compile(r'r?"""[^"\s]')
 
 BANNED = {
     "slave or master as our own words": r"\b(master|slave)s? (node|host|server)s?\b",
@@ -34,15 +34,18 @@ def lines(found: list[str]) -> str:
     return "\n".join(["", *found])
 
 
-@cache
 def tree_of(path: Path) -> ast.Module:
     return ast.parse(path.read_text())
 
 
 def functions(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    for node in ast.walk(tree_of(path)):
+    """Expressions are most of a tree, and contain no definitions."""
+    nodes: list[ast.AST] = [tree_of(path)]
+    for node in nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
+        for part in ("body", "orelse", "finalbody", "handlers", "cases"):
+            nodes += getattr(node, part, ())
 
 
 def test_functions_are_within_line_limit() -> None:
@@ -63,7 +66,7 @@ def body_length(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
 
 
 def test_every_module_has_docstring() -> None:
-    silent = [relative(path) for path in SOURCES if not ast.get_docstring(tree_of(path))]
+    silent = [relative(path) for path in SOURCES if not DOCSTRING.match(path.read_text())]
     assert not silent, lines(silent)
 
 
@@ -209,6 +212,7 @@ def test_no_task_continues_after_its_task_group_fails() -> None:
     found = {
         relative(path)
         for path in SOURCES
+        if "except*" in path.read_text()
         if "except*" in path.read_text()
         if any(isinstance(node, ast.TryStar) for node in ast.walk(tree_of(path)))
     }
