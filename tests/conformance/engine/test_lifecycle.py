@@ -162,6 +162,14 @@ async def test_frozen_server_is_reported_hung_in_time_and_recovers(cluster: Engi
     await cluster.equal(A, B, C)
 
 
+async def test_a_short_pause_is_not_reported_as_a_hang(cluster: EngineCluster) -> None:
+    await cluster.ready()
+    async with cluster.frozen(C):
+        looking = asyncio.create_task(cluster.seen(C))
+        await asyncio.sleep(0.1)
+    assert (await looking).state is ServerState.RUNNING
+
+
 async def test_a_hung_server_can_be_killed(cluster: EngineCluster) -> None:
     await cluster.ready()
     async with cluster.frozen(C), asyncio.timeout(10):

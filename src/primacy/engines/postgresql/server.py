@@ -37,6 +37,7 @@ from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.runtime.activity import ProgressWatch
 from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.threads import to_its_end
+from primacy.runtime.wait import wait_until
 from primacy.telemetry import Sink, ignore
 
 PROMOTING_NAME = "promoting"
@@ -318,8 +319,12 @@ class Server:
 
     async def sample(self, within_s: float = QUERY_S) -> Sample:
         self.require_running()
-        guarded = self.process.guarded
-        if guarded and backends.is_suspended(guarded.database.name.pid):
+        if not await wait_until(  # Its backends would answer, but it starts no new one.
+            lambda: not backends.is_suspended(self.pid),
+            self.clock,
+            within_s=min(within_s, self.settings.health_s),
+            every_s=POLL_MAX_S,
+        ):
             raise Unavailable("the postmaster is suspended", hint="Resume it with SIGCONT.")
         if self.layout.status == "stopping":  # A smart shutdown would wait for the agent for ever.
             self.close_connections()
