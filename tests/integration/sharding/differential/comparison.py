@@ -215,7 +215,7 @@ class Comparison(ExitStack):
     def _abandon_if_unfinished(self, error):
         """These engines cannot undo a change that only a later shard rejects."""
         if self.engine in ("mysql", "mariadb") and "not reached every shard" in str(error):
-            assert self._databases.command(["schema", "--abandon"])
+            assert not self._databases.command(["schema", "--abandon"])  # It reports the drift.
 
     def _end_if_aborted(self, step):
         """An error may abort the transaction. If it does not, the transaction must be intact."""

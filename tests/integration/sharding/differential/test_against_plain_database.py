@@ -111,7 +111,8 @@ def databases(engine, folder):
 
 def command(url, arguments):
     result = CliRunner().invoke(app, [*arguments, "--url", url, "--json"])
-    if result.exception and not isinstance(result.exception, Rejected):
+    assert result.exit_code in (0, 1), result.output
+    if result.exception and not isinstance(result.exception, Rejected | SystemExit):
         raise result.exception
     return not result.exception
 
