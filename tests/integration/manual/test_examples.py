@@ -5,6 +5,7 @@ To run one page: make soak PART=manual ARGS="-k recipes"
 
 import socket
 import sys
+from pathlib import Path
 
 import pytest
 from tests import servers
@@ -73,7 +74,8 @@ def test_getting_started_with_the_python_of_conda(reader_of, tmp_path_factory):
 def reader_of_text(reader_of, tmp_path):
     venv = tmp_path / "shared/venv"
     (venv / "bin").mkdir(parents=True)
-    (venv / "bin/python").symlink_to(sys.executable)
+    # The sandbox has its own /tmp, which would hide the environment of a checkout there.
+    (venv / "bin/python").symlink_to(Path(sys.executable).resolve())
 
     def reader_of_text(text):
         (tmp_path / "page.md").write_text(text)
