@@ -282,14 +282,17 @@ class Tracker:
         commands = sql_text.commands(text)
         is_in_journal = self.journal.on_query(text, commands, has_escapes=has_escapes)
         tracked = self.facts.on_text(text, is_whole=is_whole, commands=commands)
-        self._await(Awaited(Shape.RESULTS, None, tracked, is_in_journal, self._kept(payload)))
+        self._await(
+            Awaited(Shape.RESULTS, None, tracked, is_in_journal, self._if_needed_later(payload))
+        )
         if commands[0] == b"kill" and (kill := sql_text.KILL.fullmatch(text)):
             if (target := self._map_kill(int(kill[1]))) is None:
                 return _REFUSED_KILL % int(kill[1])
             return b"%b%b%d" % (payload[:1], text[: kill.start(1)], target)
         return payload
 
-    def _kept(self, payload: bytes) -> bytes:
+    def _if_needed_later(self, payload: bytes) -> bytes:
+        """Keep a command only if its answer may renew the warnings or the insert ID."""
         return payload if self._has_conditions or self.has_lost_insert_id else b""
 
     def _needs_former_server(self, text: bytes) -> bool:
@@ -330,7 +333,7 @@ class Tracker:
         if kind == Command.CLOSE:
             self.facts.forget(statements.pop(self._last_id if is_last else client_id, None))
         elif kind != Command.SEND_LONG_DATA and self.alarm is None:
-            request = self._kept(payload) if kind == Command.EXECUTE else b""
+            request = self._if_needed_later(payload) if kind == Command.EXECUTE else b""
             self._await(
                 Awaited(Shape.RESULTS, statement, request=request, ends_left=kind == Command.FETCH)
             )
