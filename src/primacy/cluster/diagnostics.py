@@ -13,6 +13,8 @@ VITALS_PREFIX = "cluster/vitals/"
 REPORT_KEY = "cluster/doctor"
 DRILL_REQUEST_KEY = "cluster/drill-request"
 DRILLS_KEY = "cluster/drills"
+LEASE_RAISED_KEY = "cluster/lease-raised"
+"""When `config apply` last raised the lease, in seconds since 1970."""
 
 DrillFault = Literal["host", "crash", "switchover"]
 
@@ -43,6 +45,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     store_elections: int = 0
     """In the last hour."""
     usage: Usage | None = None
+    certificates: dict[str, float] = {}
+    """When the certificates of the "node" and the "ca" expire; 0 for an unreadable file."""
 
 
 class Report(msgspec.Struct, frozen=True):

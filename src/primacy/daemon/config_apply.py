@@ -11,10 +11,13 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from primacy.clock import Clock, SystemClock
 from primacy.cluster.control import rolling_restart, tasks
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
+from primacy.cluster.diagnostics import LEASE_RAISED_KEY
 from primacy.cluster.features import cluster_level, require_level
 from primacy.config import Config, ConfigRejected, Problem
 from primacy.config.changes import (
@@ -162,6 +165,9 @@ async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, lis
         if await is_site(store, before):
             check_site(plan.after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
         await distribute(store, present, change, SystemClock(), report=report, warn=warn)
+        if plan.after.lease_ttl_s > before.lease_ttl_s:
+            now = msgspec.msgpack.encode(SystemClock().wall_s())
+            await store.txn(Txn(then=(Put(LEASE_RAISED_KEY, now),)))
         if (await store.range(POLICY_KEY)).items:
             report("[durability] is overridden by `primacy durability set` until you reset it")
         seen = await _seen(store)

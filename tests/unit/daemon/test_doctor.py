@@ -119,6 +119,9 @@ CASES = [
     ("", {"history": tuple(map(failover, (2, 3, 4))), "drill": changed(DRILL, epoch=4)}),
     ("elections", {"vitals": {"store_elections": 11}}),
     ("tls", {"settings": {"tls": {"mode": "prefer"}}}),
+    ("tls", {"vitals": {"certificates": {"node": NOW_S + 29 * DAY_S}}}),
+    ("tls", {"vitals": {"certificates": {"ca": NOW_S + 29 * DAY_S}}}),
+    ("", {"vitals": {"certificates": {"node": NOW_S + 31 * DAY_S, "ca": NOW_S + 31 * DAY_S}}}),
     ("backup", {"settings": {"backup": {"url": ""}}}),
     ("backup", {"verified_s": None}),
     ("backup", {"archived_s": NOW_S - 600}),
@@ -167,6 +170,12 @@ def test_each_finding_of_a_check_has_its_own_remedy():
     paused, broken = findings(results(given))
     assert "primacy resume" in paused.remedy
     assert "primacy reinit b" in broken.remedy
+
+
+@pytest.mark.parametrize(("raised_s", "names"), [(NOW_S - 1, ["elections"]), (NOW_S + 1, [])])
+def test_only_failovers_since_the_lease_was_raised_count(raised_s, names):
+    given = replace(evidence(history=tuple(map(failover, (2, 3, 4)))), lease_raised_s=raised_s)
+    assert [each.name for each in findings(results(given))] == names
 
 
 def test_every_check_has_a_case():

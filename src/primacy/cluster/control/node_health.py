@@ -80,7 +80,8 @@ def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:
             "its certificate is not trusted"
             if "is not trusted" in snapshot.untrusted[node]
             else "it refuses this host's TLS credentials",
-            "Give this host and the node certificates of the same CA; see `primacy certs --help`.",
+            "Give this host and the node unexpired certificates of the same CA. For the node, run"
+            f" `primacy certs issue --node {node}` and copy the bundle's tls directory to it.",
         )
     if is_reporting(snapshot, node):
         return NodeProblem("its disk is full", _FREE_SPACE)

@@ -25,6 +25,7 @@ from primacy.daemon.doctor.configuration import check_configuration
 from primacy.daemon.doctor.evidence import Evidence, evidence_for
 from primacy.daemon.doctor.jobs import check_jobs
 from primacy.daemon.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, unknown, warning
+from primacy.daemon.doctor.tls import check_tls
 from primacy.daemon.doctor.versions import check_versions
 from primacy.model import Finding
 
@@ -169,7 +170,10 @@ def _fault_domains(evidence: Evidence) -> Iterator[Finding]:
     counts.update(f"on host {'localhost' if is_loopback(n.host) else n.host}" for n in voters)
     # With an external store, nodes do not vote, and any survivor can take over.
     fatal, kind = (len(voters), "nodes") if config.store.url else (len(voters) / 2, "voters")
-    remedy = "Spread the nodes over three hosts and sites. The third needs only a witness."
+    remedy = (
+        "Spread the nodes over three hosts and sites: move one with `primacy node address` and"
+        " apply its new `site`, or use `primacy node add`. The third needs only a witness."
+    )
     for place, count in counts.items():
         if count >= fatal:
             yield warning(f"{count} of {len(voters)} {kind} are {place}", remedy)
@@ -243,7 +247,10 @@ def _errant(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _elections(evidence: Evidence) -> Iterator[Finding]:
-    since_s = evidence.status.read_at_s - HOUR_S
+    since_s = max(evidence.status.read_at_s - HOUR_S, evidence.lease_raised_s)
+    period = (
+        "since the lease was raised" if since_s == evidence.lease_raised_s else "in the last hour"
+    )
     drilled = {each.epoch for each in evidence.drills}
     failovers = sum(
         each.kind in ("failover", "restart") and each.wall_s > since_s and each.epoch not in drilled
@@ -251,20 +258,12 @@ def _elections(evidence: Evidence) -> Iterator[Finding]:
     )
     in_store = max((each.store_elections for each in evidence.vitals), default=0)
     is_frequent = failovers > FAILOVERS_PER_HOUR_MAX or in_store > STORE_ELECTIONS_PER_HOUR_MAX
-    message = f"{failovers} unplanned failover(s) and {in_store} store election(s) in the last hour"
-    remedy = "See the causes in `primacy history`. If hosts only paused, raise cluster.lease_ttl_s."
+    message = f"{failovers} unplanned failover(s) and {in_store} store election(s) {period}"
+    remedy = (
+        "See the causes in `primacy history`. If hosts only paused, raise cluster.lease_ttl_s."
+        " Otherwise remove the cause; each election counts for an hour."
+    )
     yield warning(message, remedy) if is_frequent else ok(message)
-
-
-def _tls(evidence: Evidence) -> Iterator[Finding]:
-    config = evidence.config
-    remedy = "Run `primacy certs init` and enable TLS as described in docs/guides/security.md."
-    if config.tls.mode == "require":
-        yield ok("every connection requires TLS")
-    elif all(is_loopback(node.listen or node.host) for node in config.nodes.values()):
-        yield warning("TLS is not required, although the nodes listen only on loopback", remedy)
-    else:
-        yield critical(f'tls.mode is "{config.tls.mode}": connections may be unencrypted', remedy)
 
 
 def _survives_host_drill(evidence: Evidence) -> bool:
@@ -335,7 +334,7 @@ CHECKS = (
     Check("links", _links),
     Check("errant-transactions", _errant),
     Check("elections", _elections, is_about_data=False),
-    Check("tls", _tls, "configuration", is_about_data=False),
+    Check("tls", check_tls, "configuration", is_about_data=False),
     Check("backup", check_backups, "configuration"),
     Check("configuration", check_configuration, is_about_data=False),
     Check("versions", check_versions),

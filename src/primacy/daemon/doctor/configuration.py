@@ -21,6 +21,9 @@ def check_configuration(evidence: Evidence) -> Iterator[Finding]:
     ]
     if late:
         message = f"the applied configuration has not been loaded by {', '.join(late)}"
-        yield warning(message, "Run `primacy config apply` with the same file again.")
+        remedy = "Run `primacy config apply` with the same file again."
+        if len(evidence.config.data_nodes) < 2:
+            remedy = f"Restart {', '.join(late)} by hand: a rolling restart needs two data nodes."
+        yield warning(message, remedy)
     if not unfit and not late:
         yield ok("no node is waiting for a configuration")

@@ -9,11 +9,11 @@ from primacy.backup.state import BackupState, NodeAccess, read_access, read_stat
 from primacy.clock import Clock
 from primacy.cluster.control.status_reader import READ_WITHIN_S, read_snapshot
 from primacy.cluster.control.status_snapshot import ClusterStatus
-from primacy.cluster.diagnostics import VITALS_PREFIX, Drill, Vitals, read_drills
+from primacy.cluster.diagnostics import LEASE_RAISED_KEY, VITALS_PREFIX, Drill, Vitals, read_drills
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.jobs import Job, unfinished_jobs
-from primacy.coordination.records import read_prefix
+from primacy.coordination.records import read, read_prefix
 from primacy.daemon.membership.records import files_seen
 from primacy.daemon.store_access import roster, singles_of
 from primacy.errors import OutcomeUnknown, Unavailable
@@ -33,6 +33,7 @@ class Evidence:
     vitals: Sequence[Vitals] = ()
     """Of the nodes that are running."""
     drills: Sequence[Drill] = ()
+    lease_raised_s: float = 0.0
     backup: BackupState | None = None
     archive_access: Sequence[NodeAccess] = ()
     restore_point: PointState | None = None
@@ -71,6 +72,7 @@ async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence
         status=status,
         vitals=[each for each in vitals if each.node in status.stores],
         drills=await read_drills(store),
+        lease_raised_s=(await read(store, LEASE_RAISED_KEY, float))[0] or 0.0,
         backup=await read_state(store) if config.backup.url else None,
         archive_access=await read_access(store) if config.backup.url else (),
         restore_point=await read_point_state(store) if config.backup.url else None,
