@@ -50,6 +50,16 @@ async def test_standbys_that_were_promoted_independently_get_different_timelines
     assert lost not in await cluster.equal(C, B)
 
 
+async def test_the_end_of_a_shutdown_checkpoint_is_where_pg_waldump_finds_it(cluster):
+    wal = cluster[A].server.wal
+    await cluster[A].prepare_handover()
+    assert wal.end_after_shutdown() == 0
+    offered = await cluster[A].stop_for_handover(B)
+    assert offered == await wal.end()
+    crosses_a_page = offered % 8192 < 160
+    assert wal.end_after_shutdown() == offered or crosses_a_page
+
+
 async def test_a_jump_in_epochs_is_a_small_step_in_timelines(cluster):
     cluster.epoch += EPOCH_GAP
     await cluster.hand_over(A, B, C)

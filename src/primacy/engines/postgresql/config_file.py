@@ -48,6 +48,8 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     """The default of `max_slot_wal_keep_size`."""
     has_slot: bool = True
     """False if the upstream had no replication slot to spare."""
+    is_attaching: bool = False
+    """Commits may wait for its first segment of the new timeline, so that is not zero-filled."""
 
 
 def standby_name(node: str, epoch: Epoch) -> str:
@@ -100,6 +102,8 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
     if role.is_primary and not role.is_open:
         values["autovacuum"] = False  # WAL written during a switchover would have to be rewound.
         values["wal_retrieve_retry_interval"] = "20d"  # Ended subscription workers stay away.
+    if role.is_attaching and role.upstream is not None:
+        values["wal_init_zero"] = False
     values["log_destination"] = _log_destination(values)
     if settings.delay_s and not role.is_repairing:
         values["recovery_min_apply_delay"] = f"{settings.delay_s}s"

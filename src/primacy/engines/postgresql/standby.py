@@ -86,6 +86,8 @@ class Standby:
         self.target: Target | None = None
         self.is_reconnecting = False
         """A healthy receiver is being restarted only to change its application name."""
+        self._is_following = False
+        """`follow` is running, so `repair` would only repeat its work."""
 
     def resume(self) -> None:
         """Continue with the upstream that a previous agent configured."""
@@ -167,11 +169,12 @@ class Standby:
         server = self._server
         sample = await server.sample()
         is_same = (server.role.upstream, server.role.epoch) == (target.upstream, target.epoch)
+        self._is_following = True
         try:
             if is_same:
                 self.target = target
                 self.is_reconnecting = sample.is_streaming
-                await server.configure(acknowledges=target.acknowledges)
+                await server.configure(acknowledges=target.acknowledges, is_attaching=False)
             else:
                 await self.detach()
                 self.target = target
@@ -182,20 +185,22 @@ class Standby:
                     if target.error is None and (self.is_reconnecting or not is_same):
                         await self._until_streaming(target)
         finally:
-            self.is_reconnecting = False
+            self.is_reconnecting = self._is_following = False
         if target.is_diverged:
             raise Conflict(str(target.error), hint="The node will be rewound or copied.")
 
     async def repair(self) -> None:
         """Find out why a standby is not streaming, and attach it if that has become possible."""
         target = self.target
-        if target is None or target.is_diverged:
+        if target is None or target.is_diverged or self._is_following:
             return
         if (sample := await self._server.sample()).is_streaming:
             target.error = None
             target.is_purged = False
             target.obstacle = ""
             target.failures = 0
+            if self._server.role.is_attaching:
+                await self._server.configure(is_attaching=False)
             return
         target.failures += 1
         await self._speed_up_replay(sample)
@@ -246,6 +251,7 @@ class Standby:
                 acknowledges=target.acknowledges,
                 is_cascaded=target.is_cascaded,
                 has_slot=has_slot,
+                is_attaching=True,
             )
 
     async def _compare(self, target: Target, state: UpstreamState) -> None:

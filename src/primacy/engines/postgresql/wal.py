@@ -2,6 +2,7 @@
 
 import os
 import re
+import struct
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +29,11 @@ _STATE_FIELD = slice(16, 20)
 _SHUT_DOWN = 1
 _SHUT_DOWN_IN_RECOVERY = 2
 _IN_PRODUCTION = 6
+_CHECKPOINT_FIELDS = struct.Struct("=32xQQI")
+"""In the control file: where the last checkpoint record is, its redo point, and its timeline."""
+_SEGMENT_HEADER = struct.Struct("=36xI")
+"""It ends with the size of a page."""
+_RECORD_ALIGNMENT = 8
 _END_OF_WAL = ("error in WAL record at", "could not find a valid record after")
 
 
@@ -120,6 +126,24 @@ class Wal:
                 hint="Rebuild the node with `primacy reinit`.",
             )
         return known
+
+    def end_after_shutdown(self) -> int:
+        """Like `end`, for a primary that has just shut down, but without running a program.
+
+        Its last record is the shutdown checkpoint, which is its own redo point. Returns 0 if the
+        files do not show such a record.
+        """
+        control = (self._pgdata / "global" / "pg_control").read_bytes()
+        start, redo, timeline = _CHECKPOINT_FIELDS.unpack_from(control)
+        if start != redo or not (size := self.segment_bytes):
+            return 0
+        with (self.directory / segment_name(timeline, start, size)).open("rb") as file:
+            (page_bytes,) = _SEGMENT_HEADER.unpack(file.read(_SEGMENT_HEADER.size))
+            file.seek(start % size)
+            length = int.from_bytes(file.read(4), sys.byteorder)
+        if not 0 < length <= page_bytes - start % page_bytes:
+            return 0  # The record continues after another page's header.
+        return int(start + length + -length % _RECORD_ALIGNMENT)
 
     def segments(self, timeline: int, start: int, size: int) -> list[Path]:
         """Return the consecutive segment files from the one that holds `start`."""
