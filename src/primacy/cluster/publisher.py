@@ -8,6 +8,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 
 import msgspec
 
@@ -29,6 +30,10 @@ PUBLISH_AT_MOST_EVERY_S = 0.25
 
 DECISIONS_WAITING_MAX = 100
 """How many decisions to queue while the store is unavailable. The oldest are dropped."""
+
+DECISIONS_PER_WRITE = 16
+DECISIONS_HELD_S = 0.5
+"""How long decisions wait during a promotion or switchover, whose own writes they would delay."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +57,8 @@ class Publisher:
         """When the latest status that the store committed was sent."""
         self._wake = asyncio.Event()
         self._decisions: deque[Decision] = deque(maxlen=DECISIONS_WAITING_MAX)
+        self._first_decided_s = 0.0
+        """When the queue of decisions last became non-empty."""
         self._number: int | None = None
         self._summaries = ("", "")
         """The last two decisions without their digits, oldest first."""
@@ -78,6 +85,8 @@ class Publisher:
         if summary == last or (is_retry and summary == before):
             return
         self._summaries = (last, summary)
+        if not self._decisions:
+            self._first_decided_s = self._clock.now_s()
         self._decisions.append(
             Decision(
                 node=self._node,
@@ -117,7 +126,8 @@ class Publisher:
                 except PrimacyError as error:
                     self._events(Event("publish-failed", {"reason": error.what}))
                     await self._clock.sleep(PUBLISH_AT_MOST_EVERY_S)
-            await self._publish_decisions()
+            if not is_urgent() or self._clock.now_s() - self._first_decided_s >= DECISIONS_HELD_S:
+                await self._publish_decisions()
             left_s = (
                 published_at_s + MEAN_INTERVAL_MIN_S - self._clock.now_s() if is_idle() else 0.0
             )
@@ -137,13 +147,15 @@ class Publisher:
             try:
                 if self._number is None:
                     self._number = await self._last_number()
-                decision = msgspec.structs.replace(self._decisions[0], number=self._number + 1)
-                await self._store.txn(decision_txn(decision))
+                waiting = enumerate(islice(self._decisions, DECISIONS_PER_WRITE), self._number + 1)
+                batch = [msgspec.structs.replace(each, number=number) for number, each in waiting]
+                await self._store.txn(decision_txn(*batch))
             except PrimacyError as error:
                 self._events(Event("publish-failed", {"reason": error.what}))
                 return
-            self._number += 1
-            self._decisions.popleft()
+            self._number += len(batch)
+            for _ in batch:
+                self._decisions.popleft()
 
     async def _last_number(self) -> int:
         decisions = await read_prefix(self._store, f"{DECISIONS_PREFIX}{self._node}/", Decision)

@@ -292,9 +292,13 @@ def status_txn(status: NodeStatus) -> Txn:
     return Txn(then=(Put(node_key(NODES_PREFIX, status.node), encoded(status)),))
 
 
-def decision_txn(decision: Decision) -> Txn:
-    slot = decision.number % DECISIONS_KEPT
-    return Txn(then=(Put(f"{DECISIONS_PREFIX}{decision.node}/{slot:04d}", encoded(decision)),))
+def decision_txn(*decisions: Decision) -> Txn:
+    return Txn(
+        then=tuple(
+            Put(f"{DECISIONS_PREFIX}{each.node}/{each.number % DECISIONS_KEPT:04d}", encoded(each))
+            for each in decisions
+        )
+    )
 
 
 def diverged_txn(record: DivergedRecord) -> Txn:

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.cluster.situations import A, B, C, primary, seen
 
 from primacy.clock import SystemClock
-from primacy.cluster.publisher import Activity, Publisher, status_of
+from primacy.cluster.publisher import DECISIONS_HELD_S, Activity, Publisher, status_of
 from primacy.coordination.memory import MemoryStore
 from primacy.engines.api import Sending
 from primacy.replication.records import DECISIONS_PREFIX, Decision, decoded
@@ -69,3 +69,23 @@ def test_decision_made_again_is_published_again() -> None:
     assert asyncio.run(told_of([*decided, ("Wait", "the end", False)])) == [
         "Wait", "Seal", "Wait", "Wait",
     ]  # fmt: skip
+
+
+async def test_decisions_of_a_promotion_wait_and_share_one_write() -> None:
+    clock = SystemClock()
+    store = MemoryStore(clock)
+    publisher = Publisher(node=A, store=store, clock=clock, events=ignore)
+    began_s = clock.now_s()
+    publishing = asyncio.get_running_loop().create_task(
+        publisher.run(lambda: (primary(), Activity()), lambda: True)
+    )
+    for action in ("Claim", "BeginEpoch", "Swap"):
+        publisher.decide(action, "", primary(), {})
+        await asyncio.sleep(0)
+    async with asyncio.timeout(20):
+        while len(items := (await store.range(DECISIONS_PREFIX, is_prefix=True)).items) < 3:
+            await asyncio.sleep(0.01)
+    publishing.cancel()
+    assert clock.now_s() - began_s >= DECISIONS_HELD_S
+    assert [decoded(Decision, item.value).number for item in items] == [1, 2, 3]
+    assert len({item.mod for item in items}) == 1
