@@ -57,6 +57,7 @@ class Node:
         self.events: list[Event] = []
         self.acks: list[tuple[Member, Epoch, Report]] = []
         self.on_report: OnReport | None = None
+        self.may_block = False
         self.durable: list[Point] = []
         """The durable positions that an applier would have been given."""
         self.identity = Identity(
@@ -92,6 +93,7 @@ class Node:
                     growth=self.pull_server,
                     on_durable=self.durable.append,
                     on_reign=lambda served: self.pull_server.serve(served),
+                    may_block=lambda: self.may_block,
                     events=self.events.append,
                     limits=self.limits,
                 )

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import random
 import threading
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from primacy.clock import SystemClock
 from primacy.errors import Conflict, Corrupt
 from primacy.model import Epoch, NodeId
 from primacy.replication.log.record import Entry, Kind
+from primacy.replication.log.tail import Tail
+from primacy.replication.pull import upstream
 from primacy.replication.pull.follower import ReceiverState
 from primacy.replication.pull.messages import Refusal
 from primacy.replication.pull.source import SourceEpoch
@@ -530,3 +533,34 @@ async def test_sync_finished_after_disconnect_is_reported(
         may_sync.set()
         await eventually(lambda: b.log.durable == end)
         await eventually(lambda: b.durable[-1] == end)
+
+
+async def test_the_event_loop_syncs_only_small_writes_to_a_fast_disk_of_an_unused_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upstream, "SLOW_WRITE_S", 0.3)
+    async with Node("a", tmp_path).running() as a, Node("b", tmp_path).running() as b:
+        a.lead(1)
+        await b.follow(a, 1)
+        await eventually(lambda: a.last_ack(b) == 1)
+
+        async def is_synced_in_loop(payload=b"small", takes_s=0.0):
+            threads = []
+
+            def fdatasync(_tail):
+                threads.append(threading.current_thread())
+                time.sleep(takes_s)
+
+            end = a.write(1, payload)
+            with monkeypatch.context() as patch:
+                patch.setattr(Tail, "sync", fdatasync)
+                await eventually(lambda: a.last_ack(b) == end.index)
+            assert b.log.durable == end
+            return threads == [threading.current_thread()]
+
+        assert not await is_synced_in_loop()
+        b.may_block = True
+        assert await is_synced_in_loop()
+        assert not await is_synced_in_loop(bytes(100_000))
+        assert await is_synced_in_loop(takes_s=0.31)
+        assert not await is_synced_in_loop()

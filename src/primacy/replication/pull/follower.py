@@ -106,11 +106,12 @@ class Receiver:
         events: Sink = telemetry.ignore,
         limits: PullLimits | None = None,
         network: Network = PLAIN,
+        may_block: Callable[[], bool] = bool,
     ) -> None:
         """`on_durable` receives the point up to which records may be applied.
 
         `on_reign` confirms that this log is a prefix of an epoch's history, so that a pull
-        server may serve it.
+        server may serve it. `may_block` says whether the event loop may wait for the disk now.
         """
         self._log = log
         self._network = network
@@ -132,7 +133,7 @@ class Receiver:
         self._pull: UpstreamConnection | None = None
         self._task: asyncio.Task[None] | None = None
         self._tasks = asyncio.TaskGroup()
-        self._writer = LogWriter()
+        self._writer = LogWriter(clock, may_block)
 
     async def __aenter__(self) -> "Receiver":
         await self._tasks.__aenter__()

@@ -2,6 +2,9 @@
 
 One thread appends records in order, and all that arrive during a sync share the next one. After
 `silence`, nothing is sent and no write starts; `LogWriter.idle` waits for the one in progress.
+
+Handing a small write to that thread costs about as much as the write. A server that has no clients
+to keep waiting therefore writes on the event loop, for as long as its disk is fast.
 """
 
 import asyncio
@@ -50,6 +53,11 @@ from primacy.runtime.worker import Worker
 
 T = TypeVar("T")
 
+IN_LOOP_BYTES_MAX = 64 << 10
+SLOW_WRITE_S = 0.02
+SLOW_FOR_S = 10.0
+"""After a slow write on the event loop, the thread is used for this long."""
+
 
 class Growth(Protocol):
     """Takes received records in order on the event loop. In a cascade, this is the pull server."""
@@ -86,8 +94,28 @@ class ReceivedLog(Protocol):
 class LogWriter:
     """The one thread that writes to the log while a receiver follows."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock, may_block: Callable[[], bool]) -> None:
         self._worker = Worker("pull-disk")
+        self._clock = clock
+        self._may_block = may_block
+        self._slow_until_s = 0.0
+
+    def is_quick(self, size_bytes: int) -> bool:
+        """Whether to write this much with `run_now`. The thread must be idle."""
+        is_fast = self._clock.now_s() >= self._slow_until_s
+        return is_fast and size_bytes <= IN_LOOP_BYTES_MAX and self._may_block()
+
+    def run_now(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Block the event loop until the work has ended, and return its completed future."""
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        began_s = self._clock.now_s()
+        try:
+            done.set_result(work())
+        except Exception as error:  # noqa: BLE001 - the future's owner raises it.
+            done.set_exception(error)
+        if (now_s := self._clock.now_s()) - began_s > SLOW_WRITE_S:
+            self._slow_until_s = now_s + SLOW_FOR_S
+        return done
 
     def begin(self, work: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
         """Call `then` on the event loop when the work has ended."""
@@ -266,10 +294,13 @@ class UpstreamConnection:
     def _store(self) -> None:
         batch, self._waiting = self._waiting, []
         self._is_storing = bool(batch)
-        if batch:
-            self._writer.begin(
-                partial(self._write, batch), partial(self._stored, sum(map(len, batch)))
-            )
+        if not batch:
+            return
+        size_bytes, write = sum(map(len, batch)), partial(self._write, batch)
+        if self._writer.is_quick(size_bytes) and not (self._growth and self._growth.is_awaited):
+            self._stored(size_bytes, self._writer.run_now(write))
+        else:
+            self._writer.begin(write, partial(self._stored, size_bytes))
 
     def _stored(self, size_bytes: int, done: asyncio.Future[Point]) -> None:
         self._offer()
@@ -296,7 +327,7 @@ class UpstreamConnection:
         self._store()
 
     def _write(self, batch: Sequence[bytes]) -> Point:
-        """Append and sync in the writer thread, forwarding the records during the sync."""
+        """Append and sync, forwarding the records during the sync."""
         log, growth = self._log, self._growth
         for records in batch:
             after = log.end.index

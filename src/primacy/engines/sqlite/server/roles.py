@@ -465,6 +465,7 @@ class Roles:
             growth=pull_server,
             on_durable=on_durable,
             on_reign=on_source_epoch,
+            may_block=lambda: not self._state.connection_count(),
             events=self._events,
         )
         replica = Replica(
