@@ -6,6 +6,7 @@ from pathlib import Path
 from primacy.cluster.policy import Policy
 from primacy.config import Config, is_loopback
 from primacy.config.loader import CONFIG_NAME, HOST_DIRECTORY
+from primacy.model import Address
 from primacy.security import bundles
 
 
@@ -41,6 +42,11 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
     first = config.nodes[config.members[0]]
     steps.append("Anywhere with these files: `primacy status`.")
     steps.append(f"Clients connect to any node, such as {first.rw} to write or {first.ro} to read.")
+    if config.api.enabled:
+        scheme = "https" if config.tls.mode == "require" else "http"
+        token = f", with the token in {config.api.token_file}" if config.api.token_file else ""
+        address = Address(first.host, first.api_port)
+        steps.append(f"The HTTP API and the dashboard are at {scheme}://{address}{token}.")
     if config.tls.mode != "off":
         steps.append(f"Give clients {config.tls.ca_file}, with which they verify the nodes.")
     return steps + _login_steps(config, path, user)

@@ -25,6 +25,8 @@ READ_WITHIN_S = 15.0
 ANSWER_BYTES_MAX = 16 << 20
 """No valid response is larger."""
 
+_CHECK_PORT = "Check that the port is a node's api_port."
+
 
 @dataclass(frozen=True, slots=True)
 class ApiClient:
@@ -123,8 +125,10 @@ def _transport_error(url: str, error: Exception, *, is_change: bool) -> PrimacyE
     if isinstance(reason, ssl.SSLError) and not was_sent:
         return Unavailable(
             f"the TLS handshake with {url} failed: {reason.reason or reason}",
-            hint="If the cluster does not use TLS, write http:// instead.",
+            hint=f"{_CHECK_PORT} If the cluster does not use TLS, write http:// instead.",
         )
+    if type(reason) is http.client.BadStatusLine:
+        return Rejected(f"{url} does not speak HTTP", hint=_CHECK_PORT)
     if isinstance(reason, ConnectionResetError) and url.startswith("http:") and not is_change:
         return Unavailable(
             f"{url} does not answer: it closed the connection",

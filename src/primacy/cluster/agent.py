@@ -22,11 +22,13 @@ from primacy.cluster.actions import (
     Clone,
     Convert,
     Drain,
+    EndTask,
     Follow,
     GiveUp,
     OfferHandover,
     Plan,
     Reseed,
+    RestartAgent,
     Salvage,
     Start,
     wait,
@@ -419,6 +421,8 @@ class Agent:
                 self._failures.clear()  # They concerned the data that was replaced.
             if isinstance(step.action, BeginHandover):
                 self._failures.pop(OfferHandover.__name__, None)  # They concern an earlier request.
+            if isinstance(step.action, EndTask):
+                self._failures.pop(RestartAgent.__name__, None)
         except PrimacyError as error:
             self._failed(step.action, error, self._clock.now_s() - began_s)
         await self._observe_once()

@@ -47,6 +47,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     usage: Usage | None = None
     certificates: dict[str, float] = {}
     """When the certificates of the "node" and the "ca" expire; 0 for an unreadable file."""
+    tls_error: str = ""
+    """Why its TLS files cannot be loaded. A running node keeps what it loaded before."""
 
 
 class Report(msgspec.Struct, frozen=True):

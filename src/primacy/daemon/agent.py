@@ -11,13 +11,14 @@ import os
 import sys
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from primacy.clock import SystemClock
 from primacy.cluster.causes import CauseRecorder
 from primacy.cluster.snapshot import SnapshotSlot
-from primacy.config import Config
+from primacy.config import Config, load
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer
@@ -153,7 +154,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
                     window,
                     hooks,
                     instance=lifecycle.name,
-                    restart=lifecycle.restart,
+                    restart=partial(_restart, parts, lifecycle),
                 )
             )
             data = Layout(parts.config.state_dir(parts.node)).data
@@ -216,20 +217,31 @@ async def _finish_adoption(parts: Components, store: Store) -> None:
 
 
 async def _sync_security(parts: Components, store: Store) -> None:
-    def load() -> "NodeSync":
+    def create() -> "NodeSync":
         from primacy.security.node_sync import NodeSync
 
         return NodeSync(parts.config, parts.node, store, parts.clock, parts.events)
 
-    await (await asyncio.to_thread(load)).run()
+    await (await asyncio.to_thread(create)).run()
 
 
 async def _witness(parts: Components, lifecycle: ProcessLifecycle, store: Store) -> None:
     witness = WitnessTasks(
         parts.node, lifecycle.name, store=store, clock=parts.clock, events=parts.events
     )
-    await witness.wait_for_restart_request()
+    await witness.wait_for_restart_request(partial(_check_restart, parts))
     lifecycle.restart()
+
+
+def _restart(parts: Components, lifecycle: ProcessLifecycle) -> None:
+    _check_restart(parts)
+    lifecycle.restart()
+
+
+def _check_restart(parts: Components) -> None:
+    """Raise `Rejected` if the configuration or TLS files would keep an agent from starting."""
+    if (tls := load(parts.path).network(parts.node).tls) is not None:
+        tls.check()
 
 
 async def _api(

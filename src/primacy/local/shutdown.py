@@ -7,9 +7,10 @@ from pathlib import Path
 
 from primacy.clock import SystemClock
 from primacy.cluster.control import requests
+from primacy.cluster.control.status_reader import read_statuses
 from primacy.config import Config
-from primacy.daemon.store_access import roster, store_of
-from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Unavailable
+from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.local.processes import node_parts, stop_node
 from primacy.local.programs import run
 from primacy.local.readiness import read_view
@@ -30,6 +31,12 @@ async def hand_over(
     async with store_of(config) as store:
         try:
             primary = (await read_view(store, clock)).primary
+        except Rejected as error:
+            if not force:
+                hint = f"{error.hint} With --force, {node} is stopped without a switchover."
+                raise Rejected(error.what, hint=hint) from error
+            note(f"no switchover is possible: {error.what}")
+            return None
         except (Unavailable, OutcomeUnknown):
             note("the store is unreachable, so no switchover is possible")
             return None
@@ -49,6 +56,17 @@ async def hand_over(
             note(f"stopping although the switchover failed: {error.what}")
             return None
         return primary.node if primary else None
+
+
+async def is_needed_for_majority(config: Config, node: str) -> bool:
+    """Whether the embedded store has a majority now, and would have none without `node`."""
+    if config.store.url or len(config.voters) < 2:
+        return False
+    with suppress(Rejected):
+        async with singles_of(config) as singles:
+            running = (await read_statuses(singles)).keys() & set(config.voters)
+        return node in running and len(running) == len(config.voters) // 2 + 1
+    return False
 
 
 async def shut_down(config: Config, node: str, config_path: Path) -> None:

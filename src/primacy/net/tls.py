@@ -66,12 +66,23 @@ class Tls(msgspec.Struct, frozen=True):
                 cached = _CONTEXTS[self, is_server] = (stamp, self._load(is_server=is_server))
         except OSError as error:
             if cached is None:
-                raise Rejected(
-                    f"cannot load the TLS files {', '.join(map(str, paths))}: {error}",
-                    hint="They must be readable PEM files, and the key must match the certificate"
-                    " and have no passphrase.",
-                ) from error
+                raise self._unloadable(error) from error
         return cached[1]
+
+    def check(self) -> None:
+        """Raise `Rejected` unless a new process could load the files as they are now."""
+        try:
+            self._load(is_server=True)
+        except OSError as error:
+            raise self._unloadable(error) from error
+
+    def _unloadable(self, error: OSError) -> Rejected:
+        paths = filter(None, (self.ca_file, self.cert_file, self.key_file))
+        return Rejected(
+            f"cannot load the TLS files {', '.join(map(str, paths))}: {error}",
+            hint="They must be readable PEM files, and the key must match the certificate and have"
+            " no passphrase.",
+        )
 
     def _load(self, *, is_server: bool) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)

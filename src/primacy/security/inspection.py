@@ -28,6 +28,16 @@ def tls_problems(config: Config, node: str) -> Iterator[Problem]:
         yield Problem(key, shown, f"every user can read the key. Run: chmod 600 {private}")
 
 
+def load_error(tls: Tls | None) -> str:
+    """Return why a new process could not load the files, or an empty string."""
+    try:
+        if tls is not None:
+            tls.check()
+    except Rejected as error:
+        return error.what
+    return ""
+
+
 def is_valid(tls: Tls) -> bool:
     """Whether a node's credentials are readable, in date and from a CA that is still trusted."""
     try:

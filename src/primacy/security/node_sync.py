@@ -104,7 +104,7 @@ class NodeSync:
         stored = stored or Tokens()
         try:
             local = await asyncio.to_thread(read_tokens, path)
-        except msgspec.DecodeError:
+        except (FileNotFoundError, msgspec.DecodeError):
             local = None
         if local is not None and local.version > stored.version:  # As for the users.
             put = records.put(TOKENS_KEY, local)

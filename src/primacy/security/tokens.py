@@ -55,11 +55,8 @@ def new_secret() -> str:
 
 
 def read_tokens(path: Path) -> Tokens:
-    """Read a node's copy. Raises `OSError` or `msgspec.DecodeError` if it is damaged."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=Tokens)
-    except FileNotFoundError:
-        return Tokens()
+    """Read a node's copy. Raises `OSError` or `msgspec.DecodeError` if it is missing or damaged."""
+    return msgspec.json.decode(path.read_bytes(), type=Tokens)
 
 
 def with_token(tokens: Tokens, name: str, token: Token) -> Tokens:

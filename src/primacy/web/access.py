@@ -72,7 +72,13 @@ class Access:
         secret = given[len(BEARER) :].strip()
         try:
             tokens = self.read_tokens()
-        except (OSError, msgspec.DecodeError) as error:  # The token may have been removed.
+        except FileNotFoundError:  # Here and below, the token may have been removed.
+            return (
+                HTTPStatus.SERVICE_UNAVAILABLE,
+                "this node has not reached the store yet, so it does not know the valid tokens",
+                "Start the other nodes, or use another node.",
+            )
+        except (OSError, msgspec.DecodeError) as error:
             hint = "Use another node. This one restores the file from the store."
             return (
                 HTTPStatus.SERVICE_UNAVAILABLE,

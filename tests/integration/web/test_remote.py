@@ -196,6 +196,7 @@ STRANGE: dict[str, tuple[int, bytes, type[PrimacyError], str]] = {
     "an answer that is no answer": (200, b"<html>", Rejected, "not a valid DoneAnswer"),
     "taken up, its end not seen": (202, PROBLEM, OutcomeUnknown, "said so"),
     "refused by the cluster": (409, PROBLEM, Conflict, "said so"),
+    "another protocol": (1, b"\x82", Rejected, "does not speak HTTP"),
     "a wrong request": (400, PROBLEM, Rejected, "said so"),
     "no majority": (503, PROBLEM, Unavailable, "said so"),
     "a proxy's own page": (502, b"<html>", OutcomeUnknown, "answered 502"),

@@ -36,7 +36,7 @@ from primacy.clock import SystemClock
 from primacy.daemon.backup.request import create_backup
 from primacy.daemon.store_access import store_of
 from primacy.engines.archiving import Target
-from primacy.errors import Corrupt, PrimacyError, Rejected, Unavailable
+from primacy.errors import PrimacyError, Rejected, Unavailable
 
 ANNOUNCE_WITHIN_S = 2.0
 POINT_WITHIN_S = 90.0
@@ -89,9 +89,12 @@ def list_backups(
     if database := database_archive(url, config, key_file, credentials_file):
         list_database(database, as_json=as_json)
         return
-    archive = opened(url, config, key_file, credentials_file).archive
+    found = opened(url, config, key_file, credentials_file)
+    archive = found.archive
     label = archive.label
     catalog = _complete_catalog(archive)
+    if not catalog.bases:
+        run_to_end(_announce(found))
     discarded = [each for old in archive.discarded(catalog) for each in _ranges(old)]
     facts = {**_contents(catalog), "discarded": discarded}
     if as_json:
@@ -183,12 +186,12 @@ def verify(  # noqa: PLR0913 - one parameter per option.
     archive = found.archive
     catalog = found.archive.catalog()
     ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
-    plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
     try:
+        plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
         point, summary = inspection.verify(
             archive, plan, found.restorer(), scratch, progress_printer()
         )
-    except Corrupt:
+    except Rejected:  # The cluster then lists the archive, and reports what is missing.
         run_to_end(_announce(found))
         raise
     try:

@@ -1,7 +1,7 @@
 """`primacy certs`: create, show, issue and rotate the cluster's certificates."""
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -14,9 +14,10 @@ from primacy.cli.current_nodes import current_config
 from primacy.cli.format import complain, console, echo, echo_json, table
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.clock import SystemClock
+from primacy.cluster.control.status_reader import poll_members
 from primacy.config import Config, path_of
-from primacy.daemon.store_access import store_of
-from primacy.errors import PrimacyError, Rejected
+from primacy.daemon.store_access import singles_of, store_of
+from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.net.tls import Identity, Kind
 from primacy.runtime.files import lock_directory
@@ -127,7 +128,7 @@ def rotate(
     if node:
         found.node(node)
     nodes = [NodeId(node)] if node else list(found.members)
-    _run(found, timeout_s, lambda rotation: rotation.rotate(nodes, days=days, new_ca=ca))
+    _run(found, nodes, timeout_s, lambda rotation: rotation.rotate(nodes, days=days, new_ca=ca))
     if as_json:
         echo_json({"rotated": nodes, "is_new_ca": ca})
         return
@@ -142,15 +143,30 @@ def retire(
     *, timeout_s: TimeoutOption = 60.0, config: ConfigOption = None, as_json: JsonOption = False
 ) -> None:
     """Stop trusting earlier CAs, and with them every certificate that they issued."""
-    _run(_with_tls(config), timeout_s, Rotation.retire)
+    found = _with_tls(config)
+    _run(found, found.members, timeout_s, Rotation.retire)
     if as_json:
         echo_json({"is_done": True})
     else:
         echo("The nodes now trust only the current CA.")
 
 
-def _run(config: Config, timeout_s: float, step: Callable[[Rotation], Awaitable[None]]) -> None:
+def _run(
+    config: Config,
+    nodes: Sequence[NodeId],
+    timeout_s: float,
+    step: Callable[[Rotation], Awaitable[None]],
+) -> None:
     async def run() -> None:
+        async with singles_of(config) as singles:
+            running, untrusted = await poll_members(singles)
+        # If none answers, the store's own error names the cause.
+        if running and (down := [n for n in nodes if n not in running and n not in untrusted]):
+            raise Unavailable(
+                f"{', '.join(down)} must take part, but cannot be reached",
+                hint="Nothing was changed. Start those nodes, or give the others new certificates"
+                " of the same CA with `primacy certs rotate --node NAME`.",
+            )
         async with store_of(config) as store:
             records = Records(store, config.base_secret(), SystemClock())
             await step(Rotation(config, records, timeout_s, complain))

@@ -129,6 +129,9 @@ def headline(answer: ClusterAnswer) -> list[str]:
         f"cluster {answer.cluster}: {at}, epoch {answer.epoch},"
         f" lease left {seconds(answer.lease_left_s)}"
     ]
+    if not store.has_majority:
+        known = f"; the last known primary is {answer.primary}" if answer.primary else ""
+        lines = [f"cluster {answer.cluster}: state unknown{known}"]
     if record is not None:
         members = ", ".join(record.members) or "none"
         kind = ", degraded" if record.is_degraded else ", lossy" if record.is_lossy else ""

@@ -10,7 +10,7 @@ from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
 from primacy.config import path_of
 from primacy.errors import Rejected
 from primacy.local.processes import node_processes
-from primacy.local.shutdown import hand_over, shut_down
+from primacy.local.shutdown import hand_over, is_needed_for_majority, shut_down
 
 
 def stop(
@@ -43,6 +43,8 @@ def stop(
         )
     successor = None
     for name in running:
+        if run_to_end(is_needed_for_majority(found, name)):
+            complain(f"warning: without {name} the store has no majority, so writes stop")
         successor = run_to_end(
             hand_over(found, name, timeout_s=timeout_s, force=force, note=complain)
         )

@@ -149,7 +149,10 @@ def _no_majority(snapshot: ClusterStatus) -> str:
     if len(snapshot.stores) > len(snapshot.members) // 2:
         cause = f"the store has no working leader, although {count}. Check the network between them"
     else:
-        cause = f"the store has no majority: {count}. Start or reconnect {missing}"
+        cause = (
+            f"the store has no majority: {count}, and without one writes stop."
+            f" Start or reconnect {missing}"
+        )
     source = f". The status is from {snapshot.source} and may be stale" if snapshot.source else ""
     return cause + source
 

@@ -38,22 +38,27 @@ def health(snapshot: ClusterStatus, node: NodeId) -> str:
 
 
 def node_problem(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
-    kind = role(snapshot, node)
-    status = snapshot.nodes.get(node)
     store = snapshot.stores.get(node)
     if store is None:
         return _of_unreachable(snapshot, node)
     if store.excluded_reason is not None:
+        replace = f"Run `primacy node replace {node}`"
+        can_replace = store.excluded_reason.endswith(replace)  # Paxos cannot change its members.
         return NodeProblem(
             f"may not vote: {store.excluded_reason}",
-            "Keep the other nodes running. It votes again once it has caught up with them.",
+            f"{replace}." if can_replace else "Put its disk back, or see `primacy recover`.",
         )
-    if kind is Role.WITNESS:
-        return None
+    return None if role(snapshot, node) is Role.WITNESS else _of_data_node(snapshot, node)
+
+
+def _of_data_node(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
+    status = snapshot.nodes.get(node)
     if status is None:
         return NodeProblem(
             "its agent has not reported yet", f"If this lasts, read the log of {node}."
         )
+    if not snapshot.has_majority:
+        return NodeProblem("cannot report its state", "Repair the store first.")
     age_s = snapshot.read_at_s - status.wall_s
     if age_s > STALE_AFTER_S and not is_seen_alive(snapshot, node):
         return NodeProblem(
@@ -69,7 +74,7 @@ def node_problem(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
         return NodeProblem(
             status.state, "If this lasts, `primacy why` shows why its database is not running."
         )
-    if kind is Role.PRIMARY:
+    if role(snapshot, node) is Role.PRIMARY:
         return _of_primary(snapshot, status)
     return _of_replica(status, snapshot.placements.get(node, Placement()).delay_s)
 
@@ -93,7 +98,7 @@ def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:
 def is_reporting(snapshot: ClusterStatus, node: NodeId) -> bool:
     """Whether the node's last published status can be presented as its current state."""
     status = snapshot.nodes.get(node)
-    if status is None:
+    if status is None or not snapshot.has_majority:
         return False
     if node not in snapshot.stores:  # A full disk stops the store member, but not the agent.
         return status.is_disk_full and is_seen_alive(snapshot, node)

@@ -96,7 +96,7 @@ class ClusterStatus:
     @property
     def lease_left_s(self) -> float | None:
         """Time left on the primary's lease, from the store's leader or else from the primary."""
-        if self.primary is None:
+        if self.primary is None or not self.has_majority:
             return None
         for each in self.stores.values():
             if each.node == each.leader and self.primary_lease in each.lease_left_s:

@@ -41,6 +41,9 @@ def plan_task(view: View, policy: Policy) -> Plan | None:
         )
     match task.kind:
         case "restart-agent":
+            if task.of == view.agent and (why := view.why_failed.get(RestartAgent.__name__)):
+                reason = f"{view.node} would not start again: {why}"
+                return _end(view, task, is_done=False, reason=reason)
             if task.of == view.agent:
                 return act(RestartAgent(reason=f"requested by an operator ({task.request_id})"))
             error = view.engine.settings_error  # An engine may reload its settings here.

@@ -27,7 +27,7 @@ from primacy.replication.records import (
     encoded,
 )
 from primacy.runtime.features import FeatureGate, Level
-from primacy.security.inspection import expiry_times
+from primacy.security.inspection import expiry_times, load_error
 from primacy.telemetry import Event
 
 FIRST_PAUSE_S = 1.0
@@ -103,6 +103,7 @@ class Monitor:
             store_elections=sum(at_s > sent_s - HOUR_S for at_s in self._elections_at_s),
             usage=await self._usage() if gate.allows(Level.V4) else None,
             certificates=await asyncio.to_thread(expiry_times, config.network(node).tls),
+            tls_error=await asyncio.to_thread(load_error, config.network(node).tls),
         )
         self._snapshots.vitals = vitals
         await store.txn(Txn(then=(Put(VITALS_PREFIX + node, encoded(vitals)),)))

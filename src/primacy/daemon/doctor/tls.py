@@ -20,6 +20,14 @@ _NEXT_STEPS = {
 
 def check_tls(evidence: Evidence) -> Iterator[Finding]:
     yield _mode(evidence.config)
+    for each in evidence.vitals:
+        if each.tls_error:
+            yield critical(
+                f"{each.node} would not start again: {each.tls_error}",
+                f"Run `primacy certs issue --node {each.node}`, and copy the bundle's tls directory"
+                " to that host.",
+                is_problem=True,
+            )
     yield from _expiry(evidence)
 
 

@@ -172,7 +172,11 @@ def test_status_without_majority_is_marked_stale_and_names_its_source() -> None:
     said = problems(snapshot)
     assert said[0].startswith("the store has no majority: 1 of 3 members answer")
     assert "from a and may be stale" in said[0]
-    assert as_json(answer_of(snapshot))["source"] == A
+    answer = answer_of(snapshot)
+    assert as_json(answer)["source"] == A
+    assert headline(answer)[0] == "cluster shop: state unknown; the last known primary is a"
+    assert answer.lease_left_s is None
+    assert (answer.nodes[0].state, answer.nodes[0].is_healthy) == ("unknown", False)
 
 
 def test_row_values_match_their_columns() -> None:

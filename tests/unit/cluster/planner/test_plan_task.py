@@ -144,6 +144,10 @@ SITUATIONS: dict[str, tuple[View, type[do.Action] | None]] = {
         primary(agent="life-1", store=asked("restart-agent", node=A)),
         do.RestartAgent,
     ),
+    "agent: one that would not start again refuses": (
+        replica(agent="life-1", store=asked("restart-agent"), why_failed={"RestartAgent": "TLS"}),
+        do.EndTask,
+    ),
     "agent: the next one says that it is there": (
         replica(agent="life-2", store=asked("restart-agent")),
         do.EndTask,
