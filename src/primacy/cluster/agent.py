@@ -31,6 +31,7 @@ from primacy.cluster.actions import (
     RestartAgent,
     Salvage,
     Start,
+    Swap,
     wait,
 )
 from primacy.cluster.backoff import NOT_FAILING, RETRY_AFTER_S, ActionBackoff
@@ -57,7 +58,10 @@ OBSERVE_EVERY_S = 0.2
 """The normal interval for polling the database. It is also polled after each action."""
 
 OBSERVE_SOON_S = 0.02
-"""The polling interval while a promotion, switchover or sync set change is in progress."""
+"""The polling interval while a promotion, switchover or sync set change is in progress.
+
+It does not apply during an action, which the polls would only delay.
+"""
 
 FAST_POLLING_MAX_S = 10.0
 """How long fast polling lasts. After this, saving milliseconds no longer matters."""
@@ -143,11 +147,11 @@ class Agent:
         self._may_idle = may_idle and policy.lease_ttl_s >= idleness.LEASE_MIN_S
         self._idleness = idleness.Idleness(clock.now_s())
         self._is_loaded = False
-        self._confirmed_at_s = clock.now_s()
+        self._confirmed_at_s = self._observed_at_s = clock.now_s()
         self._reason = ""
         self._activity = Activity()
         """The record revisions on which the current action is based."""
-        self._is_polling_fast = False
+        self._is_polling_fast = self._is_acting = False
         self._fast_since_s: float | None = None
         self._failures: dict[str, ActionBackoff] = {}
         """Consecutive failures by kind of action, since the epoch or primary last changed."""
@@ -249,7 +253,9 @@ class Agent:
 
     async def _observe(self) -> None:
         while True:
-            await self._observe_once()
+            is_recent = self._clock.now_s() - self._observed_at_s < OBSERVE_EVERY_S
+            if not (self._is_acting and self._is_polling_fast and is_recent):
+                await self._observe_once()
             every_s = OBSERVE_SOON_S if self._is_polling_fast else OBSERVE_EVERY_S
             if self._idleness.is_idle and not self._is_polling_fast:
                 is_replica = self._builder.engine.is_read_only
@@ -266,7 +272,8 @@ class Agent:
         async with self._poll_lock:  # Concurrent polls would only queue behind each other.
             before = self._builder.engine
             observation = await self._engine.observe()
-            self._builder.observe(observation, self._clock.now_s())
+            self._observed_at_s = self._clock.now_s()
+            self._builder.observe(observation, self._observed_at_s)
         if self._may_idle:
             self._idleness.observe(before, observation, self._clock.now_s())
         if observation != before:
@@ -350,6 +357,7 @@ class Agent:
             self._record_decision(step, view)
             if self._on_role is not None and self._is_loaded:  # The role is unknown until then.
                 self._on_role(role_of(view))
+            self._is_acting = step.action is not None
             if step.action is None:
                 await self._wait(step)
             else:
@@ -425,7 +433,8 @@ class Agent:
                 self._failures.pop(RestartAgent.__name__, None)
         except PrimacyError as error:
             self._failed(step.action, error, self._clock.now_s() - began_s)
-        await self._observe_once()
+        if not isinstance(step.action, Swap):  # It leaves the database alone, and `Open` is next.
+            await self._observe_once()
 
     async def _start_or_step_down(self, action: Start, view: View) -> None:
         """Start an elected node's server, interrupting the start only to step down.

@@ -50,14 +50,15 @@ async def test_standbys_that_were_promoted_independently_get_different_timelines
     assert lost not in await cluster.equal(C, B)
 
 
-async def test_the_end_of_a_shutdown_checkpoint_is_where_pg_waldump_finds_it(cluster):
+async def test_the_end_of_a_shutdown_checkpoint_is_where_pg_waldump_finds_it(cluster, monkeypatch):
     wal = cluster[A].server.wal
     await cluster[A].prepare_handover()
     assert wal.end_after_shutdown() == 0
     offered = await cluster[A].stop_for_handover(B)
-    assert offered == await wal.end()
-    crosses_a_page = offered % 8192 < 160
-    assert wal.end_after_shutdown() == offered or crosses_a_page
+    is_near_a_page_boundary = offered % 8192 < 160
+    assert wal.end_after_shutdown() == offered or is_near_a_page_boundary
+    monkeypatch.setattr(wal, "end_after_shutdown", lambda: 0)
+    assert await wal.end() == offered
 
 
 async def test_a_jump_in_epochs_is_a_small_step_in_timelines(cluster):

@@ -102,7 +102,7 @@ class Handover:
         if not server.wal.is_shut_down:
             await server.kill()
             raise Unavailable("the server did not shut down", hint="An election follows.")
-        server.wal_end = server.wal.end_after_shutdown() or await server.wal.end()
+        server.wal_end = await server.wal.end()
         return server.wal_end
 
     async def _until_flushed(self, target: NodeId, end: int) -> None:

@@ -28,6 +28,10 @@ SELECT coalesce(json_object_agg(slot_name, json_strip_nulls(json_build_object(
   'is_synced', (to_json(s) ->> 'synced')::bool))), '{}')::text
 FROM pg_get_replication_slots() s
 """
+_IS_USELESS = "(restart_lsn IS NULL OR wal_status = 'lost' OR slot_type <> 'physical')"
+_IS_READY = (
+    f"SELECT NOT (active OR {_IS_USELESS}) FROM pg_get_replication_slots() WHERE slot_name = %s"
+)
 
 
 class Slot(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,8 +49,7 @@ async def read_slots(sql: Pool) -> dict[str, Slot]:
 
 async def create_slots(sql: Pool, names: list[str]) -> None:
     """Create the physical slots that are missing, and replace those that cannot serve."""
-    is_useless = "(restart_lsn IS NULL OR wal_status = 'lost' OR slot_type <> 'physical')"
-    await drop_slots(sql, f"slot_name = ANY(%s) AND {is_useless}", names)
+    await drop_slots(sql, f"slot_name = ANY(%s) AND {_IS_USELESS}", names)
     await sql.value(
         "SELECT count(pg_create_physical_replication_slot(name, true)) FROM unnest(%s::text[]) name"
         " WHERE name NOT IN (SELECT slot_name FROM pg_get_replication_slots())",
@@ -88,6 +91,8 @@ async def free_slot(sql: Pool, name: str, *, is_own_spared: bool) -> None:
 
 async def claim(sql: Pool, name: str) -> bool:
     """Make a node's slot available to it. Return False if the server has none to spare."""
+    if await sql.value(_IS_READY, name):
+        return True
     await free_slot(sql, name, is_own_spared=True)
     try:
         await create_slots(sql, [name])

@@ -7,6 +7,7 @@ timelines and to standbys, records the epoch, so the epoch of any LSN can be rea
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import pairwise
 from typing import Self
 
@@ -54,6 +55,7 @@ class History:
     """The epoch of each timeline that primacy began."""
 
     @classmethod
+    @lru_cache(maxsize=4)  # Every observation reads the same file twice.
     def parse(cls, timeline: int, text: str) -> Self:
         """Parse the history file of `timeline`. Raises `ValueError` if it is malformed."""
         starts = []

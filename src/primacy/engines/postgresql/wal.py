@@ -109,6 +109,9 @@ class Wal:
 
         Nothing may be writing WAL. `known` is the end of some record, where reading can begin.
         """
+        with suppress(OSError, struct.error):  # The programs explain what is wrong with the files.
+            if end := self.end_after_shutdown():
+                return end
         control = await self._programs.control_data(self._pgdata)
         size = int(control["Bytes per WAL segment"])
         first = known or self._backup_start() or parse_lsn(control["Latest checkpoint location"])
@@ -128,22 +131,24 @@ class Wal:
         return known
 
     def end_after_shutdown(self) -> int:
-        """Like `end`, for a primary that has just shut down, but without running a program.
+        """Return the end of a primary's shutdown checkpoint if nothing follows it, or else 0.
 
-        Its last record is the shutdown checkpoint, which is its own redo point. Returns 0 if the
-        files do not show such a record.
+        This spares a switchover two programs. It leaves a record at the end of a page to them.
         """
+        if not self.is_shut_down or not (size := self.segment_bytes):
+            return 0
         control = (self._pgdata / "global" / "pg_control").read_bytes()
         start, redo, timeline = _CHECKPOINT_FIELDS.unpack_from(control)
-        if start != redo or not (size := self.segment_bytes):
+        path = self.directory / segment_name(timeline, start, size)
+        if start != redo or timeline != self.history().timeline or not path.exists():
             return 0
-        with (self.directory / segment_name(timeline, start, size)).open("rb") as file:
+        with path.open("rb") as file:
             (page_bytes,) = _SEGMENT_HEADER.unpack(file.read(_SEGMENT_HEADER.size))
             file.seek(start % size)
-            length = int.from_bytes(file.read(4), sys.byteorder)
-        if not 0 < length <= page_bytes - start % page_bytes:
-            return 0  # The record continues after another page's header.
-        return int(start + length + -length % _RECORD_ALIGNMENT)
+            rest = file.read(-start % page_bytes) if page_bytes else b""
+        length = int.from_bytes(rest[:4], sys.byteorder)
+        length += -length % _RECORD_ALIGNMENT
+        return int(start + length) if 0 < length < len(rest) and not any(rest[length:]) else 0
 
     def segments(self, timeline: int, start: int, size: int) -> list[Path]:
         """Return the consecutive segment files from the one that holds `start`."""
