@@ -170,19 +170,20 @@ class Config(Section):
     """The validated configuration of a cluster."""
 
     cluster: Cluster
-    durability: Durability = Durability()
-    router: Router = Router()
-    backup: Backup = Backup()
-    mariadb: MariaDb = MariaDb()
-    mysql: MySql = MySql()
-    postgresql: Postgresql = Postgresql()
-    sqlite: Sqlite = Sqlite()
-    api: Api = Api()
-    conflicts: Conflicts = Conflicts()
-    etcd: Etcd = Etcd()
-    tls: TlsSection = TlsSection()
-    hooks: Hooks = Hooks()
-    store: StoreSection = StoreSection()
+    # Calling a section would build its validator a second time, at the start of every command.
+    durability: Durability = Durability.model_construct()
+    router: Router = Router.model_construct()
+    backup: Backup = Backup.model_construct()
+    mariadb: MariaDb = MariaDb.model_construct()
+    mysql: MySql = MySql.model_construct()
+    postgresql: Postgresql = Postgresql.model_construct()
+    sqlite: Sqlite = Sqlite.model_construct()
+    api: Api = Api.model_construct()
+    conflicts: Conflicts = Conflicts.model_construct()
+    etcd: Etcd = Etcd.model_construct()
+    tls: TlsSection = TlsSection.model_construct()
+    hooks: Hooks = Hooks.model_construct()
+    store: StoreSection = StoreSection.model_construct()
     nodes: Annotated[dict[str, Node], Field(min_length=1, max_length=MEMBERS_MAX)]
     directory: Path = Field(default=Path(), exclude=True)
     """The directory of the configuration file, for relative paths. It is not a key."""

@@ -47,11 +47,12 @@ def test_a_wiped_node_accepts_no_removed_token_and_is_replaced(cluster, capsys):
     assert f"{node} must take part" in capsys.readouterr().err
     cli(cluster, "stop", "--node", other)
     assert "writes stop" in capsys.readouterr().err
-    cluster.kill(*cluster.config.nodes)
+    for each in cluster.nodes:
+        cluster.kill(each)
     shutil.rmtree(cluster.config.state_dir(node))
     cluster.processes.start(node)
     assert until(status) == 503
-    for each in cluster.config.nodes.keys() - {node}:
+    for each in cluster.nodes:
         cluster.processes.start(each)
     until(lambda: status() == 401)
     follow(cluster, "may not vote")
