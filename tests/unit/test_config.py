@@ -14,6 +14,7 @@ from primacy.config import (
     path_of,
     warnings,
 )
+from primacy.config.base import Section
 from primacy.config.secret import unread
 
 THREE_NODES = """
@@ -432,3 +433,9 @@ def test_other_spellings_of_loopback_are_accepted(written, host):
 def test_a_mistyped_value_gives_one_error_with_its_cause(lines, cause):
     (error,) = mistakes(ONE_NODE + lines).values()
     assert cause in error
+
+
+def test_each_default_section_equals_an_empty_one_that_was_validated():
+    defaults = [f.default for f in Config.model_fields.values() if isinstance(f.default, Section)]
+    assert len(defaults) > 10
+    assert defaults == [type(each)() for each in defaults]

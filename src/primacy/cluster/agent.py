@@ -216,7 +216,9 @@ class Agent:
                     self._wake.set()
                 keys = {change.key: change.after for change in batch.changes}
                 if had_primary and PRIMARY_KEY in keys and keys[PRIMARY_KEY] is None:
-                    self._executor.steps.restart(self._builder.engine.heartbeat_age_s)
+                    unobserved_s = now_s - self._observed_at_s
+                    age_s = self._builder.engine.heartbeat_age_s + unobserved_s
+                    self._executor.steps.restart(age_s)
                 if SWITCHOVER_KEY in keys or HANDOVER_KEY in keys or PRIMARY_KEY in keys:
                     self._idleness.interrupt(now_s)
                     self._poll_now.set()
