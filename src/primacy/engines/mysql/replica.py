@@ -22,7 +22,7 @@ from primacy.engines.mysql.logs import read_log
 from primacy.engines.mysql.server import read_logged, read_upstream
 from primacy.engines.mysql.settings import replica_format
 from primacy.errors import Conflict, Unavailable
-from primacy.model import NodeId
+from primacy.model import Address, NodeId
 from primacy.runtime.threads import to_its_end
 
 STOP_WAIT_S = 0.1
@@ -51,8 +51,12 @@ class MySqlReceiver(Receiver):
 
     async def stop_receiving(self) -> None:
         upstream = await self._server.run(read_upstream)
-        if upstream is not None and not upstream.is_io_stopped:
-            await self._server.execute("STOP REPLICA IO_THREAD")
+        if upstream is None or upstream.is_io_stopped:
+            return
+        stopping = self._server.begin(lambda server: rows(server, "STOP REPLICA IO_THREAD"))
+        if not (await asyncio.wait([stopping], timeout=STOP_WAIT_S))[0]:  # Its host may be dead.
+            await self._cut_receiver(stopping, Address(upstream.host, upstream.port))
+        await self._server.end(stopping)
 
     async def has_unapplied_relay_log(self) -> bool:
         status = await self._server.status()
