@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import msgspec
 import pytest
+from tests.sim.found_at import FOUND_AT
 from tests.sim.mutants import MUTANTS
 
 from primacy.cli.main import exit_code_of
@@ -48,7 +49,8 @@ def test_regression_seed_passes(seed: int) -> None:
 
 
 def test_seal_with_lower_position_loses_acknowledged_write() -> None:
-    verdict = run_seed(714, 60.0, assembly=MUTANTS["says-less-than-before"])
+    name = "says-less-than-before"
+    verdict = run_seed(FOUND_AT[name], 60.0, assembly=MUTANTS[name])
     assert verdict.broken is not None
     assert verdict.broken.name == "no-acknowledged-write-lost"
 

@@ -82,6 +82,7 @@ def test_writes_stop_while_the_store_is_down_and_resume_afterwards(services, nam
         cluster.heal()
         write(cluster, "INSERT INTO t VALUES (3)")
         assert write(cluster, "SELECT id FROM t") == [(1,), (3,)]
+        wait_for(lambda: not status(cluster, capsys)["problems"])
 
 
 @pytest.mark.servers
