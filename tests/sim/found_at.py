@@ -90,7 +90,7 @@ FOUND_AT: dict[str, int] = {
     "second-win-releases": 538,
     "adoption-settles-nothing": 556,
     "offer-after-its-request": 568,
-    "says-less-than-before": 714,
+    "says-less-than-before": 13_584,
     "silent-while-locked-out": 1192,
     "clone-keeps-its-name": 1228,
     "sent-swap-given-up": 1516,
