@@ -26,8 +26,9 @@ async def watch_primary(context: SessionContext, store: Store) -> None:
     failures = 0
     while True:
         await context.clock.sleep(PROBE_EVERY_S)
+        primary = context.view().primary
         problem = await _probe(context)
-        failures = failures + 1 if problem else 0
+        failures = failures + 1 if problem and context.view().primary == primary else 0
         if failures >= FAILURES_REPORTED:
             with contextlib.suppress(PrimacyError):
                 lease = await store.grant(REPORT_TTL_S)

@@ -126,7 +126,7 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
         policy=_read_if(DurabilityPolicy, at.get(POLICY_KEY)),
         policy_mod=at[POLICY_KEY].mod if POLICY_KEY in at else Revision(0),
         diverged=_undismissed(items),
-        router_problems=tuple(i.value.decode() for i in items if i.key.startswith(ROUTERS_PREFIX)),
+        router_problems=_router_problems(items, at.get(PRIMARY_KEY)),
         held=upgrade.held if upgrade is not None and upgrade.holds else None,
         pause=_read_if(Pause, at.get(PAUSE_KEY)),
         switchover=_read_if(SwitchoverRequest, at.get(SWITCHOVER_KEY)),
@@ -136,6 +136,15 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
         last=past[-1] if past else None,
         cause=cause_of(past[-1], past[-2], reports) if len(past) > 1 else "",
         former=past[-2].node if len(past) > 1 else None,
+    )
+
+
+def _router_problems(items: Sequence[KeyValue], primary: KeyValue | None) -> tuple[str, ...]:
+    """Reports that are older than the primary record are about a former primary."""
+    return tuple(
+        each.value.decode()
+        for each in items
+        if each.key.startswith(ROUTERS_PREFIX) and primary is not None and each.mod > primary.mod
     )
 
 

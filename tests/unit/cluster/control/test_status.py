@@ -27,6 +27,7 @@ from primacy.replication.records import (
     NODES_PREFIX,
     PAUSE_KEY,
     PRIMARY_KEY,
+    ROUTERS_PREFIX,
     DurabilityRecord,
     NodeStatus,
     Pause,
@@ -249,6 +250,18 @@ def test_status_is_read_from_store_keys() -> None:
     assert (snapshot.epoch, snapshot.primary, snapshot.primary_lease) == (4, found.primary, 12)
     assert snapshot.nodes == {B: replica(B)}
     assert any("paused since 2027-01-15 08:00:00 (upgrade)" in each for each in problems(snapshot))
+
+
+def test_a_routers_report_about_a_former_primary_is_ignored() -> None:
+    def at(mod, key, value):
+        return KeyValue(key, value, Revision(mod), Revision(mod), 1, LeaseId(0))
+
+    items = [
+        at(1, f"{ROUTERS_PREFIX}b", b"former"),
+        at(2, PRIMARY_KEY, encoded(well().primary)),
+        at(3, f"{ROUTERS_PREFIX}c", b"current"),
+    ]
+    assert snapshot_of(well(), items).router_problems == ("current",)
 
 
 def test_a_record_of_another_version_is_refused_with_its_key() -> None:
