@@ -15,6 +15,8 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from dataclasses import replace
+from functools import cache
+from itertools import islice
 from pathlib import Path
 from typing import Any  # The parts that a planted bug replaces, by name.
 
@@ -31,10 +33,12 @@ from tests.sim.found_at import FOUND_AT
 
 from primacy.sim.node import Parts
 from primacy.sim.run import Assembly, genuine, run_seed
-from primacy.sim.settings import EngineName, Setup
+from primacy.sim.settings import EngineName, Setup, draw
 
 SEEDS_MAX = 2000
 SEEDS_AT_ONCE = 5
+SIMILAR_MAX = 100
+SIMILAR_WITHIN = 30_000
 DURATION_S = 60.0
 
 
@@ -194,14 +198,30 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def next_seeds(so_far: Found, *, first_seed: int | None, seeds: int) -> Sequence[int]:
-    """Return the next batch of seeds: from `first_seed`, or the known seed and then from 1."""
+    """Return the next batch of seeds: from `first_seed`, or else the likeliest ones first."""
     tried, count = so_far.tried, min(SEEDS_AT_ONCE, seeds - so_far.tried)
-    if first_seed is None:
-        known_seed = FOUND_AT.get(so_far.name)
-        if known_seed is not None and tried == 0:
-            return (known_seed,)
-        first_seed = 1 if known_seed is None else 0
-    return range(first_seed + tried, first_seed + tried + count)
+    if first_seed is not None:
+        return range(first_seed + tried, first_seed + tried + count)
+    if tried == 0 and so_far.name in FOUND_AT:
+        return (FOUND_AT[so_far.name],)
+    return [*similar_seeds(so_far.name), *range(1, seeds + 1)][tried : tried + count]
+
+
+@cache
+def similar_seeds(name: str) -> list[int]:
+    """Return the known seed, and later ones with the same faults, nodes and policy."""
+    if name not in FOUND_AT:
+        return []
+
+    def kind(seed: int) -> object:
+        setup = draw(seed, engine_of(name))
+        faults = [fault for fault, _ in setup.faults]
+        return faults, setup.nodes, setup.data_nodes, setup.policy.acks, setup.policy.on_timeout
+
+    first = FOUND_AT[name]
+    wanted = kind(first)
+    similar = (seed for seed in range(first, first + SIMILAR_WITHIN) if kind(seed) == wanted)
+    return list(islice(similar, SIMILAR_MAX))
 
 
 def hunt(name: str, seeds: Sequence[int]) -> Found:

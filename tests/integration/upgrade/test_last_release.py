@@ -149,7 +149,7 @@ def test_upgrade_under_load_loses_no_write(engine, machine, monkeypatch):
         with ledger.writing():
             switch_to_session_mode(machine, url)
 
-    machine.run("status")
+    until(lambda: not machine.run("status", code=None)["problems"], "the former primary's return")
     machine.run("down")
     output = machine.home / "output"
     assert not machine.run("restore", archive, "--backup", base, "--output", output)["warnings"]
