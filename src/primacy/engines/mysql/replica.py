@@ -53,7 +53,7 @@ class MySqlReceiver(Receiver):
         upstream = await self._server.run(read_upstream)
         if upstream is None or upstream.is_io_stopped:
             return
-        stopping = self._server.begin(lambda server: rows(server, "STOP REPLICA IO_THREAD"))
+        stopping = self._server.begin(_stop_receiver)
         if not (await asyncio.wait([stopping], timeout=STOP_WAIT_S))[0]:  # Its host may be dead.
             await self._cut_receiver(stopping, Address(upstream.host, upstream.port))
         await self._server.end(stopping)
@@ -160,6 +160,10 @@ class MySqlFollower(Follower):
 def _wait_for_backup_lock(connection: Connection) -> None:
     rows(connection, "SET SESSION sql_log_bin = 0")
     rows(connection, "DROP TABLE IF EXISTS primacy.no_such_table")
+
+
+def _stop_receiver(connection: Connection) -> None:
+    rows(connection, "STOP REPLICA IO_THREAD")
 
 
 def _kill_workers(connection: Connection) -> None:
