@@ -25,6 +25,7 @@ FOUND = {
     69: "acks = 2: every possible holder of the epoch row stayed down",
     77: "a winner that died before its record left its bare epoch row on the others",
     90: "a replica whose agent was down acknowledged to a primary that had returned",
+    95: "the simulator: a founder that missed its own removal was invited with its old disk",
     113: "the same, on a partition",
     133: "a winner waited forever for a replica whose relay log could not be applied",
     195: "the simulator: an abandoned connection counted after its node was readmitted",

@@ -68,6 +68,8 @@ class CauseRecorder:
                 self._term = term
             case "loop-stalled" | "store-sync-slow" | "store-leader", _:
                 self._recent.append((self._clock.now_s(), event))
+            case "claimed", {"epoch": int(epoch), "kind": "switchover"}:
+                self._report(epoch - 1, "began to take over in a switchover")
             case "claimed", {"epoch": int(epoch)}:
                 self._report(epoch - 1, "")
             case "gave-up", {"epoch": int(epoch), "reason": reason}:

@@ -273,7 +273,9 @@ class Executor:
         self.steps.reason = action.reason
         self.steps.accepted_loss = action.accepted_loss
         self.steps.may_lose = action.may_lose
-        self._events(Event("claimed", {"epoch": action.epoch, "reason": action.reason}))
+        self._events(
+            Event("claimed", {"epoch": action.epoch, "kind": action.kind, "reason": action.reason})
+        )
         await self._lease.arm(action.epoch)
 
     async def _adopt(self, action: do.Adopt, view: View) -> None:

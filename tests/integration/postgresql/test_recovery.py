@@ -78,7 +78,7 @@ async def test_a_server_that_cannot_open_as_a_standby_can_be_promoted(cluster):
         await cluster[A].kill()
         await client.close()
     await cluster.up(A)
-    assert cluster[A].server.lacks_snapshot
+    assert cluster[A].server.lacks_sql
     await cluster.fail_over(A, B, C)
     await cluster.write(A)
     await cluster.equal(A, B, C)

@@ -16,6 +16,8 @@ from tests.integration.postgresql.conftest import (
     start_cluster,
 )
 
+from primacy.engines.postgresql.handover import ARCHIVER_S
+
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 
@@ -71,6 +73,15 @@ def test_no_segment_or_timeline_is_missing_with_a_command_that_refuses_to_overwr
         eventually(is_complete)
         waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name ~ 'ready'"
         eventually(lambda: admin(cluster, cluster.primary, waiting) == 0)
+
+
+def test_a_hanging_archiver_does_not_keep_the_only_replica_away():
+    settings = {"archive_mode": "on", "archive_command": "sleep 100"}
+    with start_cluster({"postgresql": {"settings": settings}}, nodes=2) as cluster:
+        write_segments(cluster, 1)
+        began_s = time.monotonic()
+        cluster.switchover()
+        assert time.monotonic() - began_s < ARCHIVER_S
 
 
 def test_a_replica_that_is_down_during_a_switchover_needs_no_copy():

@@ -66,5 +66,10 @@ def test_the_successor_reports_a_primary_that_vanished():
     assert cause.startswith("b stopped renewing its lease without reporting")
 
 
+def test_a_primary_that_handed_over_is_not_blamed_when_its_successor_fails():
+    cause = asyncio.run(cause_after(A, Event("claimed", {"epoch": 4, "kind": "switchover"})))
+    assert cause == "a began to take over in a switchover"
+
+
 def test_no_cause_is_invented_for_an_earlier_release():
     assert cause_of(HISTORY[1], HISTORY[0], []) == ""

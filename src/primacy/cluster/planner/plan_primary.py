@@ -28,7 +28,7 @@ from primacy.cluster.planner.plan_upgrade import plan_pause
 from primacy.cluster.policy import Policy, shares_site
 from primacy.cluster.upstreams import ack_nodes
 from primacy.cluster.versions import unable_to_follow
-from primacy.cluster.view import View
+from primacy.cluster.view import View, is_silent
 from primacy.model import NodeId
 from primacy.replication.durability import shown
 from primacy.replication.records import (
@@ -140,7 +140,8 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
     problem = _problem_with(view, policy, record, target)
     if target is None or problem:
         return _end_switchover(view, request, problem, is_done=target == view.node)
-    if request.is_begun:
+    # One that a former primary began is begun again, so that routers drain this node's sessions.
+    if request.is_begun and view.store.switchover_mod > view.store.primary_mod:
         if view.failures.get(OfferHandover.__name__, 0) >= OFFERS_MAX:
             refusal = view.why_failed.get(OfferHandover.__name__, "")
             why = f"{view.node} could not hand over and remains primary: {refusal}"
@@ -168,7 +169,8 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
             f"{policy.handover_catch_up_s:.0f} s: writes were not interrupted"
         )
         return _end_switchover(view, request, why)
-    return plan_departures(view, policy, target) or act(
+    departing = None if request.is_begun else plan_departures(view, policy, target)
+    return departing or act(
         BeginHandover(
             mod=view.store.switchover_mod,
             target=target,
@@ -247,8 +249,12 @@ def _problem_with(
             f"nodes.{target}.upstream first"
         )
     status: NodeStatus | None = view.store.nodes.get(target)
-    if status is None or not view.is_fit_receiver(target, record.epoch):
-        state = "silent" if status is None else status.error or status.state
+    if (
+        status is None
+        or is_silent(view, policy, target)
+        or not view.is_fit_receiver(target, record.epoch)
+    ):
+        state = _unfit_state(view, policy, target)
         return f"{target} is not a healthy replica of this primary: {state}"
     if older := [n for n in unable_to_follow(view.store.nodes, target) if n != view.node]:
         return f"{target} runs version {status.version}, which {', '.join(older)} cannot follow"
@@ -257,6 +263,13 @@ def _problem_with(
     if record.acks > 0 and not record.names(target, status.incarnation):
         return f"{target} is not in the sync set {shown(record)} yet: wait until it is"
     return ""
+
+
+def _unfit_state(view: View, policy: Policy, node: NodeId) -> str:
+    status = view.store.nodes.get(node)
+    if status is None or is_silent(view, policy, node):
+        return "it does not report"
+    return status.error or ("it does not replicate" if status.state == "running" else status.state)
 
 
 def _during_handover(view: View, policy: Policy) -> Plan:

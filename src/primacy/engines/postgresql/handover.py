@@ -23,6 +23,8 @@ CHECKPOINT_WAIT_S = 5.0
 """How long one call waits for the checkpoint, which goes on in the background."""
 SHUTDOWN_STALL_S = 3.0
 ARCHIVER_S = 10.0
+ARCHIVER_WHILE_NEEDED_S = 1.0
+"""The wait for the archiver if the successor cannot commit until this server is back."""
 EXIT_S = 30.0
 
 _HAS_FLUSHED = """
@@ -41,6 +43,7 @@ class Handover:
         self._server = server
         self._primary = primary
         self._checkpoint: asyncio.Task[float] | None = None
+        self._is_needed = False
 
     async def prepare(self) -> None:
         """Write a checkpoint while clients still work, so that the shutdown has little to write."""
@@ -63,6 +66,8 @@ class Handover:
 
     async def stop(self, target: NodeId) -> int:
         """Disable writes, shut down, and return the end of the WAL."""
+        sample = await self._server.sample()
+        self._is_needed = len(sample.senders) <= sample.role.acks
         await self.close([target])
         return await self.shut_down()
 
@@ -130,6 +135,7 @@ class Handover:
             return
         for path in (server.wal.directory / "archive_status").glob("*.ready"):
             path.unlink(missing_ok=True)
-        deadline_s = server.clock.now_s() + ARCHIVER_S
+        within_s = ARCHIVER_WHILE_NEEDED_S if self._is_needed else ARCHIVER_S
+        deadline_s = server.clock.now_s() + within_s
         while backends.child_titled(pid, b"archiver") and server.clock.now_s() < deadline_s:
             await server.clock.sleep(5 * POLL_FIRST_S)

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
+from primacy.consensus.raft.node import Raft
 from primacy.coordination.api import Put
 from primacy.coordination.embedded.kv import Kv
 from primacy.coordination.embedded.member import TARGET_KEY
@@ -28,6 +29,7 @@ MEMBERSHIP_FAULTS: dict[str, float] = {
 """The fault mix of the seeds that are about membership."""
 
 CHECKS_PER_LEASE = 100
+OPERATOR_LOOKS_AFTER_S = 30.0
 
 
 class MembershipFaults:
@@ -51,6 +53,24 @@ class MembershipFaults:
                 self._set_passive(name, frozenset())
         if self._serial and not self._is_replacing:
             self._want(self._context.names)
+        if self._serial:
+            self._context.after(OPERATOR_LOOKS_AFTER_S, self._empty_unwilling_disks)
+
+    def _empty_unwilling_disks(self) -> None:
+        """A founder that was removed before it saw any change joins only with an empty disk."""
+        context = self._context
+        leader = context.leader()
+        member = None if leader is None else context.nodes[leader].member.member
+        if member is None or (group := member.kv.membership) is None:
+            return
+        for name, node in context.nodes.items():
+            own = node.member.member
+            if name in group.members or own is None or not isinstance(own.raft, Raft):
+                continue
+            if own.raft.is_admitted and not own.raft.membership.is_stored:
+                node.crash_agent()
+                node.member.wipe()
+                context.after(context.ttl_s, context.revive, name)
 
     def _change_voters(self, _name: NodeId) -> None:
         names, rng = self._context.names, self._context.rng

@@ -226,10 +226,32 @@ SITUATIONS: dict[str, tuple[View, type[do.Action] | None]] = {
     "a switchover that has begun disables writes": (
         primary(
             store=store(
-                primary=record(), switchover=SwitchoverRequest(request_id="x", is_begun=True)
+                primary=record(),
+                switchover=SwitchoverRequest(request_id="x", is_begun=True),
+                switchover_mod=Revision(9),
             )
         ),
         do.OfferHandover,
+    ),
+    "a switchover that a former primary began is begun again": (
+        primary(
+            store=store(
+                primary=record(),
+                switchover=SwitchoverRequest(request_id="x", target=B, is_begun=True),
+                switchover_mod=Revision(3),
+            )
+        ),
+        do.BeginHandover,
+    ),
+    "a switchover to a node that does not report is refused": (
+        primary(
+            store=store(
+                primary=record(),
+                switchover=SwitchoverRequest(request_id="x", target=B),
+                silent_for_s={B: 60.0},
+            )
+        ),
+        do.EndRequest,
     ),
     "a switchover waits for a target that lags": (
         primary(

@@ -68,13 +68,13 @@ def test_new_primary_does_not_repeat_switchover() -> None:
 
 def test_other_winner_still_switches_over_to_target() -> None:
     action = plan(led_by(B, begun_by_a()), POLICY).action
-    assert isinstance(action, do.OfferHandover)
+    assert isinstance(action, do.BeginHandover)
     assert action.target == C
 
 
 def test_failure_to_disable_writes_ends_request() -> None:
     """Otherwise it would be retried forever, because a begun request cannot be withdrawn."""
-    view = primary(store=store(primary=record(), switchover=begun_by_a()))
+    view = primary(store=store(primary=record(), switchover=begun_by_a(), switchover_mod=9))
     failed = {"OfferHandover": OFFERS_MAX - 1}
     assert isinstance(plan(replace(view, failures=failed), POLICY).action, do.OfferHandover)
     failed = {"OfferHandover": OFFERS_MAX}
