@@ -121,7 +121,8 @@ class Archiver:
                 await self._retrying("retention", upkeep.maintain)
         except asyncio.CancelledError:
             with suppress(PrimacyError, TimeoutError):  # This makes a loss of the last log visible.
-                await asyncio.wait_for(in_thread(log.save_head), LAST_HEAD_WITHIN_S)
+                async with asyncio.timeout(LAST_HEAD_WITHIN_S):
+                    await in_thread(log.save_head)
             raise
 
     async def _acknowledged(self, source: BackupSource) -> Position:

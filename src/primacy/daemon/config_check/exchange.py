@@ -127,7 +127,8 @@ class Checker:
                 self._passed = "" if answer.problems else digest(request.text)
                 if await publish(answer):  # The marker must stay until all nodes have looked.
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(self._changed(item.key, item.mod), LEASE_S)
+                        async with asyncio.timeout(LEASE_S):
+                            await self._changed(item.key, item.mod)
 
     async def _changed(self, prefix: str, after: Revision) -> None:
         watch = self._store.watch(prefix, is_prefix=True, from_revision=Revision(after + 1))
@@ -158,7 +159,8 @@ class Checker:
         try:
             if process.stdin is not None and process.stdout is not None:
                 process.stdin.write(msgspec.json.encode(request) + b"\n")
-                line = await asyncio.wait_for(process.stdout.readline(), CHECK_WITHIN_S - 5)
+                async with asyncio.timeout(CHECK_WITHIN_S - 5):
+                    line = await process.stdout.readline()
                 return msgspec.json.decode(line, type=Answer)
         except TimeoutError:
             return self._failed("did not end in time; a mount or a server does not answer")
@@ -176,7 +178,8 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
         process.stdin.close()
     try:
         with suppress(TimeoutError):
-            await asyncio.wait_for(process.wait(), CLEAN_UP_WITHIN_S)
+            async with asyncio.timeout(CLEAN_UP_WITHIN_S):
+                await process.wait()
     finally:
         with suppress(ProcessLookupError):
             process.kill()

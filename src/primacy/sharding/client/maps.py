@@ -97,8 +97,12 @@ class MapWatcher:
                     reason = error.what
                 await SystemClock().sleep(0.1)
 
+        async def read_in_time(store: Any) -> ShardMap:
+            async with asyncio.timeout(timeout_s):
+                return await read(store)
+
         try:
-            self._offer(self.with_store(lambda store: asyncio.wait_for(read(store), timeout_s)))
+            self._offer(self.with_store(read_in_time))
         except TimeoutError:
             raise exceptions.Unavailable(
                 f"the shard map could not be read in {timeout_s:g} s: {reason}",
