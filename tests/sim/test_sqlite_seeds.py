@@ -8,6 +8,7 @@ from primacy.sim.run import ENGINES, replay, run_seed, run_seeds
 from primacy.sim.settings import draw
 
 FOUND = {
+    91: "a former primary whose applier had stopped won each election at the end of the back-off",
     1861: "the simulator: a former replica's report to a node between two roles was mistaken for"
     " a session of another epoch",
     3156: "the simulator: a fault that waited for a settled cluster struck after all was repaired",

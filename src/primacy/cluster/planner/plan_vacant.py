@@ -100,6 +100,7 @@ def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch
 def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Verdict) -> Plan:
     """Re-elect the previous primary, which has every write, unless a replica claims first."""
     candidates, timeout_s = _who_may_go_first(view, policy, record)
+    timeout_s += _back_off_s(view, policy)  # Or a broken node could win every race at its end.
     left_s = timeout_s - view.store.vacant_for_s
     if candidates and left_s > 0 and not _has_left_for_upgrade(view, record):
         return wait(
@@ -317,10 +318,7 @@ def _claim(view: View, policy: Policy, claim: Claim) -> Plan:
     """Claim the epoch, unless the disk is full or failover back-off applies."""
     if view.engine.is_disk_full:
         return wait(f"{DISK_FULL}: it cannot be elected")
-    pause_s = back_off_s(
-        view.store.recent_failover_count, free_count=policy.failovers_before_back_off
-    )
-    wait_s = pause_s - view.store.vacant_for_s
+    wait_s = _back_off_s(view, policy) - view.store.vacant_for_s
     if wait_s > 0:
         return wait(
             f"{view.store.recent_failover_count} automatic failovers in five minutes: the next"
@@ -328,3 +326,7 @@ def _claim(view: View, policy: Policy, claim: Claim) -> Plan:
             look_again_s=wait_s,
         )
     return act(claim)
+
+
+def _back_off_s(view: View, policy: Policy) -> float:
+    return back_off_s(view.store.recent_failover_count, free_count=policy.failovers_before_back_off)
