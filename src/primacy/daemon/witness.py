@@ -29,7 +29,7 @@ class WitnessTasks:
         self._events = events
         self._key = node_key(TASKS_PREFIX, node)
 
-    async def wait_for_restart_request(self, check: Callable[[], object] = tuple) -> None:
+    async def wait_for_restart_request(self, check: Callable[[], object] = lambda: None) -> None:
         """Wait for a request to restart this agent, and answer any other task meanwhile.
 
         The request is refused if `check` raises `Rejected`.

@@ -43,7 +43,7 @@ class Handover:
         self._server = server
         self._primary = primary
         self._checkpoint: asyncio.Task[float] | None = None
-        self._is_needed = False
+        self._is_needed_for_acks = False
 
     async def prepare(self) -> None:
         """Write a checkpoint while clients still work, so that the shutdown has little to write."""
@@ -67,7 +67,7 @@ class Handover:
     async def stop(self, target: NodeId) -> int:
         """Disable writes, shut down, and return the end of the WAL."""
         sample = await self._server.sample()
-        self._is_needed = len(sample.senders) <= sample.role.acks
+        self._is_needed_for_acks = len(sample.senders) <= sample.role.acks
         await self.close([target])
         return await self.shut_down()
 
@@ -135,7 +135,7 @@ class Handover:
             return
         for path in (server.wal.directory / "archive_status").glob("*.ready"):
             path.unlink(missing_ok=True)
-        within_s = ARCHIVER_WHILE_NEEDED_S if self._is_needed else ARCHIVER_S
+        within_s = ARCHIVER_WHILE_NEEDED_S if self._is_needed_for_acks else ARCHIVER_S
         deadline_s = server.clock.now_s() + within_s
         while backends.child_titled(pid, b"archiver") and server.clock.now_s() < deadline_s:
             await server.clock.sleep(5 * POLL_FIRST_S)

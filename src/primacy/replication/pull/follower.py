@@ -106,7 +106,7 @@ class Receiver:
         events: Sink = telemetry.ignore,
         limits: PullLimits | None = None,
         network: Network = PLAIN,
-        may_block: Callable[[], bool] = bool,
+        may_block: Callable[[], bool] = lambda: False,
     ) -> None:
         """`on_durable` receives the point up to which records may be applied.
 
