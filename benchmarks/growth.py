@@ -215,10 +215,10 @@ def connections(engine, sizes=(200, 2000)):
     if engine == "postgresql":
         own = {"settings": {"max_connections": limit}}
     with start(engine, {engine: own, "router": {"hold_s": 120}}) as cluster, ExitStack() as stack:
-        sessions = []
+        sessions, url = [], cluster.url
         for count in sizes:
             while len(sessions) < count:
-                sessions.append(stack.enter_context(closing(CONNECT[engine](cluster.url))))
+                sessions.append(stack.enter_context(closing(CONNECT[engine](url))))
             with measured(cluster.config_path.parent, "A switchover, until all have answered"):
                 switch_with(cluster, sessions)
             routers = [cluster.processes.pids(node)["router"] for node in cluster.nodes]

@@ -21,6 +21,7 @@ from primacy.daemon.doctor import backups
 from primacy.daemon.restore_points import request_point
 from primacy.errors import Unavailable
 from primacy.local.shards import local_shards
+from primacy.sharding.map.encoding import needs_compression
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves import job
 from primacy.sharding.moves.engines import rows_of
@@ -87,6 +88,11 @@ def test_a_point_during_a_move_and_an_undecided_commit(engine, step, folder, cli
         closing(primacy.connect(group.url)) as db,
     ):
         pair = accounts_on(db, "s1")[0], accounts_on(db, "s2")[0]
+        for number in range(4):  # These make the map so large that it is compressed.
+            default = "x" * 1000
+            columns = ", ".join(f"c{n} TEXT DEFAULT ('{default}')" for n in range(130))
+            db.execute(f"CREATE TABLE wide{number} ({columns if engine == 'sqlite' else 'n INT'})")
+        assert needs_compression(db.shard_map) == (engine == "sqlite")
         with db:
             transfer(db, "before", *pair, 5)
         used_id = db.next_id()

@@ -26,6 +26,7 @@ from primacy.coordination.embedded.commands import (
 from primacy.coordination.embedded.protocol import CancelWatch, Negotiate, Request, WatchKeys
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease
 from primacy.net.proofs import is_proof, proof_of
+from primacy.runtime.features import LEVEL_KEY
 
 CLUSTER_PREFIX = "cluster/"
 GRANTS_PREFIX = "cluster/grants/"
@@ -45,7 +46,8 @@ class Grants(msgspec.Struct, frozen=True):
 
     def permits(self, key: str, *, is_prefix: bool, is_write: bool) -> bool:
         if not is_write:
-            return key.startswith(self.read + self.write)
+            # Whoever writes has to know which formats the cluster can read.
+            return key.startswith(self.read + self.write) or (key == LEVEL_KEY and not is_prefix)
         if key.startswith(CLUSTER_PREFIX) or (is_prefix and CLUSTER_PREFIX.startswith(key)):
             return False
         if key.startswith(SHARDING_PREFIX) or (is_prefix and SHARDING_PREFIX.startswith(key)):

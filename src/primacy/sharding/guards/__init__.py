@@ -10,15 +10,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pkgutil import resolve_name
 
-from primacy.cluster.features import cluster_level
 from primacy.coordination.api import Store
 from primacy.errors import Rejected
-from primacy.replication.records import EPOCH_KEY
 from primacy.runtime.features import Level
 from primacy.sharding.control import LOCK_WAIT_S, Control
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.guards.base import Guards, guard_name
 from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.storage import level_of_store
 from primacy.sharding.query.catalog import Catalog
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.ddl.journal import Journal
@@ -38,8 +37,7 @@ def schema_locked(control: Control) -> Iterator[Journal]:
 
 async def are_supported(store: Store) -> bool:
     """Agents of release 0.2.0 would not remove the guard of a table that they distribute."""
-    has_cluster = bool((await store.range(EPOCH_KEY)).items)
-    return not has_cluster or await cluster_level(store) >= Level.V4
+    return await level_of_store(store) >= Level.V4
 
 
 def update_guards(control: Control, catalog: Catalog, shard_map: ShardMap) -> bool:

@@ -116,7 +116,7 @@ class Keyspace(msgspec.Struct, frozen=True, dict=True):
         return self.ranges[bisect_right(self.starts, position) - 1].shard
 
 
-class ShardMap(msgspec.Struct, frozen=True, kw_only=True):
+class ShardMap(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     format: int = FORMAT
     id: str
     """Random and permanent. It tells sharded databases apart."""
@@ -149,8 +149,12 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True):
         """Look up a table by its name in the catalog. SQLite ignores letter case."""
         if name in self.tables or not DIALECTS[self.engine].ignores_table_name_case:
             return self.tables.get(name)
-        folded = name.encode().lower()  # Only ASCII letters.
-        return next((t for t in self.tables.values() if t.name.encode().lower() == folded), None)
+        return self._by_folded_name.get(name.encode().lower())
+
+    @cached_property
+    def _by_folded_name(self) -> dict[bytes, Table]:
+        """SQLite folds only ASCII letters."""
+        return {table.name.encode().lower(): table for table in reversed(self.tables.values())}
 
     def shards_of(self, table: Table) -> tuple[str, ...]:
         """The shards that own rows of the table."""

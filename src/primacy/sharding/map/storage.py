@@ -2,18 +2,18 @@
 
 from collections.abc import AsyncIterator, Callable
 
-import msgspec
 from msgspec.structs import replace
 
 from primacy.coordination.api import Compare, Put, Store, Txn, unchanged
-from primacy.errors import Compacted, Corrupt, LeaseLost, NotFound, Rejected
+from primacy.coordination.records import read
+from primacy.errors import Compacted, Corrupt, LeaseLost, NotFound
 from primacy.model import Revision
-from primacy.runtime.decoding import from_json
+from primacy.runtime.features import LEVEL_KEY, NEWEST_LEVEL, Level, level_too_low
 from primacy.sharding import MAP_KEY as MAP_KEY
-from primacy.sharding.map.model import FORMAT, ShardMap
+from primacy.sharding.map.encoding import decode_map, encode_map, needs_compression
+from primacy.sharding.map.model import ShardMap
 
 PREFIX = "sharding/"
-MAP_BYTES_MAX = 500_000
 
 
 async def read_map(store: Store) -> ShardMap:
@@ -23,7 +23,7 @@ async def read_map(store: Store) -> ShardMap:
 
 async def read_for_swap(store: Store) -> tuple[ShardMap, Revision]:
     for item in (await store.range(MAP_KEY)).items:
-        return _decode(item.value), item.mod
+        return decode_map(item.value), item.mod
     raise NotFound(
         "this database is not sharded",
         hint="Register a first shard with `primacy shard add`, or run `primacy up --shards 2`.",
@@ -35,12 +35,20 @@ async def swap_map(
 ) -> ShardMap | None:
     """Store `changed` with the next version. Return None if the map is no longer at `revision`."""
     changed = replace(changed, version=changed.version + 1)
-    if len(value := msgspec.json.encode(changed)) > MAP_BYTES_MAX:
-        raise Rejected(
-            f"the shard map would exceed {MAP_BYTES_MAX} bytes", hint="Merge ranges or drop tables."
-        )
+    value = encode_map(changed)
+    if needs_compression(changed) and (level := await level_of_store(store)) < Level.V5:
+        raise level_too_low("a shard map of this size", Level.V5, level)
     txn = Txn((unchanged(MAP_KEY, revision), *conditions), (Put(MAP_KEY, value),))
     return changed if (await store.txn(txn)).is_success else None
+
+
+async def level_of_store(store: Store) -> int:
+    """The feature level, which is the only key of a cluster that a store user can always read.
+
+    A cluster with a map has recorded its level. A store without a cluster allows every format.
+    """
+    level, _ = await read(store, LEVEL_KEY, int)
+    return NEWEST_LEVEL if level is None else level
 
 
 async def update_map(
@@ -79,22 +87,11 @@ async def watch_map(store: Store) -> AsyncIterator[ShardMap]:
     while True:
         found = await store.range(MAP_KEY)
         for item in found.items:
-            yield _decode(item.value)
+            yield decode_map(item.value)
         try:
             async with store.watch(MAP_KEY, from_revision=Revision(found.revision + 1)) as batches:
                 async for batch in batches:
                     if batch.changes and (latest := batch.changes[-1].after):
-                        yield _decode(latest.value)
+                        yield decode_map(latest.value)
         except Compacted:
             continue
-
-
-def _decode(value: bytes) -> ShardMap:
-    try:
-        found = from_json(value, ShardMap)
-    except msgspec.DecodeError as error:
-        hint = f"Check the store's key {MAP_KEY}, or upgrade primacy."
-        raise Corrupt(f"the shard map cannot be read: {error}", hint=hint) from error
-    if found.format > FORMAT:
-        raise Rejected(f"the shard map has format {found.format}", hint="Upgrade primacy.")
-    return found

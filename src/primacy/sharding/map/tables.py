@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from primacy.errors import Rejected
+from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map.keys import key_type
 from primacy.sharding.map.model import ORDERED_SCHEMES, Keyspace, ShardMap, Table
 from primacy.sharding.map.ranges import Span, assign, single_key
@@ -20,24 +21,38 @@ def with_schema(current: ShardMap, found: Iterable[Table]) -> ShardMap:
         for name, table in current.tables.items()
         if table.scheme != "unsharded" and not name.rpartition(".")[2].startswith(REBUILD_PREFIX)
     }
-    changed = replace(current, tables=declared)
+    existing = []
     for table in found:
         old = current.table(table.name) or table
-        new = replace(table, scheme=old.scheme, key=old.key, keyspace=old.keyspace)
-        changed = with_table(changed, new)
-    return changed
+        existing.append(replace(table, scheme=old.scheme, key=old.key, keyspace=old.keyspace))
+    return with_tables(replace(current, tables=declared), existing)
 
 
 def with_table(current: ShardMap, table: Table) -> ShardMap:
     """Add or replace a table. Raises `Rejected` if its key column is missing or unsuitable."""
-    keyspaces = current.keyspaces
-    if table.is_sharded and table.columns:
-        table = _with_key_type(current.engine, table)
-        if (keyspace := keyspaces[table.keyspace]).pending:
-            keyspaces = keyspaces | {table.keyspace: _placed(keyspace, table, keyspace.pending)}
-    old = current.table(table.name)
-    others = {name: each for name, each in current.tables.items() if each is not old}
-    return replace(current, tables=others | {table.name: table}, keyspaces=keyspaces)
+    return with_tables(current, [table])
+
+
+def with_tables(current: ShardMap, tables: Sequence[Table]) -> ShardMap:
+    """As `with_table` for each of `tables`, but copies the map only once."""
+    if not tables:
+        return current
+    keyspaces = dict(current.keyspaces)
+    by_identity = {_identity(current.engine, name): each for name, each in current.tables.items()}
+    for table in tables:
+        if table.is_sharded and table.columns:
+            table = _with_key_type(current.engine, table)
+            if (keyspace := keyspaces[table.keyspace]).pending:
+                keyspaces[table.keyspace] = _placed(keyspace, table, keyspace.pending)
+        by_identity.pop(identity := _identity(current.engine, table.name), None)
+        by_identity[identity] = table
+    by_name = {each.name: each for each in by_identity.values()}
+    return replace(current, tables=by_name, keyspaces=keyspaces)
+
+
+def _identity(engine: str, name: str) -> bytes:
+    """A value that is equal for all spellings of a table's name."""
+    return name.encode().lower() if DIALECTS[engine].ignores_table_name_case else name.encode()
 
 
 def _with_key_type(engine: str, table: Table) -> Table:

@@ -18,6 +18,7 @@ from primacy.sharding.admin.schema import record_schema
 from primacy.sharding.control import Control, operate
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.guards import schema_locked
+from primacy.sharding.map.encoding import decode_map, encode_map
 from primacy.sharding.map.model import Shard, ShardMap, Table
 from primacy.sharding.map.storage import MAP_KEY, PREFIX
 from primacy.sharding.map.url import ShardedUrl
@@ -42,7 +43,7 @@ async def attach_shard(store: Store, url: ShardedUrl, shard: Shard, report: Repo
     )
     await operate(store, url, partial(_check_identity, shard, notes), restored)
     if missing := [name for name, each in restored.shards.items() if not each.url]:
-        put = Put(RESTORED + MAP_KEY, msgspec.json.encode(restored))
+        put = Put(RESTORED + MAP_KEY, encode_map(restored))
         if not (
             await store.txn(Txn((unchanged(RESTORED + MAP_KEY, revision),), (put,)))
         ).is_success:
@@ -70,7 +71,7 @@ async def _restored_map(store: Store) -> tuple[ShardMap, Revision]:
             "this cluster was not started from the first shard of a restored sharded database",
             hint="Restore the whole database, and give the configuration of its first shard.",
         )
-    return msgspec.json.decode(items[0].value, type=ShardMap), items[0].mod
+    return decode_map(items[0].value), items[0].mod
 
 
 def _check_identity(shard: Shard, notes: Notes, control: Control) -> None:
@@ -99,7 +100,7 @@ async def _activate(
     for key, value in values.items():
         await store.txn(Txn((absent(MAP_KEY),), (Put(key, value),)))
     current = replace(restored, version=restored.version + 1, hidden={}, job="", cutovers=0)
-    swap = (Put(MAP_KEY, msgspec.json.encode(current)), Delete(RESTORED + PREFIX, is_prefix=True))
+    swap = (Put(MAP_KEY, encode_map(current)), Delete(RESTORED + PREFIX, is_prefix=True))
     await store.txn(Txn((absent(MAP_KEY),), swap))
     await operate(store, url, _record_schema)
 

@@ -22,6 +22,7 @@ from primacy.engines.seed import Report
 from primacy.errors import Corrupt, NotFound, Rejected
 from primacy.runtime.features import check_version
 from primacy.runtime.files import make_open_folder, replace_file
+from primacy.sharding.map.encoding import encode_map
 from primacy.sharding.map.storage import MAP_KEY, PREFIX
 from primacy.sharding.restore.points import RestorePoint, list_points, load_point
 
@@ -185,7 +186,7 @@ def _write_keys(data: Path, point: RestorePoint | None) -> None:
     if point is not None:
         keys += point.keys
         keys.append((NOTES_KEY, msgspec.json.encode(point.notes)))
-        keys.append((MAP_KEY, msgspec.json.encode(point.map)))
+        keys.append((MAP_KEY, encode_map(point.map)))
     replace_file(companion(data), [msgspec.json.encode(msgspec.structs.replace(copy, keys=keys))])
 
 

@@ -4,14 +4,14 @@ A declaration belongs to a name. A table that gets a new name, leaves its partit
 inherits from another therefore needs a declaration for that name, before any router can see it.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from primacy.coordination.api import Store
 from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.map.storage import update_map
-from primacy.sharding.map.tables import REBUILD_PREFIX, with_table
+from primacy.sharding.map.tables import REBUILD_PREFIX, with_tables
 from primacy.sharding.query.catalog.model import Catalog, Relation
 from primacy.sharding.query.ddl.forms import Name
 from primacy.sharding.query.refusal import refused
@@ -30,12 +30,6 @@ def is_alike(one: Table, other: Table) -> bool:
         other.key.lower(),
         other.keyspace,
     )
-
-
-def with_tables(shard_map: ShardMap, tables: Iterable[Table]) -> ShardMap:
-    for table in tables:
-        shard_map = with_table(shard_map, table)
-    return shard_map
 
 
 async def announce(tables: list[Table], store: Store) -> None:

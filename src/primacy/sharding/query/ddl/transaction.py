@@ -12,11 +12,11 @@ from functools import partial
 from primacy.driver.exceptions import Conflict
 from primacy.errors import PrimacyError, Rejected
 from primacy.sharding.map.model import ShardMap, Table
-from primacy.sharding.map.tables import with_schema
+from primacy.sharding.map.tables import with_schema, with_tables
 from primacy.sharding.query.api import Request, Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
 from primacy.sharding.query.ddl.journal import TRANSACTION, WAIT_S, Journal, Pending, read_pending
-from primacy.sharding.query.ddl.placement import announce, declaration, with_tables
+from primacy.sharding.query.ddl.placement import announce, declaration
 from primacy.sharding.query.ddl.validation import check_result
 from primacy.sharding.query.refusal import refused
 

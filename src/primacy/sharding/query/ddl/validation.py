@@ -1,14 +1,15 @@
 """Refuses schema changes that would break routing or make the shards disagree."""
 
 from primacy.errors import Rejected
+from primacy.sharding.map.encoding import encode_map
 from primacy.sharding.map.model import ShardMap, Table
-from primacy.sharding.map.tables import with_schema
+from primacy.sharding.map.tables import with_schema, with_tables
 from primacy.sharding.query.analysis.code import scan
 from primacy.sharding.query.catalog.model import Catalog, Fetch, ForeignKey, Relation, UniqueKey
 from primacy.sharding.query.constraints import check_relation
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.ddl import forms
-from primacy.sharding.query.ddl.placement import after_change, after_renames, is_alike, with_tables
+from primacy.sharding.query.ddl.placement import after_change, after_renames, is_alike
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.routines.safety import check_block
 from primacy.sharding.query.sql.lexer import (
@@ -48,6 +49,7 @@ def check_result(
         tables = renamed_tables(shard_map, before, sql)
         tables += after_change(with_tables(shard_map, tables), before, after, has_rows)
         changed = with_schema(with_tables(shard_map, tables), after.map_tables())
+        encode_map(changed)  # Refuses a schema that the map cannot hold, while it can be undone.
     except Rejected as error:
         raise refused(error.what, error.hint) from None
     for name, relation in after.relations.items():

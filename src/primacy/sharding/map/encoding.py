@@ -1,0 +1,69 @@
+"""The stored form of the shard map: JSON, which is compressed once it outgrows a key. No I/O."""
+
+import zlib
+
+import msgspec
+
+from primacy.errors import Corrupt, Rejected
+from primacy.runtime.decoding import from_json
+from primacy.sharding import MAP_KEY
+from primacy.sharding.map.model import ShardMap
+
+COMPRESSED_FORMAT = 2
+MAP_BYTES_MAX = 500_000
+JSON_BYTES_MAX = 16_000_000
+
+
+class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
+    """Earlier releases need `id` and `engine` to report that they do not know the format."""
+
+    format: int = 1
+    id: str
+    engine: str
+    compressed: bytes = b""
+
+
+def needs_compression(shard_map: ShardMap) -> bool:
+    return len(msgspec.json.encode(shard_map)) > MAP_BYTES_MAX
+
+
+def encode_map(shard_map: ShardMap) -> bytes:
+    """Raises `Rejected` if the map is too large even when it is compressed."""
+    if len(text := msgspec.json.encode(shard_map)) <= MAP_BYTES_MAX:
+        return text
+    if len(text) > JSON_BYTES_MAX:
+        raise _too_large(f"{JSON_BYTES_MAX:,} bytes")
+    envelope = _Envelope(
+        format=COMPRESSED_FORMAT,
+        id=shard_map.id,
+        engine=shard_map.engine,
+        compressed=zlib.compress(text),
+    )
+    if len(value := msgspec.json.encode(envelope)) > MAP_BYTES_MAX:
+        raise _too_large(f"{MAP_BYTES_MAX:,} bytes after compression")
+    return value
+
+
+def decode_map(value: bytes) -> ShardMap:
+    try:
+        envelope = from_json(value, _Envelope)
+        if envelope.format > COMPRESSED_FORMAT:
+            raise Rejected(f"the shard map has format {envelope.format}", hint="Upgrade primacy.")
+        if envelope.format == COMPRESSED_FORMAT:
+            value = _decompressed(envelope.compressed)
+        return from_json(value, ShardMap)
+    except (msgspec.DecodeError, UnicodeDecodeError, zlib.error) as error:
+        hint = f"Check the store's key {MAP_KEY}, or upgrade primacy."
+        raise Corrupt(f"the shard map cannot be read: {error}", hint=hint) from error
+
+
+def _decompressed(compressed: bytes) -> bytes:
+    stream = zlib.decompressobj()
+    text = stream.decompress(compressed, JSON_BYTES_MAX + 1)
+    if not stream.eof:  # The checksum comes last.
+        raise zlib.error("its compressed data is incomplete or too long")
+    return text
+
+
+def _too_large(limit: str) -> Rejected:
+    return Rejected(f"the shard map would exceed {limit}", hint="Merge ranges or drop tables.")
