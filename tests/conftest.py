@@ -1,12 +1,17 @@
-"""Runs `async def` tests, and derives the markers that choose a test's tier from other markers."""
+"""Runs `async def` tests, chooses each test's tier, and keeps CI from skipping tests unnoticed."""
 
 import asyncio
 import gc
 import inspect
+import os
 
 import pytest
 
 ASYNC_TEST_WITHIN_S = 300.0
+# How the reason for a skip begins if the machine lacks a program, a device or a commit.
+UNAVAILABLE = ("unavailable: ", "could not import ")
+# These depend on the kernel, so no installation can provide them.
+OPTIONAL_IN_CI = ("Landlock", "cgroup v2")
 
 
 def pytest_collection_modifyitems(items):
@@ -16,6 +21,24 @@ def pytest_collection_modifyitems(items):
         marker = item.get_closest_marker("soak_on")
         if marker and any(value in marker.args for value in item.callspec.params.values()):
             item.add_marker(pytest.mark.soak)
+
+
+def fail_if_ci_lacks_something(report):
+    if os.environ.get("CI") == "true" and report.skipped and isinstance(report.longrepr, tuple):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if reason.startswith(UNAVAILABLE) and not any(each in reason for each in OPTIONAL_IN_CI):
+            report.outcome, report.longrepr = "failed", f"CI must not skip this test: {reason}"
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    return fail_if_ci_lacks_something((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    return fail_if_ci_lacks_something((yield))
 
 
 def pytest_collection():

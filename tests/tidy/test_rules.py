@@ -226,7 +226,6 @@ def test_no_task_continues_after_its_task_group_fails() -> None:
         relative(path)
         for path in SOURCES
         if "except*" in path.read_text()
-        if "except*" in path.read_text()
         if any(isinstance(node, ast.TryStar) for node in ast.walk(tree_of(path)))
     }
     assert found == set(GOES_ON_AFTER_A_GROUP)

@@ -66,7 +66,9 @@ MAKERS = {"mysql": mysql, "postgresql": postgresql, "mariadb": mariadb, "sqlite"
             marks=[
                 pytest.mark.integration,
                 pytest.mark.mariadb,
-                pytest.mark.skipif(why_not_mariadb() != "", reason=why_not_mariadb()),
+                pytest.mark.skipif(
+                    why_not_mariadb() != "", reason=f"unavailable: {why_not_mariadb()}"
+                ),
             ],
         ),
     ],

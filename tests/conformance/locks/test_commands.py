@@ -224,7 +224,9 @@ print(asyncio.run(Command(sys.argv[1:], grace_s=0.1).run({})))
 
 
 @soak
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a set-user-ID program")
+@pytest.mark.skipif(
+    os.geteuid() != 0, reason="unavailable: only root can make a set-user-ID program"
+)
 def test_privileged_process_runs_and_is_waited_for_if_it_cannot_be_stopped():
     with tempfile.TemporaryDirectory() as folder:
         shutil.chown(folder, group=65534)

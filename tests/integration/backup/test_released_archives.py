@@ -38,7 +38,7 @@ def released(release, tmp_path):
     """Runs a command of the released package, which is taken from the repository's history."""
     command = ["git", "-C", Path(__file__).parents[3], "archive", RELEASES[release], "src"]
     if (archive := subprocess.run(command, capture_output=True)).returncode:
-        pytest.skip(f"this checkout does not have commit {RELEASES[release]}")
+        pytest.skip(f"unavailable: this checkout does not have commit {RELEASES[release]}")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     environment = os.environ | {"PYTHONPATH": str(tmp_path / "src")}
     argv = [sys.executable, "-m", "primacy.cli.main"]

@@ -70,7 +70,7 @@ class World:
 def systemd_world(folder: Path) -> Iterator[World]:
     """Start systemd, or skip the test if this machine does not allow it."""
     if not SYSTEMD.exists() or shutil.which("nsenter") is None:
-        pytest.skip("systemd or nsenter is not installed")
+        pytest.skip("unavailable: systemd or nsenter is not installed")
     for place in ("lib", "etc"):
         (folder / place).mkdir(parents=True)
     for name in TARGETS.split():
@@ -104,7 +104,7 @@ def _ready(unshared: "subprocess.Popen[bytes]", log: Path) -> World:
                 return world
         time.sleep(0.05)
     if unshared.poll() is not None:
-        pytest.skip(f"no systemd of its own here: {log.read_text()[-500:]}")
+        pytest.skip(f"unavailable: no systemd of its own here: {log.read_text()[-500:]}")
     pytest.fail(f"systemd is not ready: {log.read_text()[-2000:]}")
 
 
@@ -113,12 +113,12 @@ def own_group(name: str) -> Iterator[Path]:
     """Create an empty control group, to be the root of a cgroup namespace."""
     parents = [each for each in HIERARCHIES if (each / "cgroup.controllers").exists()]
     if not parents:
-        pytest.skip("cgroup v2 is not mounted")
+        pytest.skip("unavailable: cgroup v2 is not mounted")
     group = parents[0] / f"primacy-{name}"
     try:
         group.mkdir()
     except PermissionError as error:
-        pytest.skip(f"no control group can be made: {error}")
+        pytest.skip(f"unavailable: no control group can be made: {error}")
     try:
         yield group
     finally:

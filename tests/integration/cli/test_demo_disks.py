@@ -16,7 +16,9 @@ WHY_NOT = why_no_disk(supports_user_namespace=False)
 WHY_NO_NAMESPACE = tried([*UNSHARE, "mount", "-t", "tmpfs", "tmpfs", "/mnt"]).stderr.strip()
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
-can_mount = pytest.mark.skipif(WHY_NOT != "", reason=f"no disk can be mounted: {WHY_NOT}")
+can_mount = pytest.mark.skipif(
+    WHY_NOT != "", reason=f"unavailable: no disk can be mounted: {WHY_NOT}"
+)
 
 
 @can_mount
@@ -34,7 +36,9 @@ def test_full_disk_rejects_writes_until_freed(tmp_path: Path) -> None:
     assert not os.path.ismount(tmp_path)
 
 
-@pytest.mark.skipif(WHY_NO_NAMESPACE != "", reason=f"nobody can mount here: {WHY_NO_NAMESPACE}")
+@pytest.mark.skipif(
+    WHY_NO_NAMESPACE != "", reason=f"unavailable: nobody can mount here: {WHY_NO_NAMESPACE}"
+)
 def test_small_disk_is_private_to_its_mount_namespace(
     tmp_path: Path,
 ) -> None:

@@ -19,7 +19,7 @@ from primacy.model import NodeId
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.skipif(why_no_relay() != "", reason=f"no relay: {why_no_relay()}"),
+    pytest.mark.skipif(why_no_relay() != "", reason=f"unavailable: no relay: {why_no_relay()}"),
 ]
 
 A, B = NodeId("a"), NodeId("b")

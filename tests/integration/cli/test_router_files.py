@@ -104,7 +104,7 @@ def full_disk(tmp_path: Path) -> Iterator[Path]:
         ["mount", "-t", "tmpfs", "-o", "size=4k", "tmpfs", str(run)], capture_output=True, text=True
     )
     if made.returncode != 0:
-        pytest.skip(f"needs a small disk: {made.stderr.strip()}")
+        pytest.skip(f"unavailable: needs a small disk: {made.stderr.strip()}")
     (run / "filler").write_bytes(b"x" * 4096)
     yield run
     subprocess.run(["umount", str(run)], check=True)

@@ -99,7 +99,9 @@ def balancer(live: Live) -> Iterator[Balancer]:
         process.wait()
 
 
-@pytest.mark.skipif(HAPROXY is None, reason="haproxy is not installed; `make test` installs it")
+@pytest.mark.skipif(
+    HAPROXY is None, reason="unavailable: haproxy is not installed; `make test` installs it"
+)
 async def test_haproxy_follows_a_switchover_and_a_failover(tmp_path: Path) -> None:
     token_file = tmp_path / "token"
     token_file.touch(0o600)

@@ -14,7 +14,7 @@ from primacy.model import NodeId
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.skipif(why_no_loop() != "", reason=f"no loop device: {why_no_loop()}"),
+    pytest.mark.skipif(why_no_loop() != "", reason=f"unavailable: no loop device: {why_no_loop()}"),
     pytest.mark.servers,
 ]
 

@@ -20,7 +20,7 @@ COPIED = ["pyproject.toml", "README.md", "LICENSE", "src"]
 def image(tmp_path_factory):
     servers.directory("hosts")
     if not sandbox.is_available():
-        pytest.skip("creating namespaces needs root")
+        pytest.skip("unavailable: creating namespaces needs root")
     with closing(Network(tmp_path_factory.mktemp("image"))) as network:
         host = network.host("disk", 1)
         home = host.home
@@ -46,7 +46,7 @@ def network(image, tmp_path):
 def program(tmp_path_factory):
     servers.directory("sshd")
     if not sandbox.is_available():
-        pytest.skip("creating namespaces needs root")
+        pytest.skip("unavailable: creating namespaces needs root")
     return build_program(tmp_path_factory.mktemp("program"), "[postgresql,mariadb]")
 
 

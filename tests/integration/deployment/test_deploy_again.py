@@ -37,7 +37,7 @@ kill -KILL $(cat /proc/$sshd/task/$sshd/children) || true
 def install_release_by_hand(site, engine, tmp_path):
     command = ["git", "-C", ROOT, "archive", "--prefix=old/", RELEASE]
     if (archive := subprocess.run(command, capture_output=True)).returncode:
-        pytest.skip(f"this checkout does not have commit {RELEASE}")
+        pytest.skip(f"unavailable: this checkout does not have commit {RELEASE}")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     first = site.hosts["a"]
     build = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]

@@ -128,7 +128,7 @@ def spec_of(directory: Path, *, user: str | None) -> GuardSpec:
     )
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
 @pytest.mark.parametrize("user", ["nobody", None], ids=["drops-its-uid", "stays-root"])
 def test_when_a_root_guard_is_killed_its_database_is_gone(
     open_directory: Path, user: str | None, record_testsuite_property: Callable[[str, object], None]
@@ -154,7 +154,7 @@ def test_when_a_plain_users_guard_is_killed_its_database_is_gone(
     record_testsuite_property("database_gone_after_ms", took_ms)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a program rights")
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: only root can give a program rights")
 @pytest.mark.parametrize("right", ["capabilities", "set-user-ID"])
 def test_a_program_that_would_outlive_its_guard_is_not_started(tmp_path: Path, right: str) -> None:
     """The kernel also clears the death signal when an executable grants privileges."""
@@ -168,7 +168,7 @@ def test_a_program_that_would_outlive_its_guard_is_not_started(tmp_path: Path, r
         os.kill(fork_database(spec).name.pid, signal.SIGKILL)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can drop a uid")
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: only root can drop a uid")
 def test_the_kernel_clears_the_death_signal_at_a_change_of_uid_so_the_order_matters() -> None:
     """Demonstrates the kernel behaviour that dictates the guard's order of calls."""
     reader, writer = os.pipe()

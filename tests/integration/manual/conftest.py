@@ -12,7 +12,7 @@ from tests.integration.manual.reader import Reader
 def reader_of(tmp_path, request):
     servers.directory("network")
     if not sandbox.is_available():
-        pytest.skip("creating namespaces needs root")
+        pytest.skip("unavailable: creating namespaces needs root")
 
     def reader_of(page, venv):
         box = stack.enter_context(closing(sandbox.Sandbox(venv, tmp_path / "work")))

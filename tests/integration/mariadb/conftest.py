@@ -65,7 +65,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.integration)
             item.add_marker(pytest.mark.mariadb)
             if shutil.which("mariadbd", path="/usr/sbin:/usr/bin:/usr/local/bin") is None:
-                item.add_marker(pytest.mark.skip(reason="mariadbd is not installed"))
+                item.add_marker(pytest.mark.skip(reason="unavailable: mariadbd is not installed"))
 
 
 @dataclass

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 @pytest.fixture
 def hosts(root):
     if reason := why_no_namespaces():
-        pytest.skip(reason)
+        pytest.skip(f"unavailable: {reason}")
     with (
         closing(Namespaces("abc", random.Random())) as network,
         closing(Hosts(root, network)) as made,

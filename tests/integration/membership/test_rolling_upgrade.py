@@ -20,7 +20,7 @@ def released(root):
     command = ["git", "-C", REPOSITORY, "archive", RELEASE, "src"]
     archive = subprocess.run(command, capture_output=True)
     if archive.returncode:
-        pytest.skip(f"this checkout does not have commit {RELEASE}")
+        pytest.skip(f"unavailable: this checkout does not have commit {RELEASE}")
     subprocess.run(["tar", "-x", "-C", root], input=archive.stdout, check=True)
     return root / "src"
 

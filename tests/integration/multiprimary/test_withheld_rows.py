@@ -83,7 +83,7 @@ def run(tmp_path):
         ["git", "-C", REPOSITORY, "archive", RELEASE, "src"], capture_output=True
     )
     if archive.returncode:
-        pytest.skip(f"this checkout does not have commit {RELEASE}")
+        pytest.skip(f"unavailable: this checkout does not have commit {RELEASE}")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
 
     def run_release(*words, is_old=False):

@@ -13,7 +13,7 @@ from primacy.telemetry import ignore
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.skipif(why_no_loop() != "", reason=f"no loop device: {why_no_loop()}"),
+    pytest.mark.skipif(why_no_loop() != "", reason=f"unavailable: no loop device: {why_no_loop()}"),
     pytest.mark.servers,
 ]
 

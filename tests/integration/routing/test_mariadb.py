@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.skipif(
         shutil.which("mariadbd", path="/usr/sbin:/usr/bin") is None,
-        reason="mariadbd is not installed",
+        reason="unavailable: mariadbd is not installed",
     ),
 ]
 

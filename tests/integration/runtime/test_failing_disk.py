@@ -18,7 +18,7 @@ ENTRY_BYTES = 200_000
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.skipif(why_no_loop() != "", reason=f"no loop device: {why_no_loop()}"),
+    pytest.mark.skipif(why_no_loop() != "", reason=f"unavailable: no loop device: {why_no_loop()}"),
     pytest.mark.servers,
 ]
 

@@ -16,7 +16,7 @@ WHY_NOT = why_no_disk(supports_user_namespace=False)
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.skipif(WHY_NOT != "", reason=f"no disk can be mounted: {WHY_NOT}"),
+    pytest.mark.skipif(WHY_NOT != "", reason=f"unavailable: no disk can be mounted: {WHY_NOT}"),
     pytest.mark.servers,
 ]
 

@@ -289,7 +289,7 @@ def test_history_names_who_changed_the_cluster(cluster):
 def test_the_server_does_not_run_as_root(cluster):
     state_dir = cluster.config.state_dir("a")
     if os.geteuid() == 0 and account_for("auto", state_dir) is None:
-        pytest.skip("this environment does not let root change users")
+        pytest.skip("unavailable: this environment does not let root change users")
     status = Path(f"/proc/{int((state_dir / 'run/db.pid').read_text())}/status").read_text()
     assert "0" not in status.partition("Uid:")[2].split()[:4]
 

@@ -270,7 +270,7 @@ def changed_by_a_stranger(path: Path) -> None:
 # ---- a disk that fills -------------------------------------------------------------------------
 
 
-@pytest.mark.skipif(WHY_NO_DISK != "", reason=f"no disk can be mounted: {WHY_NO_DISK}")
+@pytest.mark.skipif(WHY_NO_DISK != "", reason=f"unavailable: no disk can be mounted: {WHY_NO_DISK}")
 @pytest.mark.parametrize("reserve_bytes", [1 << 20, 0])
 def test_full_disk_stops_writes_without_loss_until_freed(
     tmp_path: Path, reserve_bytes: int

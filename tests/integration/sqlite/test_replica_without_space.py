@@ -127,7 +127,7 @@ async def test_unusable_replica_refuses_to_follow(
         await writer.close()
 
 
-@pytest.mark.skipif(WHY_NO_DISK != "", reason=f"no disk can be mounted: {WHY_NO_DISK}")
+@pytest.mark.skipif(WHY_NO_DISK != "", reason=f"unavailable: no disk can be mounted: {WHY_NO_DISK}")
 def test_a_replica_on_a_full_disk_loses_nothing_and_catches_up_when_there_is_space(
     tmp_path: Path,
 ) -> None:

@@ -102,7 +102,7 @@ class Machine:
 def machine(release):
     command = ["git", "-C", REPOSITORY, "archive", COMMITS[release], "src"]
     if (archive := subprocess.run(command, capture_output=True)).returncode:
-        pytest.skip(f"this checkout does not have commit {COMMITS[release]}")
+        pytest.skip(f"unavailable: this checkout does not have commit {COMMITS[release]}")
     with tempfile.TemporaryDirectory() as directory:
         home = Path(directory)
         home.chmod(0o755)  # The servers run as other users.

@@ -13,7 +13,9 @@ from primacy.errors import Unavailable
 from primacy.runtime.confinement import TCP_VERSION, landlock_version
 
 
-@pytest.mark.skipif(landlock_version() < TCP_VERSION, reason="the kernel lacks Landlock")
+@pytest.mark.skipif(
+    landlock_version() < TCP_VERSION, reason="unavailable: the kernel lacks Landlock"
+)
 def test_program_writes_only_inside_and_cannot_connect(tmp_path):
     (inside := tmp_path / "inside").mkdir()
     (live := tmp_path / "live").write_text("rows")

@@ -76,7 +76,7 @@ def test_writable_library_is_refused(tmp_path, changed):
         check_trusted([program], tmp_path / "state")
 
 
-@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+@pytest.mark.skipif(not shutil.which("cc"), reason="unavailable: needs a C compiler")
 def test_writable_directory_on_the_linkers_search_path_is_refused(tmp_path):
     for name in ("bin", "elsewhere"):
         (tmp_path / name).mkdir()
@@ -89,7 +89,7 @@ def test_writable_directory_on_the_linkers_search_path_is_refused(tmp_path):
         check_trusted([program], tmp_path / "state")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
 def test_version_is_asked_as_the_servers_user():
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)

@@ -31,7 +31,7 @@ def priorities(*, is_raised: bool) -> list[int]:
 def test_threads_share_a_raised_priority_but_their_children_do_not() -> None:
     main, thread, child = priorities(is_raised=True)
     if main != AGENT_NICENESS:
-        pytest.skip("this user may not raise priorities")
+        pytest.skip("unavailable: this user may not raise priorities")
     assert (thread, child) == (AGENT_NICENESS, 0)
 
 
