@@ -10,7 +10,7 @@ import mmap
 import os
 import threading
 import weakref
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import monotonic  # noqa: TID251 - compared with another process's reading of it.
 from typing import TYPE_CHECKING
@@ -19,7 +19,7 @@ from primacy.driver.core import Core
 from primacy.driver.effects import Pause, Steps
 from primacy.driver.exceptions import InterfaceError
 from primacy.driver.results import Results
-from primacy.sqlwire.local_status import STATUS_BYTES, STATUS_FILE, decode_status
+from primacy.sqlwire.local_status import STATUS_BYTES, STATUS_FILE, WAITING_FILE, decode_status
 from primacy.sqlwire.protocol import Greeting, Parameters
 from primacy.sqlwire.tokens import Token, token_in
 
@@ -35,6 +35,7 @@ CATCH_UP_AFTER_READS = 16
 CATCH_UP_PAUSES = 15
 CATCH_UP_PAUSE_S = 0.003
 CATCH_UP_EVERY_S = 0.5
+HURRY_EVERY_S = 0.2
 
 _all: "weakref.WeakSet[LocalReads]" = weakref.WeakSet()
 
@@ -61,7 +62,7 @@ class LocalReads:
         self._seen = b""
         self._token = ""
         self._generation = 0
-        self._until_s = self._reopen_s = self._catch_up_s = -math.inf
+        self._until_s = self._reopen_s = self._catch_up_s = self._hurry_s = -math.inf
         self._misses = 0
         self._check_directory()
         _all.add(self)
@@ -134,13 +135,22 @@ class LocalReads:
         # Only a server can tell whether a transaction of an earlier epoch survived.
         if not needed.place or (needed.epoch == applied.epoch and needed.place <= applied.place):
             self._core.token = status.token
-        elif needed.epoch != applied.epoch or not self._file_contains(needed):
-            self._misses += 1
-            return False
+        else:
+            self._hurry_replica(now_s)
+            if needed.epoch != applied.epoch or not self._file_contains(needed):
+                self._misses += 1
+                return False
         self._token = self._core.token
         self._until_s = until_s
         self._misses = 0
         return True
+
+    def _hurry_replica(self, now_s: float) -> None:
+        """A replica applies records in batches, unless it knows that a reader needs them sooner."""
+        if now_s >= self._hurry_s:
+            self._hurry_s = now_s + HURRY_EVERY_S
+            with suppress(OSError):
+                os.utime(self._directory / WAITING_FILE)
 
     def _update_token(self) -> None:
         """Keep later reads on a server from going back behind the local ones."""

@@ -10,6 +10,8 @@ from primacy.errors import Corrupt
 from primacy.wire import FrameDecoder, encode_frame
 
 STATUS_FILE = "read-status"
+WAITING_FILE = "read-waiting"
+"""Empty. A reader for which the database is not current enough updates its modification time."""
 STATUS_BYTES = 384
 HEAD_BYTES = 9
 """The frame's length, version and checksum."""

@@ -10,6 +10,7 @@ from tests.integration.sqlite.serving import Served
 from tests.integration.sqlite.test_roles import trio
 
 import primacy
+from primacy.engines.sqlite.server import replica
 from primacy.sqlwire.tokens import token_in
 
 pytestmark = pytest.mark.integration
@@ -64,6 +65,26 @@ def test_a_replica_file_keeps_read_your_writes_and_is_withdrawn_for_a_rewind(tmp
             await asyncio.to_thread(
                 client, nodes, lambda call: asyncio.run_coroutine_threadsafe(call, loop).result()
             )
+
+    (tmp_path / "data").symlink_to("b")
+    asyncio.run(work())
+
+
+def test_a_replica_stops_batching_for_a_local_reader_that_is_ahead_of_it(tmp_path, monkeypatch):
+    def client(nodes):
+        url = f"{nodes.url_of('a')}?local={tmp_path}"
+        with closing(primacy.connect(url, isolation_level=None, fresh_ms=600_000)) as one:
+            one.execute("CREATE TABLE t AS SELECT 0 AS a")
+            read_until(one, is_local=True)
+            monkeypatch.setattr(replica, "APPLY_EVERY_S", 3600)
+            for number in range(1, 4):
+                one.execute("UPDATE t SET a = ?", (number,))
+                assert read_until(one, is_local=True) == [(number,)]
+
+    async def work():
+        async with trio(tmp_path) as nodes:
+            await nodes.enthrone("a", 1, acks=1, others="bc")
+            await asyncio.to_thread(client, nodes)
 
     (tmp_path / "data").symlink_to("b")
     asyncio.run(work())

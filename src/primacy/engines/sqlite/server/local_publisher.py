@@ -10,7 +10,7 @@ from pathlib import Path
 
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.runtime.processes import boot_id
-from primacy.sqlwire.local_status import STATUS_FILE, LocalStatus, encode_status
+from primacy.sqlwire.local_status import STATUS_FILE, WAITING_FILE, LocalStatus, encode_status
 
 PUBLISH_AFTER_S = 0.005
 
@@ -23,10 +23,13 @@ class LocalPublisher:
         self._state = state
         self._boot = boot_id()
         self._timer: asyncio.TimerHandle | None = None
-        self._file = -1
+        self._file = self._waiting_file = -1
+        self._waited_at_ns = 0
         with suppress(OSError):
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
             self._file = os.open(directory / STATUS_FILE, flags, 0o644)
+            self._waiting_file = os.open(directory / WAITING_FILE, flags, 0o644)
+            self._waited_at_ns = os.fstat(self._waiting_file).st_mtime_ns
         self.withdraw()
 
     def withdraw(self) -> None:
@@ -49,11 +52,22 @@ class LocalPublisher:
             self._as_of_s = now_s - age_s
         if self._as_of_s > -math.inf:
             self._write(state.token())
+        if state.pipeline is None:
+            self._hurry_for_readers()
+
+    def _hurry_for_readers(self) -> None:
+        """Make a replica apply records without delay while a reader is close behind them."""
+        with suppress(OSError):
+            before_ns = self._waited_at_ns
+            self._waited_at_ns = os.fstat(self._waiting_file).st_mtime_ns
+            if self._waited_at_ns != before_ns:
+                self._state.apply_promptly()
 
     def close(self) -> None:
         self.withdraw()
-        file, self._file = self._file, -1
-        if file >= 0:
+        files = [each for each in (self._file, self._waiting_file) if each >= 0]
+        self._file = self._waiting_file = -1
+        for file in files:
             os.close(file)
 
     def _write(self, token: str) -> None:
