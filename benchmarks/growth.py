@@ -21,6 +21,7 @@ import tempfile
 import threading
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
@@ -40,6 +41,8 @@ TABLE = "CREATE TABLE t{} (id INTEGER PRIMARY KEY, name TEXT UNIQUE, n INTEGER)"
 TABLES_PER_COMMIT = 250
 SETTINGS = {"cluster": {"lease_ttl_s": 15.0}, "verify": {"every_s": 0}}
 WITHIN_S = 900
+QUIET_CPU_S = 0.07  # In half a second.
+SETTLE_WITHIN_S = 20
 CONNECT = {"sqlite": connect_sqlite, "postgresql": connect_postgresql}
 PARAMETER = {"sqlite": "?", "postgresql": "%s"}
 FIGURES = defaultdict(list)
@@ -62,9 +65,19 @@ def pids_under(directory):
     return [each.pid for each in processes_under(directory)]
 
 
+def settle(directory):
+    """Wait until the nodes have finished starting and the replicas have applied earlier work."""
+    for _ in range(2 * SETTLE_WITHIN_S):
+        before = {pid: own_cpu_s(pid) for pid in pids_under(directory)}
+        time.sleep(0.5)
+        if sum(max(0, own_cpu_s(pid) - cpu_s) for pid, cpu_s in before.items()) < QUIET_CPU_S:
+            return
+
+
 @contextmanager
 def measured(directory, name, count=1):
     """Processes that end during the block are left out of its processor time."""
+    settle(directory)
     before = {pid: own_cpu_s(pid) for pid in pids_under(directory)}
     for pid in before:
         with suppress(OSError):
@@ -117,8 +130,9 @@ def create_tables(connection, first, end):
 
 def switch_with(cluster, sessions):
     cluster.switchover()
-    for session in sessions:
-        assert session.execute("SELECT 1").fetchall() == [(1,)]
+    with ThreadPoolExecutor(20) as pool:
+        answers = pool.map(lambda session: session.execute("SELECT 1").fetchall(), sessions)
+        assert list(answers) == [[(1,)]] * len(sessions)
 
 
 @contextmanager
@@ -144,7 +158,7 @@ def tables(engine, sizes=(1000, 10_000)):
             root, connect = cluster.config_path.parent, CONNECT[engine]
             sessions = [stack.enter_context(closing(connect(cluster.url))) for _ in range(20)]
             one = sessions[0]
-            time.sleep(5)
+            time.sleep(15)
             with measured(root, "A second without requests", 8):
                 time.sleep(8)
             with measured(root, "A commit", 500):

@@ -35,6 +35,7 @@ ON_EACH_HOST = (
 )
 ABSENT = "(absent)"
 SETTINGS = ("mariadb.settings.", "mysql.settings.")
+_SERVER_PATHS = ("postgresql.bin_dir", "mariadb.server", "mysql.server")
 
 TAKEN_OVER = re.compile(
     r"""cluster\.(profile|lease_ttl_s|failovers_before_back_off|preferred_site|return_to_preferred)
@@ -122,7 +123,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
             " `primacy node`"
             if _is_node_change(each.key, before, after)
             else ON_EACH_HOST
-            if ".settings." in each.key
+            if ".settings." in each.key or each.key in _SERVER_PATHS
             else "cannot be changed on a running cluster. Stop it and edit the file on every host",
         )
         for each in changes(before, after)

@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import tomlkit
 from tests.integration.membership.conftest import root  # noqa: F401 - a fixture.
 from tests.integration.upgrade.support import (
     WITHIN_S,
@@ -20,6 +21,9 @@ from tests.integration.upgrade.support import (
     versions,
 )
 from tests.polling import until
+
+from primacy.config import load
+from primacy.config.changes import refusals
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 BINLOG = pytest.mark.parametrize(("engine", "major"), [("mariadb", "11.8."), ("mysql", "9.")])
@@ -39,6 +43,24 @@ def test_postgresql_restarts_from_trusted_programs_only():
         for node in cluster.nodes:
             pid = cluster.processes.pids(node)["database"]
             assert Path(f"/proc/{pid}/cmdline").read_text().startswith(f"{programs}/postgres")
+
+
+@pytest.mark.soak
+def test_the_configuration_can_name_the_new_programs_without_an_outage():
+    with started("postgresql", is_older=False) as cluster, Ledger(cluster) as ledger:
+        programs = linked_programs(cluster.directory / "programs")
+        run(cluster, "upgrade", "--bin-dir", programs, "--yes")
+        document = tomlkit.parse(cluster.config_path.read_text())
+        document.setdefault("postgresql", {})["bin_dir"] = str(programs)
+        (changed := cluster.config_path.with_name("new.toml")).write_text(tomlkit.dumps(document))
+        [refusal] = refusals(cluster.config, load(changed))
+        assert "primacy restart --rolling --agents --databases" in str(refusal)
+
+        changed.replace(cluster.config_path)
+        run(cluster, "restart", "--rolling", "--agents", "--databases")
+        ledger.check()
+        assert str(programs) in cluster.config_path.read_text()
+        run(cluster, "status")
 
 
 @pytest.mark.soak
