@@ -22,6 +22,7 @@ from primacy.model import Epoch
 from primacy.replication.records import DivergedRecord
 from primacy.runtime.features import Level
 from primacy.runtime.files import DiskFull, sync_directory
+from primacy.runtime.tasks import in_own_task
 from primacy.telemetry import Event
 
 RESTART_DELAY_S = 1.0
@@ -30,11 +31,11 @@ FORGETTING_SHOWS_WITHIN_S = 60
 
 
 async def run_member(server: StoreServer, parts: Components, store: Store) -> None:
-    """Each run has its own task, since a failed task group leaves a cancellation on its task."""
+    """Run this node's member of the store, and start it again after a full or damaged disk."""
     while True:
         damage: BaseException | None = None
         try:
-            await asyncio.get_running_loop().create_task(server.run(), name="store-life")
+            await in_own_task(server.run(), "store-life")
         except* DiskFull as full:
             reason = str(first_error(full))
             parts.events(Event("store-stopped", {"node": parts.node, "reason": reason}))

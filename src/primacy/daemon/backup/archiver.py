@@ -35,6 +35,7 @@ from primacy.replication.records import PrimaryRecord, decoded
 from primacy.replication.restore import ORDERS_PREFIX
 from primacy.replication.upgrade import ARCHIVE, UPGRADE_KEY, UpgradeRecord
 from primacy.runtime.features import FeatureGate, Level
+from primacy.runtime.tasks import in_own_task
 from primacy.security.records import USERS_KEY, Records
 from primacy.security.users import sql_users
 from primacy.telemetry import Event
@@ -78,8 +79,7 @@ class Archiver:
     async def _retrying(self, duty: str, work: Callable[[], Coroutine[None, None, None]]) -> None:
         while True:
             try:
-                # In a task of its own, because a failed task group leaves its task cancelled.
-                await self._loop.create_task(work())
+                await in_own_task(work())
             except* (PrimacyError, OSError) as group:
                 self._publisher.report(duty, str(group.exceptions[0]))
             await self._clock.sleep(RETRY_S)
