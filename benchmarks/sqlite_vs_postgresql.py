@@ -278,7 +278,8 @@ def main():
         if "idle" in (options.only or ["idle"]):
             print(f"Idle: {len(pids)} processes use {idle_share(pids):.1%} of a core.")
     if options.chart:
-        options.chart.write_text(chart(ratios))
+        remote = {title: each for title, each in ratios.items() if "local" not in title.lower()}
+        options.chart.write_text(chart(remote))
 
 
 if __name__ == "__main__":
