@@ -11,6 +11,9 @@ import msgspec
 
 from primacy.replication.log.record import Header, header_at, length_at
 
+CHUNK_OVERHEAD_BYTES = 200
+"""The memory of a chunk's objects, which exceeds the data of a small transaction."""
+
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):
     """The records written by one append."""
@@ -43,9 +46,9 @@ class TailCache:
         with self._lock:
             chunks = self._chunks
             chunks.append(chunk)
-            self._size_bytes += len(chunk.data)
+            self._size_bytes += len(chunk.data) + CHUNK_OVERHEAD_BYTES
             while self._size_bytes > self._size_bytes_max and self._dropped < len(chunks) - 1:
-                self._size_bytes -= len(chunks[self._dropped].data)
+                self._size_bytes -= len(chunks[self._dropped].data) + CHUNK_OVERHEAD_BYTES
                 self._dropped += 1
             if self._dropped > len(chunks) // 2:  # Compact rarely, to keep appends cheap.
                 del chunks[: self._dropped]
