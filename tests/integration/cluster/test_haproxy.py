@@ -100,7 +100,7 @@ def balancer(live: Live) -> Iterator[Balancer]:
 
 
 @pytest.mark.skipif(
-    HAPROXY is None, reason="unavailable: haproxy is not installed; `make test` installs it"
+    HAPROXY is None, reason="unavailable: haproxy is not installed; `make servers` installs it"
 )
 async def test_haproxy_follows_a_switchover_and_a_failover(tmp_path: Path) -> None:
     token_file = tmp_path / "token"
@@ -202,4 +202,4 @@ async def _no_surprises(live: Live) -> None:
     said = await asyncio.to_thread(
         surprises, url, token=TOKEN, phases="fuzzing", examples=3, folder=live.cluster.root
     )
-    assert said == ""
+    assert not said, said

@@ -20,7 +20,7 @@ from primacy.errors import Corrupt, Rejected
 from primacy.runtime.features import LEVEL_KEY
 from primacy.sharding import MAP_KEY
 from primacy.sharding.map import encoding
-from primacy.sharding.map.encoding import decode_map, encode_map
+from primacy.sharding.map.encoding import check_room, decode_map, encode_map
 from primacy.sharding.map.model import Column, Shard, ShardMap, Table
 from primacy.sharding.map.storage import read_map, swap_map
 from primacy.sharding.map.tables import with_schema, with_table
@@ -67,6 +67,16 @@ def test_a_map_that_is_too_large_is_refused():
     uniform = Table(name="t", columns=(Column("c", "text", default="x" * 16_000_000),))
     with pytest.raises(Rejected, match="16,000,000 bytes"):
         encode_map(with_table(EMPTY, uniform))
+
+
+def test_a_schema_leaves_room_for_shards_and_may_always_shrink():
+    schema = tables(2800, columns=20)
+    full, smaller = with_schema(EMPTY, schema), with_schema(EMPTY, schema[1:])
+    with pytest.raises(Rejected, match="450,000 bytes after compression"):
+        check_room(smaller, full)
+    check_room(full, smaller)
+    shards = {f"s{n}": Shard(name=f"s{n}", url=f"primacy://host{n}/db") for n in range(256)}
+    assert decode_map(encode_map(replace(full, shards=shards))).shards == shards
 
 
 def test_a_schema_change_that_outgrows_the_map_is_refused_before_it_commits(monkeypatch):

@@ -12,6 +12,8 @@ from primacy.sharding.map.model import ShardMap
 COMPRESSED_FORMAT = 2
 MAP_BYTES_MAX = 500_000
 JSON_BYTES_MAX = 16_000_000
+SCHEMA_SHARE = 0.9
+"""A schema change may fill this much of each limit. The rest is kept for shards and ranges."""
 
 
 class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,20 +29,26 @@ def needs_compression(shard_map: ShardMap) -> bool:
     return len(msgspec.json.encode(shard_map)) > MAP_BYTES_MAX
 
 
-def encode_map(shard_map: ShardMap) -> bytes:
-    """Raises `Rejected` if the map is too large even when it is compressed."""
+def check_room(before: ShardMap, after: ShardMap) -> None:
+    """Raise `Rejected` if a schema change enlarges the map beyond the schema's share."""
+    if len(msgspec.json.encode(after)) > len(msgspec.json.encode(before)):
+        encode_map(after, SCHEMA_SHARE)
+
+
+def encode_map(shard_map: ShardMap, share: float = 1.0) -> bytes:
+    """Raises `Rejected` if the map exceeds `share` of a limit even when it is compressed."""
     if len(text := msgspec.json.encode(shard_map)) <= MAP_BYTES_MAX:
         return text
-    if len(text) > JSON_BYTES_MAX:
-        raise _too_large(f"{JSON_BYTES_MAX:,} bytes")
+    if len(text) > share * JSON_BYTES_MAX:
+        raise _too_large(f"{share * JSON_BYTES_MAX:,.0f} bytes")
     envelope = _Envelope(
         format=COMPRESSED_FORMAT,
         id=shard_map.id,
         engine=shard_map.engine,
         compressed=zlib.compress(text),
     )
-    if len(value := msgspec.json.encode(envelope)) > MAP_BYTES_MAX:
-        raise _too_large(f"{MAP_BYTES_MAX:,} bytes after compression")
+    if len(value := msgspec.json.encode(envelope)) > share * MAP_BYTES_MAX:
+        raise _too_large(f"{share * MAP_BYTES_MAX:,.0f} bytes after compression")
     return value
 
 
@@ -66,4 +74,4 @@ def _decompressed(compressed: bytes) -> bytes:
 
 
 def _too_large(limit: str) -> Rejected:
-    return Rejected(f"the shard map would exceed {limit}", hint="Merge ranges or drop tables.")
+    return Rejected(f"the shard map would exceed {limit}", hint="Drop tables or columns first.")

@@ -1,7 +1,7 @@
 """Refuses schema changes that would break routing or make the shards disagree."""
 
 from primacy.errors import Rejected
-from primacy.sharding.map.encoding import encode_map
+from primacy.sharding.map.encoding import check_room
 from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.map.tables import with_schema, with_tables
 from primacy.sharding.query.analysis.code import scan
@@ -49,7 +49,7 @@ def check_result(
         tables = renamed_tables(shard_map, before, sql)
         tables += after_change(with_tables(shard_map, tables), before, after, has_rows)
         changed = with_schema(with_tables(shard_map, tables), after.map_tables())
-        encode_map(changed)  # Refuses a schema that the map cannot hold, while it can be undone.
+        check_room(shard_map, changed)
     except Rejected as error:
         raise refused(error.what, error.hint) from None
     for name, relation in after.relations.items():
