@@ -13,7 +13,7 @@ from primacy.errors import Rejected
 READ_BYTES_MAX = 1 << 20
 """The most that one call reads from a file. A longer line is returned in pieces."""
 
-_CURSOR = re.compile(r"([0-9]{1,20}):([0-9]{1,18})")
+CURSOR = re.compile(r"([0-9]{1,20}):([0-9]{1,18})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ def read_last(path: Path, count: int) -> Excerpt:
 
 def read_after(path: Path, cursor: str) -> Excerpt:
     """Return the complete lines after `cursor`. A truncated or replaced file is read anew."""
-    if not (place := _CURSOR.fullmatch(cursor)):
+    if not (place := CURSOR.fullmatch(cursor)):
         raise Rejected("the cursor is invalid", hint="Pass the cursor of the previous answer.")
     inode, offset = map(int, place.groups())
     with _opened(path) as file, _opened(_rotated(path)) as older:

@@ -10,6 +10,7 @@ from primacy.cluster.control.answers import Answer
 from primacy.cluster.control.bodies import Count, Text
 from primacy.cluster.control.operations import Call, Operation
 from primacy.errors import NotFound
+from primacy.runtime.log_tail import CURSOR
 
 LINES_DEFAULT = 50
 LINES_MAX = 10_000
@@ -48,9 +49,14 @@ LOGS = Operation(
     answer=LogsAnswer,
     run=_without_files,
     parameters=(
-        Text("process", "Whose log: agent (the default), database or guard.", length_max=16),
+        Text(
+            "process",
+            "Whose log: agent (the default), database or guard.",
+            length_max=16,
+            pattern="agent|database|guard",
+        ),
         Count("lines", "Number of lines, without `after`.", LINES_DEFAULT, LINES_MAX),
-        Text("after", "The cursor of the previous answer.", length_max=40),
+        Text("after", "The cursor of the previous answer.", length_max=40, pattern=CURSOR.pattern),
     ),
     returns_user_data=True,
     may_be_missing=True,

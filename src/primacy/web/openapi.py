@@ -185,6 +185,8 @@ def _parameter(parameter: Parameter) -> Tree:
         }
     else:
         schema = {"type": "string", "minLength": 1, "maxLength": parameter.length_max}
+        if parameter.pattern:
+            schema["pattern"] = f"^(?:{parameter.pattern})$"
         if parameter.hint_if_missing:
             item["required"] = True
     return item | {"description": parameter.description, "schema": schema}

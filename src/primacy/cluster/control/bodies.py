@@ -158,6 +158,8 @@ class Text:
     length_max: int
     hint_if_missing: str = ""
     """Set if the parameter is required."""
+    pattern: str = ""
+    """A regular expression for the values that the operation accepts, for the OpenAPI document."""
 
 
 Parameter = Count | Text
