@@ -10,6 +10,7 @@ import signal
 import socket
 import threading
 import traceback
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import NoReturn
 
@@ -38,13 +39,13 @@ def serve(settings: Settings, listener: socket.socket, events: Sink) -> None:
     try:
         while True:
             for index in set(range(settings.workers)) - set(workers.values()):
-                counts[index] = 0
                 if not (pid := os.fork()):
                     _work(Place(settings, listener, index, counts, inboxes, events), lifeline)
                 workers[pid] = index
-            pid, status = os.wait()
-            code = os.waitstatus_to_exitcode(status)
-            events(Event("gateway-worker-ended", {"worker": workers.pop(pid, -1), "status": code}))
+            for pid, code in _ended_children():
+                if (index := workers.pop(pid, -1)) >= 0:
+                    counts[index] = 0  # Its sessions no longer count against the limit.
+                events(Event("gateway-worker-ended", {"worker": index, "status": code}))
             select.select([], [], [], RESTART_AFTER_S)
     except KeyboardInterrupt:
         pass
@@ -53,6 +54,15 @@ def serve(settings: Settings, listener: socket.socket, events: Sink) -> None:
         for pid in workers:
             with suppress(ChildProcessError):
                 os.waitpid(pid, 0)
+
+
+def _ended_children() -> Iterator[tuple[int, int]]:
+    """Wait until a child ends. Yield its pid and exit code, and those of all others that have."""
+    pid, status = os.wait()
+    with suppress(ChildProcessError):
+        while pid:
+            yield pid, os.waitstatus_to_exitcode(status)
+            pid, status = os.waitpid(-1, os.WNOHANG)
 
 
 def _work(place: Place, lifeline: tuple[int, int]) -> NoReturn:
