@@ -26,10 +26,11 @@ from primacy.coordination.embedded.commands import (
 from primacy.coordination.embedded.protocol import CancelWatch, Negotiate, Request, WatchKeys
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease
 from primacy.net.proofs import is_proof, proof_of
-from primacy.runtime.features import LEVEL_KEY
 
 CLUSTER_PREFIX = "cluster/"
 GRANTS_PREFIX = "cluster/grants/"
+LEVEL_KEY = "cluster/features/level"
+"""As in `runtime/features.py`, which imports too much for the clients of a lock."""
 SHARDING_PREFIX = "sharding/"
 """The shard map decides where clients log in, so writing here needs a grant that names it."""
 
