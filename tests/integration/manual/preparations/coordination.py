@@ -23,7 +23,8 @@ def locks(reader):
         printf '#!/bin/sh\\necho "$0 has token $PRIMACY_TOKEN"\\n' | tee backup.sh >worker
         chmod +x backup.sh worker
     """)
-    assert reader.run_through("./worker").count("has token") == 2
+    assert "./backup.sh has token" in reader.run_through("./backup.sh")
+    assert "./worker has token" in reader.run_through("./worker")
 
 
 @prepares

@@ -52,8 +52,8 @@ def operations(reader):
     query(reader, ORDERS)
     reader.run_through("switchover")
     assert status(reader)["primary"] == "b"
-    reader.run_through("restart")
-    assert status(reader)["primary"] != "b"
+    output = reader.run_through("restart")
+    assert status(reader)["primary"] != "b", output
     reader.sh("""printf '[backup]\\nurl = "/tmp/archive"\\n' | cat primacy.toml - >new.toml""")
     reader.run_through("config apply")
     reader.sh("for file in primacy.toml hosts/*/primacy.toml; do grep /tmp/archive $file; done")
