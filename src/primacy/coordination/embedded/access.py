@@ -30,7 +30,7 @@ from primacy.net.proofs import is_proof, proof_of
 CLUSTER_PREFIX = "cluster/"
 GRANTS_PREFIX = "cluster/grants/"
 LEVEL_KEY = "cluster/features/level"
-"""As in `runtime/features.py`, which imports too much for the clients of a lock."""
+"""Repeats the key in `runtime/features.py`, which cannot be imported once Python is exiting."""
 SHARDING_PREFIX = "sharding/"
 """The shard map decides where clients log in, so writing here needs a grant that names it."""
 
@@ -47,7 +47,7 @@ class Grants(msgspec.Struct, frozen=True):
 
     def permits(self, key: str, *, is_prefix: bool, is_write: bool) -> bool:
         if not is_write:
-            # Whoever writes has to know which formats the cluster can read.
+            # A client needs the feature level to decide which formats it may write.
             return key.startswith(self.read + self.write) or (key == LEVEL_KEY and not is_prefix)
         if key.startswith(CLUSTER_PREFIX) or (is_prefix and CLUSTER_PREFIX.startswith(key)):
             return False
