@@ -10,7 +10,7 @@ from tests.polling import until
 
 from primacy.engines.postgresql.programs import find_bin_dir
 
-pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 KEYS = {"accounts": "aid", "history": "aid", "tellers": "tid", "branches": "bid"}
 TOTALS = """
@@ -32,6 +32,7 @@ def transactions(db):
     return value(db, "SELECT count(*) FROM pgbench_history")
 
 
+@pytest.mark.soak
 def test_an_idle_session_notices_no_switchover_or_move(site):
     update = "UPDATE pgbench_tellers SET filler = current_setting('app.tag') WHERE tid = %s"
 

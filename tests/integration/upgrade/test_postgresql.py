@@ -29,7 +29,7 @@ from primacy.daemon.store_access import store_of
 from primacy.daemon.upgrade.request import Proposal, create_upgrade
 from primacy.local.cluster import run_blocking
 
-pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 
 def upgrade(cluster, *options, **expected):
@@ -116,6 +116,7 @@ def apply_settings(cluster, **settings):
     return run(cluster, "config", "apply", copy)
 
 
+@pytest.mark.soak
 def test_rollback_that_loses_the_held_replica_returns_to_the_new_version():
     with started("postgresql") as cluster, Ledger(cluster) as ledger:
         held = upgrade(cluster, "--yes")["held"]
@@ -130,6 +131,7 @@ def test_rollback_that_loses_the_held_replica_returns_to_the_new_version():
 
 
 @pytest.mark.filterwarnings("ignore:.*not taken over")
+@pytest.mark.soak
 def test_data_whose_first_superuser_has_another_name_and_a_short_timeout():
     with folder_for_all() as root:
         shutil.chown(root, "postgres")
@@ -145,6 +147,7 @@ def test_data_whose_first_superuser_has_another_name_and_a_short_timeout():
             assert as_superuser(cluster, cluster.primary, first, database="postgres") == ["shop"]
 
 
+@pytest.mark.soak
 def test_rollback_returns_to_the_old_version_and_saves_the_log():
     with started("postgresql") as cluster:
         sql(cluster, "CREATE TABLE orders AS SELECT 1 AS id")
@@ -176,6 +179,7 @@ def test_rollback_returns_to_the_old_version_and_saves_the_log():
         assert sql(cluster, "SELECT id FROM orders") == [1]
 
 
+@pytest.mark.soak
 def test_check_lists_every_obstacle():
     settings = {"postgresql": {"settings": {"vacuum_defer_cleanup_age": 1}}}
     with started("postgresql", settings=settings, is_older=False) as cluster:
@@ -211,6 +215,7 @@ def test_check_lists_every_obstacle():
         assert run(cluster, "jobs") == []
 
 
+@pytest.mark.soak
 def test_failure_of_pg_upgrade_goes_back_with_nothing_lost():
     with started("postgresql") as cluster, Ledger(cluster) as ledger:
         sql(cluster, "CREATE TABLE typed (owner aclitem)")
@@ -242,6 +247,7 @@ def test_failure_of_pg_upgrade_goes_back_with_nothing_lost():
         assert findings(cluster, "jobs") == []
 
 
+@pytest.mark.soak
 def test_two_nodes_need_a_verified_backup(tmp_path):
     with started("postgresql", nodes=2, backup=tmp_path / "archive") as cluster:
         sql(cluster, "CREATE TABLE orders AS SELECT 1 AS id")
