@@ -190,6 +190,25 @@ def test_triggers_of_a_reference_table_take_effect_once(db):
     assert sorted(row[1] for row in equal_copies(db, "film_log")) == [0, 1, 2, 2]
 
 
+def test_a_view_of_an_unsharded_table_can_be_joined_with_a_sharded_one(db):
+    db.sql("CREATE TABLE labels (id int PRIMARY KEY, label varchar(9))")
+    db.sql("INSERT INTO labels VALUES (1, 'one'), (2, 'two')")
+    db.sql("CREATE VIEW named AS SELECT id AS item, label FROM labels")
+    joined = "SELECT id, label FROM items JOIN named ON item = id ORDER BY id"
+    assert db.sql(joined) == [(1, "one"), (2, "two")]
+    assert db.sql("SELECT count(*) FROM items WHERE id IN (SELECT item FROM named)") == [(2,)]
+    db.sql("DROP VIEW named")
+
+
+def test_sqlite_ignores_a_change_of_foreign_keys_in_a_transaction(db, connection):
+    only(db, "sqlite")
+    for statement in ("BEGIN", "PRAGMA foreign_keys = OFF", "COMMIT"):
+        connection.execute(statement)
+    assert connection.execute("PRAGMA foreign_keys").fetchone() == (1,)
+    connection.execute("PRAGMA foreign_keys = OFF")
+    assert connection.execute("PRAGMA foreign_keys").fetchone() == (0,)
+
+
 @pytest.mark.soak_on("sqlite")
 def test_foreign_keys_of_sharded_tables_act_on_every_shard(db):
     db.sql("PRAGMA foreign_keys = ON" if db.engine == "sqlite" else "SELECT 1")

@@ -138,6 +138,8 @@ class Control:
             )
         if name not in PER_CLIENT or argument is None:
             return None
+        if name == "foreign_keys" and self._transaction.is_open:
+            return Result(iter(()))  # SQLite ignores it inside a transaction.
         if name != DEFER:
             return self._set_everywhere(name, sql, None)
         self._set_local(sql, None)

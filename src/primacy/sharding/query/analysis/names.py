@@ -6,6 +6,7 @@ from sqlglot import exp
 
 from primacy.sharding.map.model import Column, Table
 from primacy.sharding.query.catalog.model import Relation
+from primacy.sharding.query.catalog.sqlite import result_names
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.sql.lexer import name_key, stored_name
 from primacy.sharding.query.sql.parameters import displayed
@@ -159,7 +160,11 @@ class Names:
                 source.table = self.context.table_of(source.relation)
         elif isinstance(node, exp.Subquery) or isinstance(node.this, exp.Subquery):
             source.query = node.this.this if isinstance(node, exp.Lateral) else node.this
-        if source.relation:
+        if source.relation and source.relation.view and self.engine == "sqlite":
+            # Only SQLite's catalog does not describe the columns of views.
+            query = f"SELECT * FROM {self.context.quote(source.relation.name)}"
+            source.columns = result_names(self.context.empty_sqlite, query) or None
+        elif source.relation:
             source.columns = [each.name for each in source.relation.visible_columns]
         elif source.query and (outputs := self.outputs(source.query)):
             source.columns = [each.name for each in outputs]
@@ -341,7 +346,8 @@ class Names:
         if name not in (columns := source.columns or []):
             return None
         if source.relation:
-            return source.relation.visible_columns[columns.index(name)]
+            stored = source.relation.visible_columns
+            return stored[columns.index(name)] if stored else None
         outputs = self.outputs(source.query) if isinstance(source.query, exp.Select) else None
         return self.stored_column(outputs[columns.index(name)].reference) if outputs else None
 
