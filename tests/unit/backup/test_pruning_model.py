@@ -17,7 +17,7 @@ from tests.unit.backup.given import Primary, contents, upload_shared
 
 from primacy.backup import parallel, pins, retention, splitting
 from primacy.backup.archive import Archive, create_label
-from primacy.backup.catalog import BLOCKS, PINS, SHAREABLE, VERIFIED
+from primacy.backup.catalog import BASES, BLOCKS, PINS, SHAREABLE, VERIFIED
 from primacy.backup.directory import Stored
 from primacy.backup.downloading import LostPart
 from primacy.backup.location import parse_location
@@ -228,8 +228,11 @@ def test_pruning_harms_no_backup_and_leaves_no_garbage(seeds):
 
 
 def parent_unchecked(monkeypatch):
-    take = pins.Pin.take
+    """Reading the time of the parent's manifest checks again that it exists, so both are undone."""
+    take, stat = pins.Pin.take, Storage.stat
     monkeypatch.setattr(pins.Pin, "take", lambda pin, parent: take(pin, parent) or bool(parent))
+    found = Stored(0, 0.0)
+    monkeypatch.setattr(Storage, "stat", lambda s, n: found if n.startswith(BASES) else stat(s, n))
 
 
 def collection_not_stopped(monkeypatch):
