@@ -85,7 +85,8 @@ def read_label(storage: Storage, name: str = LABEL) -> Label | None:
 def check_owner(label: Label | None, owner: str, url: str) -> None:
     if label is not None and label.owner != owner:
         raise Rejected(
-            f"the archive {url} belongs to another cluster, named {label.cluster}",
+            f"the archive {url} belongs to another cluster, named {label.cluster}"
+            f" ({label.engine}). Each new cluster needs an empty archive, even with the same name",
             hint="Give each cluster, including a restored one, a directory or prefix of its own.",
         )
 

@@ -57,7 +57,7 @@ def _copy_steps(config: Config, path: Path, hosts: list[str]) -> list[str]:
     if config.seed_path is not None:
         host = config.node(Policy(data_nodes=config.candidates).first_primary).host
         seed = config.seed_path.name + "*" * bool(config.cluster.epoch_floor)
-        steps.append(f"Move {seed} into the directory of {path.name} on {host}.")
+        steps.append(f"Copy {seed} into the directory of {path.name} on {host}.")
     return steps
 
 
@@ -99,7 +99,7 @@ def _login_steps(config: Config, path: Path, user: str) -> list[str]:
         socket=shlex.quote(str(run / engine.admin_socket)),
         port=ports.pop() if len(ports) == 1 else "DATABASE_PORT",
     )
-    where = "On the primary's host, as the user that runs primacy, with its node name for PRIMARY:"
+    where = "On the primary's host, as root or primacy's user, with its node name for PRIMARY:"
     if user:
         return [
             f"{where} `{client} < {user}.sql` creates the user and database {user}.",

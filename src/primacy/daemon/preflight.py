@@ -34,8 +34,7 @@ def check_run(config: Config, node: str) -> None:
     if agent is not None:
         rule = f"the node is already running, as process {agent.pid}"
         raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
-    if problem := _other_hosts_node(config, node):
-        raise ConfigRejected(f"node {node} cannot start here", (problem,))
+    check_bundle(config, node)
     keys = set(port_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
     if _has_router(config, node):
         keys -= {*ROUTER_PORTS}
@@ -58,8 +57,8 @@ def check_router(config: Config, node: str) -> None:
         raise ConfigRejected(f"the router of {node} cannot start here", tuple(problems))
 
 
-def _other_hosts_node(config: Config, node: str) -> Problem | None:
-    """Recognize a wrong `--node`, whose many consequences would hide the cause."""
+def check_bundle(config: Config, node: str) -> None:
+    """Refuse a `--node` of another host, whose many consequences would hide the cause."""
     host = config.node(node).host
     held = [name for name in config.members if os.access(config.node_tls(name).cert_file, os.F_OK)]
     hosts = {config.node(name).host for name in held}
@@ -68,8 +67,7 @@ def _other_hosts_node(config: Config, node: str) -> Problem | None:
             f"{config.directory} holds the bundle of {', '.join(held)}. Use --node {held[0]} here,"
             f" and start {node} from its own bundle on {host}"
         )
-        return Problem("--node", node, rule)
-    return None
+        raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
 
 
 def _port_problems(config: Config, node: str, keys: Collection[str]) -> Iterator[Problem]:

@@ -294,7 +294,7 @@ class Cluster:
         async with store_of(self.config) as store:
             while True:
                 self.processes.check_agents()
-                found = ["no majority of the nodes is reachable"]
+                found = ["a majority of the nodes has not answered yet"]
                 try:
                     view = await read_view(store, self._clock)
                     found = []

@@ -83,10 +83,13 @@ class Tls(msgspec.Struct, frozen=True):
 
     def _unloadable(self, error: OSError) -> Rejected:
         paths = filter(None, (self.ca_file, self.cert_file, self.key_file))
+        hint = "They must be readable PEM files"
+        if isinstance(error, FileNotFoundError):
+            hint = "Correct the path, or copy the missing file there"
+        elif self.cert_file:
+            hint += ", and the key must match the certificate and have no passphrase"
         return Rejected(
-            f"cannot load the TLS files {', '.join(map(str, paths))}: {error}",
-            hint="They must be readable PEM files, and the key must match the certificate and have"
-            " no passphrase.",
+            f"cannot load the TLS files {', '.join(map(str, paths))}: {error}", hint=f"{hint}."
         )
 
     def _load(self, *, is_server: bool) -> ssl.SSLContext:

@@ -143,3 +143,12 @@ def test_open_connection_ends_when_its_authority_is_retired(tmp_path, monkeypatc
     (tmp_path / "ca.crt").write_bytes(chain_pem([newer]))
     with pytest.raises(ssl.SSLCertVerificationError, match="has been retired"):
         server.decrypt(client.encrypt(b"request"))
+
+
+def test_a_client_without_a_key_gets_no_advice_about_keys(tmp_path):
+    files = Tls(ca_file=str(tmp_path / "ca.crt"))
+    with pytest.raises(Rejected, match=r"Correct the path, or copy the missing file there\.$"):
+        files.context(is_server=False)
+    (tmp_path / "ca.crt").write_text("not a certificate")
+    with pytest.raises(Rejected, match=r"They must be readable PEM files\.$"):
+        files.context(is_server=False)

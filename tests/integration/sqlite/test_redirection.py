@@ -286,6 +286,7 @@ if sys.argv[2] == "parent":
 def test_exec_redirects_children_and_makes_the_others_fail(db, server, tmp_path):
     (tmp_path / "child.py").write_text(CHILD)
     (tmp_path / "sitecustomize.py").write_text("IS_OWN = True")
+    (tmp_path / "app.db-wal").touch()  # The import of a database in WAL mode leaves this.
     (tmp_path / "url").write_text(f"\ufeff{server.url}\r\n")
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     command = [sys.executable, "-m", "primacy", "exec", "--database", "app.db=file:url", "--"]
@@ -293,6 +294,7 @@ def test_exec_redirects_children_and_makes_the_others_fail(db, server, tmp_path)
     output = subprocess.check_output(command, env=environment, text=True, timeout=120)
     assert output == "[]\n['sqlite3.DatabaseError: file is not a database']\nTrue\n"
     assert values(db) == ["Ab", "parent", "child"]
+    (tmp_path / "app.db-wal").unlink()
 
 
 @pytest.mark.parametrize(
@@ -308,7 +310,7 @@ def test_exec_redirects_children_and_makes_the_others_fail(db, server, tmp_path)
 def test_exec_refuses_before_it_changes_anything(database, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "old.db").write_bytes(b"SQLite format 3\0")
-    (tmp_path / "crashed.db-wal").touch()
+    (tmp_path / "crashed.db-wal").write_bytes(b"frames")
     assert exit_code_of(["exec", "--database", database, "--", "false"]) == 2
     errors = capsys.readouterr().err
     assert (message in errors, "secret" in errors) == (True, False)

@@ -59,11 +59,12 @@ def test_init_prints_the_address_of_the_dashboard(tmp_path, capfd):
     assert "The dashboard is at https://10.0.0.1:7104/dashboard/ " in capfd.readouterr().out
 
 
-def test_run_with_the_bundle_of_another_node_names_that_mistake_alone(tmp_path, capfd):
+@pytest.mark.parametrize("command", [["run"], ["service", "install", "--dry-run"]])
+def test_the_bundle_of_another_node_is_named_as_the_only_mistake(command, tmp_path, capfd):
     path = str(tmp_path / "primacy.toml")
     assert exit_code_of(["init", "--name", "shop", "--config", path, *THREE]) == 0
     capfd.readouterr()
-    assert exit_code_of(["run", "--node", "b", "--dir", str(tmp_path / "bundles/a")]) == 2
+    assert exit_code_of([*command, "--node", "b", "--dir", str(tmp_path / "bundles/a")]) == 2
     error = capfd.readouterr().err
     assert "holds the bundle of a. Use --node a here" in error
     assert "certs issue" not in error

@@ -98,7 +98,9 @@ def _check_no_database(path: Path) -> None:
     """The program would stop seeing its data, and a process that escaped would write to it."""
     if not path.parent.is_dir():
         raise Rejected(f"the directory of {_shown(path)} does not exist", hint="Create it first.")
-    journals = [each for end in ("-wal", "-journal") if (each := Path(f"{path}{end}")).exists()]
+    # An empty journal has no data. Every read-only connection, such as the import's, leaves one.
+    beside = [Path(f"{path}{end}") for end in ("-wal", "-journal")]
+    journals = [each for each in beside if each.exists() and each.stat().st_size]
     is_free = not path.exists() or (path.is_file() and _head(path) in (b"", PLACEHOLDER))
     if not is_free or journals:
         raise Rejected(

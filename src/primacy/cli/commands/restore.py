@@ -158,6 +158,7 @@ def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> 
         echo_json(
             {
                 "output": str(output.resolve()),
+                "cluster": archive.label.cluster,
                 "engine": keys.engine,
                 "backup": done.base.id,
                 "target_time": None if target.time_s is None else format_time(target.time_s),
@@ -171,6 +172,7 @@ def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> 
         )
         return
     echo(f"Restored {output} to position {reached.position} ({time}) from backup {done.base.id}.")
+    echo(printable(f"It has the data of the {keys.engine} cluster {archive.label.cluster}."))
     echo(f"The store's keys ({len(keys.keys)}) are in {companion(output).name}; keep it alongside.")
     if keys.settings:
         listed = ", ".join(f"{name} = {text}" for name, text in keys.settings.items())

@@ -10,6 +10,7 @@ from primacy.cli.format import echo, echo_json
 from primacy.cli.options import ConfigOption, JsonOption, NodeOption, loaded
 from primacy.config import path_of
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.preflight import check_bundle
 from primacy.daemon.systemd_install import (
     DEV_NULL,
     UNIT_DIR,
@@ -52,6 +53,7 @@ def install(
     """
     found = loaded(config)
     paths = unit_paths(found, node, path_of(config))
+    check_bundle(found, node)
     server_unit = adapter_for(found).server_unit if found.node(node).database else ""
     plan = plan_install(paths, unit_dir, server_unit=server_unit)
     if is_dry:

@@ -66,6 +66,8 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
             remedy = f"Repair {snapshot.external_store}, or the network connection to it."
         elif snapshot.untrusted and not snapshot.stores:
             remedy = "Use the cluster's current certificates on this host."
+        elif _is_first_start(snapshot):
+            remedy = "Start the missing nodes. If they run, open the ports between the hosts."
         yield _problem("availability", "critical", _no_majority(snapshot), remedy)
     elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
         remedy = "An election takes a few seconds. If this lasts, repair the nodes listed here."
@@ -189,6 +191,10 @@ def _is_settled(snapshot: ClusterStatus, epoch: Epoch) -> bool:
     return former is not None and former.following_epoch >= epoch
 
 
+def _is_first_start(snapshot: ClusterStatus) -> bool:
+    return bool(snapshot.stores) and not any(each.term for each in snapshot.stores.values())
+
+
 def _no_majority(snapshot: ClusterStatus) -> str:
     if snapshot.external_store:
         return f"{snapshot.external_store} does not answer. Writes stop when the lease expires"
@@ -196,7 +202,7 @@ def _no_majority(snapshot: ClusterStatus) -> str:
         return f"the state of the cluster is unknown: {min(snapshot.untrusted.values())}"
     missing = _names(node for node in snapshot.members if node not in snapshot.stores)
     count = f"{len(snapshot.stores)} of {len(snapshot.members)} members answer"
-    if missing and snapshot.stores and not any(each.term for each in snapshot.stores.values()):
+    if missing and _is_first_start(snapshot):
         return f"a first start needs all nodes; waiting for {missing}"
     if len(snapshot.stores) > len(snapshot.members) // 2:
         cause = f"the store has no working leader, although {count}. Check the network between them"

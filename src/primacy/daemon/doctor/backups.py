@@ -42,7 +42,10 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
     elif not evidence.has_store:
         yield NO_STORE
     elif state is None or state.url not in ("", evidence.config.backup.url):
-        remedy = "If this lasts, finish `primacy config apply` or restart the agents."
+        remedy = (
+            "Archiving starts once there is a primary. If there is one, finish any interrupted"
+            " `primacy config apply`, or restart the agents."
+        )
         yield critical("archiving has not started, so nothing can be restored", remedy)
     else:
         found = [*_archiving(state, now_s), *_bases(state, now_s), *_nodes(evidence, state)]
@@ -81,6 +84,8 @@ def _bases(state: BackupState, now_s: float) -> Iterator[Finding]:
     age_s = now_s - (state.last_backup_s or state.enabled_s or now_s)
     is_overdue = age_s > 2 * state.every_s + BASE_GRACE_S
     remedy = "See `primacy jobs` for the backup in progress, or run `primacy backup create`."
+    if state.error and state.failing == "log":
+        remedy = "Remove the cause of the failing backups. A base backup then follows."
     if state.last_backup_s is None:
         message = "there is no base backup yet, so nothing can be restored"
         yield critical(message, remedy, is_problem=is_overdue)
@@ -146,7 +151,11 @@ def _proof(evidence: Evidence, state: BackupState) -> Finding | None:
         )
     if age_s > every_s + DAY_S or (success is None and state.last_verified_s is None):
         message = "no backup has been proven " + ("recently" if success else "yet")
-        return warning(message, "A current replica does it when it has room; see `primacy status`.")
+        remedy = (
+            "A replica proves the first backup after about ten minutes. If this lasts, check in"
+            " `primacy status` that one is up to date, or run `primacy backup verify`."
+        )
+        return warning(message, remedy)
     if success is None:
         return None
     return ok(f"a restore was proven at {when(success.finished_s)} UTC; it {success.outcome}")

@@ -28,7 +28,10 @@ def check_copies(evidence: Evidence) -> Iterator[Finding]:
         yield ok("there is no second copy of the data to compare")
     elif summary is None:
         message = "the copies of the data have not been compared yet"
-        yield unknown(message) if every_s else warning(message, _SCHEDULE)
+        if every_s:
+            yield unknown(f"{message}; `primacy verify` compares them now")
+        else:
+            yield warning(message, _SCHEDULE)
     else:
         yield from list(_gaps(evidence, summary)) or [_agreement(summary)]
 

@@ -311,8 +311,9 @@ def test_a_dead_node_does_not_show_its_last_report_as_current():
 
 def test_a_first_start_names_the_missing_node():
     blank = {node: msgspec.structs.replace(store(node), term=0, leader=None) for node in (A, B)}
-    first = problems(well(has_majority=False, stores=blank))[0]
-    assert first == "a first start needs all nodes; waiting for c"
+    first = answer_of(well(has_majority=False, stores=blank)).findings[0]
+    assert first.message == "a first start needs all nodes; waiting for c"
+    assert first.remedy.startswith("Start the missing nodes. If they run, open the ports")
 
 
 def test_a_blocked_election_names_what_it_waits_for():
