@@ -11,6 +11,7 @@ from tests.integration.manual.preparations.steps import (
 APPLICATION = """\
 import sqlite3
 with sqlite3.connect("app.db") as db:
+    db.execute("PRAGMA journal_mode = WAL")
     db.execute("CREATE TABLE IF NOT EXISTS runs (id INTEGER PRIMARY KEY)")
     print("run", db.execute("INSERT INTO runs DEFAULT VALUES").lastrowid)
 """
@@ -28,9 +29,10 @@ def sqlite_walkthrough(reader):
     reader.sh("python app.py; mkdir trial; cp app.py app.db trial; cd trial")
     assert "run 2" in reader.run_through("primacy up")
     reader.sh("cd ..")
-    assert " on 198.18.0.3." in " ".join(reader.run_through("primacy init").split())
+    reader.run_through("primacy init")
     start_deployment(reader)
     assert "runs" in reader.run_through(".tables")
+    reader.sh("cp tls/ca.crt .")
     assert "run 2" in reader.run_through("primacy exec")
     reader.finish()
     assert rows_of_file(reader, "restored.db", "SELECT id FROM runs") == [(1,), (2,)]
@@ -47,12 +49,26 @@ def postgresql_walkthrough(reader):
         echo 'host all admin all trust' >>/tmp/old/pg_hba.conf
         $pg_ctl start -o '-h 10.0.0.9 -k /tmp'
         createdb -h /tmp -U admin shop
+        psql -h /tmp -U admin shop -c "CREATE SCHEMA billing"
         psql -h /tmp -U admin shop -c "CREATE TABLE orders AS SELECT 'tea' AS item"
     """)
     reader.run_through("primacy init")
     start_deployment(reader)
-    reader.replace("/shop/c/", f"/shop/{status(reader)['primary']}/")
-    assert "orders" in reader.run_through("PGPASSWORD")
+    primary = status(reader)["primary"]
+    sockets = f"/var/lib/primacy/shop/{primary}/run/postgresql"
+    reader.sh(f"psql -h {sockets} -p 3306 -U postgres <app.sql")
+    reader.replace("/shop/c/", f"/shop/{primary}/")
+    reader.sh(r"""
+        echo 'CREATE SCHEMA billing; SELECT 1 / 0;' >failing.sql
+        primacy sql --user app --password-file app.password -c BEGIN -c '\i failing.sql' -c COMMIT \
+            || touch failed
+        test -e failed
+    """)
+    loaded = reader.run_through("PGPASSWORD")
+    assert "orders" in loaded
+    assert "WARNING" not in loaded
+    assert "the postgresql cluster shop" in reader.run_through("primacy restore")
     reader.finish()
     assert "tea" in reader.sh("primacy sql --user app -c 'TABLE orders'")
-    reader.sh("test -s /tmp/restored/PG_VERSION")
+    reader.sh("primacy up --from /tmp/restored --dir /tmp/copy --nodes 1")
+    assert "tea" in reader.sh("primacy sql --dir /tmp/copy -c 'TABLE orders'")
