@@ -186,8 +186,10 @@ def test_one_scenario_of_each_area(comparison):
 
 
 @pytest.mark.soak
-def test_many_scenarios(comparison):
+@pytest.mark.parametrize("first", range(0, 400, 100))
+def test_many_scenarios(comparison, first):
+    seeds = range(max(first, 7), first + 100)
     if chosen := os.environ.get("SCENARIOS"):
-        check(comparison, map(int, chosen.split(",")))
+        check(comparison, [each for each in map(int, chosen.split(",")) if each in seeds])
     else:
-        assert_mostly_accepted(check(comparison, range(7, 400)))
+        assert_mostly_accepted(check(comparison, seeds))
