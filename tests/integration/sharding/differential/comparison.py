@@ -186,6 +186,9 @@ class Comparison(ExitStack):
             return error
 
     def _statement(self, step):
+        if "SAVEPOINT" in step.sql and step.client not in self._in_transaction:
+            # The driver would begin a transaction on every engine, as sqlite3 does.
+            return "left out: an error has ended its transaction"
         sharded, plain = self._connections(step.client)
         actual = self._attempt(sharded, step.sql)
         if isinstance(actual, Exception) and (is_refusal(actual) or is_late_snapshot(actual)):
