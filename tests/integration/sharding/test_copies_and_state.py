@@ -97,6 +97,18 @@ def test_copies_stay_equal_under_concurrent_writers(db):
     assert len(equal_copies(db, "prices")) >= 8
 
 
+def test_comparing_copies_does_not_conflict_with_a_commit_since_the_first_read(db, connection):
+    only(db, "mariadb", "mysql")
+    create(db, "fees", "(id int PRIMARY KEY, n int)")
+    [(key,), *_] = db.on("s1", "SELECT id FROM items")
+    connection.execute("BEGIN")
+    connection.execute(f"SELECT n FROM items WHERE id = {key}").fetchall()
+    db.sql("INSERT INTO fees VALUES (1, 0)")
+    connection.execute("UPDATE fees SET n = n + 1")
+    connection.commit()
+    assert equal_copies(db, "fees") == [(1, 1)]
+
+
 def test_writer_with_an_outdated_snapshot_cannot_split_the_copies(db, connection):
     only(db, "postgresql", "mariadb", "mysql")
     create(db, "rates", "(id int PRIMARY KEY, n int)")

@@ -21,6 +21,7 @@ from primacy.sharding.query.reads.copies_read import copies_read
 from primacy.sharding.query.reads.plan import ReadPlan
 from primacy.sharding.query.router import Statement
 from primacy.sharding.query.routines.keyed import KeyedCalls
+from primacy.sharding.query.sql.lexer import without_comments
 from primacy.sharding.sessions import LockTimeout, Result, ShardSession, StaleMap
 from primacy.sharding.sessions.errors import Deadlock
 from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Row
@@ -35,6 +36,7 @@ _ONLY_LOCKS = re.compile(
     r"(?is)\s*(?:INSERT|UPDATE|DELETE|REPLACE|SELECT(?!.*\bSELECT\b).*\b(?:UPDATE|SHARE)\b)"
 )
 """The statements for which InnoDB takes no snapshot."""
+_LOCKING_CLAUSES = (" LOCK IN SHARE MODE", " FOR UPDATE")
 
 
 @dataclass(slots=True)
@@ -212,13 +214,25 @@ class ConsistentExecutor(Executor):
         if requests and self.transaction.is_open and not self.transaction.participants:
             self._before_first_request(requests[0].shard)
         if self._has_lone_reads:
-            for each in requests:
+            plain = [each for each in requests if not self._needs_no_snapshot(each.sql)]
+            for each in plain:
                 self._before_second_shard(each.shard, each.sql)
-            for each in requests:
+            for each in plain:
                 self._before_read(each.shard)
         if len(self._requested) == len(set(self._requested)):
             self._requested += [each.shard for each in requests]
         return super().read(requests, stream=stream)
+
+    def _needs_no_snapshot(self, sql: str) -> bool:
+        """A locking read, such as a write makes to compare copies, sees the latest rows.
+
+        Before any write, it counts as a read all the same, so that no restart drops its locks.
+        """
+        if not (sql.endswith(_LOCKING_CLAUSES) and _ONLY_LOCKS.match(sql)):
+            return False
+        *_, last = without_comments(sql, self.sessions.url.engine)
+        participants = self.transaction.participants.values()
+        return last.end == len(sql) and any(each.has_written for each in participants)
 
     def _on_own_snapshot(self, query: Callable[[], Result]) -> Result:
         """Like a query without a snapshot, it is repeated after a failover until rows have left."""
@@ -328,7 +342,8 @@ class ConsistentExecutor(Executor):
             self._before_first_request(shard)
         if self.transaction.needs_tickets and self.transaction.is_open and not self._is_planning:
             self._note_rows_used(shard, sql)
-        if self._has_lone_reads and not (write and _ONLY_LOCKS.match(sql)):
+        only_locks = _ONLY_LOCKS.match if write else self._needs_no_snapshot
+        if self._has_lone_reads and not only_locks(sql):
             if not write:
                 self._before_second_shard(shard, sql)
             self._before_read(shard)
