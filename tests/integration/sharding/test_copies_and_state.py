@@ -452,7 +452,9 @@ def test_variables_have_one_value_on_all_shards(db, connection):
     connection.execute("SET @u = uuid()")
     connection.rollback()
     assert len(everywhere(connection, "@u")) == 1
-    assert everywhere(connection, "@@innodb_lock_wait_timeout") == {7}
+    # A query over several shards has the limit that breaks deadlocks instead.
+    own_limit = "SELECT @@innodb_lock_wait_timeout FROM items WHERE id = %s"
+    assert {connection.execute(own_limit, [key]).fetchone() for key in KEYS} == {(7,)}
     for sql in (
         "SELECT @n := @n + 1 FROM items",
         "SET insert_id = 5",

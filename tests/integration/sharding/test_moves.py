@@ -301,7 +301,10 @@ def test_a_mover_that_freezes_in_a_transaction_loses_its_locks(db):
         assert rows_of(session).count(db.with_store(read_map).tables["frozen"]) == 20
         session.begin()
         session.execute("UPDATE frozen SET v = 10")
-        db.sql("UPDATE frozen SET v = v + 1")
+        # On SQLite, the wait lasts for the cluster's transaction_idle_s.
+        with contextlib.closing(primacy.connect(db.url.render(), timeout_s=60)) as patient:
+            patient.execute("UPDATE frozen SET v = v + 1")
+            patient.commit()
     assert db.sql("SELECT max(v) FROM frozen") == [(1,)]
 
 

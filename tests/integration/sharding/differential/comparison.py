@@ -169,6 +169,9 @@ class Comparison(ExitStack):
                     self._copied.add(words[1])
             case Race():
                 self._race(step)
+            case Statement() if "SAVEPOINT" in step.sql and step.client not in self._in_transaction:
+                # The driver would begin a transaction on every engine, as sqlite3 does.
+                self.log[-1] += "  -- left out, because an error has ended the transaction"
             case Statement():
                 outcome = self._statement(step)
                 self.outcomes[outcome.partition(":")[0]] += 1
@@ -186,9 +189,6 @@ class Comparison(ExitStack):
             return error
 
     def _statement(self, step):
-        if "SAVEPOINT" in step.sql and step.client not in self._in_transaction:
-            # The driver would begin a transaction on every engine, as sqlite3 does.
-            return "left out: an error has ended its transaction"
         sharded, plain = self._connections(step.client)
         actual = self._attempt(sharded, step.sql)
         if isinstance(actual, Exception) and (is_refusal(actual) or is_late_snapshot(actual)):
