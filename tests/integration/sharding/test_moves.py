@@ -282,7 +282,7 @@ def test_the_last_write_before_the_cutover_is_moved(db, monkeypatch, table, writ
     assert db.on("s2", f"SELECT max(v) FROM {table}") == [(7,)]
 
 
-@pytest.mark.soak
+@pytest.mark.soak_on("sqlite", "postgresql")
 def test_an_idle_transaction_does_not_block_a_move_forever(db):
     db.create("idle")
     with contextlib.closing(db.connect()) as other:

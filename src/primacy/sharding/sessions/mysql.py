@@ -193,10 +193,11 @@ class MySqlSession(ShardSession):
                     statements.append(f"{without_terminator(text)}\n")
         if not begins or self.has_begun:
             return statements
-        names = {str(self._connection.thread_id())} if version else set()
+        # In session mode, the ID in the greeting is the router's and not the server's.
+        names = {f"CONCAT('{_ROUTER_LOCK}', CONNECTION_ID())"} if version else set()
         if self._branch is not None:
-            names.add(f"{self._branch.coordinator}_{self._format}")
-        statements += [f"DO GET_LOCK('{_ROUTER_LOCK}{name}', 0)" for name in names - self._locks]
+            names.add(f"'{_ROUTER_LOCK}{self._branch.coordinator}_{self._format}'")
+        statements += [f"DO GET_LOCK({name}, 0)" for name in names - self._locks]
         self._locks |= names
         if self._modes:
             statements.append(f"SET TRANSACTION {self._modes}")
