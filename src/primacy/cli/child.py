@@ -207,7 +207,8 @@ def check_program(command: list[str]) -> None:
         raise Rejected("no command was given", hint="Write: primacy elect NAME -- COMMAND")
     if shutil.which(command[0]) is None:
         raise Rejected(
-            f"{command[0]} is not an executable program", hint="Check its path and permissions."
+            f"{command[0]} is not an executable program",
+            hint="Check that it is on PATH or give its path, and check its permissions.",
         )
 
 

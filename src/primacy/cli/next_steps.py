@@ -102,7 +102,8 @@ def _login_steps(config: Config, path: Path, user: str) -> list[str]:
     where = "On the primary's host, as root or primacy's user, with its node name for PRIMARY:"
     if user:
         return [
-            f"{where} `{client} < {user}.sql` creates the user and database {user}.",
+            f"{where} `{client} < {user}.sql` creates the user and database {user}."
+            " `primacy deploy` does this itself.",
             f"Open a SQL shell: `primacy sql --user {user} --password-file {user}.password`.",
         ]
     return [f"{where} log in with `{client}` and run CREATE USER and GRANT."]

@@ -173,7 +173,7 @@ def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> 
         return
     echo(f"Restored {output} to position {reached.position} ({time}) from backup {done.base.id}.")
     echo(printable(f"It has the data of the {keys.engine} cluster {archive.label.cluster}."))
-    echo(f"The store's keys ({len(keys.keys)}) are in {companion(output).name}; keep it alongside.")
+    echo(f"The store's keys ({len(keys.keys)}) are in {companion(output)}; keep it alongside.")
     if keys.settings:
         listed = ", ".join(f"{name} = {text}" for name, text in keys.settings.items())
         echo(printable(f"A cluster that starts from it gets these settings too: {listed}."))

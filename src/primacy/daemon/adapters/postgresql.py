@@ -71,7 +71,10 @@ class PostgresAdapter:
         copy_seed(source, target, report)
         from primacy.engines.postgresql.risks import file_warnings
 
-        warnings = ["postgresql.conf and pg_hba.conf are not taken over; see [postgresql] for both"]
+        warnings = [
+            "postgresql.conf and pg_hba.conf are not taken over. Put what you need in"
+            " [postgresql.settings] and postgresql.hba in primacy.toml"
+        ]
         settings = _without_credentials(config, config.data_nodes[0])
         if not (companion(source).exists() or source.with_name(MARK_NAME).exists()):
             # A cluster's own data never ran with the postgresql.conf that it contains.
