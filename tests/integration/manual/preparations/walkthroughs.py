@@ -49,7 +49,7 @@ def postgresql_walkthrough(reader):
         echo 'host all admin all trust' >>/tmp/old/pg_hba.conf
         $pg_ctl start -o '-h 10.0.0.9 -k /tmp'
         createdb -h /tmp -U admin shop
-        psql -h /tmp -U admin shop -c "CREATE SCHEMA billing"
+        psql -h /tmp -U admin shop -c "CREATE SCHEMA billing" -c "CREATE EXTENSION pgstattuple"
         psql -h /tmp -U admin shop -c "CREATE TABLE orders AS SELECT 'tea' AS item"
     """)
     reader.run_through("primacy init")
