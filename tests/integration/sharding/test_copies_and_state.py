@@ -465,6 +465,31 @@ def test_variables_have_one_value_on_all_shards(db, connection):
             connection.execute(sql)
 
 
+GATHERED = "SELECT r.v FROM items i, (SELECT {} AS v FROM items ORDER BY id LIMIT 1) r LIMIT 1"
+
+
+def test_repeated_query_follows_the_type_of_a_variable(db, connection):
+    only(db, "mariadb", "mysql")
+    sql = GATHERED.format("@x")
+    assert connection.execute(sql).fetchall() == [(None,)]
+    for value in (7, Decimal("1.25"), "text", 0.5, 8):
+        connection.execute("SET @x = %s", [value])
+        assert connection.execute(sql).fetchall() == [(value,)]
+
+
+def test_repeated_query_follows_the_collation_of_the_connection(db, connection):
+    only(db, "mariadb", "mysql")
+    sql = "SELECT count(DISTINCT if(id % 2, 'a', 'A')) FROM items"
+    for statement, count in (
+        ("SET NAMES utf8mb4 COLLATE utf8mb4_general_ci", 1),
+        ("SET NAMES utf8mb4 COLLATE utf8mb4_bin", 2),
+        ("SET collation_connection = utf8mb4_general_ci", 1),
+        ("SET @@collation_connection = concat('utf8mb4_', 'bin')", 2),
+    ):
+        connection.execute(statement)
+        assert connection.execute(sql).fetchall() == [(count,)], statement
+
+
 # Behaviour of the engines' own drivers.
 
 

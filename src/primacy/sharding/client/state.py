@@ -35,6 +35,10 @@ _REFUSED_SETTING = re.compile(
     r"|STANDARD_CONFORMING_STRINGS|SEED|RAND_SEED[12]|(?:LAST_)?INSERT_ID|IDENTITY"
     r"|AUTO_INCREMENT_(?:INCREMENT|OFFSET))\b"
 )
+_PLANS_DEPEND_ON = re.compile(
+    r"\b(?:ROLE|SQL_MODE|NAMES|CHARSET|CHARACTER\w*|COLLATION_CONNECTION|DIV_PRECISION_INCREMENT)\b"
+)
+"""MySQL's settings that decide what a statement may read, or the types of its expressions."""
 _HELD_LOCKS = qualified(
     "SELECT classid::int, objid::int, objsubid, mode = 'ShareLock' FROM pg_locks"
     " WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
@@ -85,7 +89,7 @@ class SessionState:
 
     def remember(self, name: str, sql: str, parameters: Parameters, *, source: str = "") -> None:
         """Have every session run a statement, also after a failover. `source` has run it."""
-        if name in ("ROLE", "SQL_MODE"):
+        if _PLANS_DEPEND_ON.search(name) and not name.startswith("@"):
             self._executor.router.forget()
         self._settings.pop(name, None)
         self._settings[name] = (sql, parameters)

@@ -41,6 +41,7 @@ class ReadPlan(Plan):
             [] if names.engine == "postgresql" else MARKER.findall("".join(groups))
         )
         self._strategies: Cache[Strategy] = Cache()
+        self._has_variables = names.context.is_mysql and bool(names.tree.find(exp.Parameter))
 
     def single_shard(self, values: Values) -> str | None:
         shards = self._placement.shards(values)
@@ -91,6 +92,8 @@ class ReadPlan(Plan):
         shards = self._placement.shards(run.values)
         first = run.context.map.first_shard
         run.coordinator = first if first in shards else shards[0]
+        if self._has_variables:  # Every assignment can give a user variable another type.
+            return self._choose(run)
         key = tuple([_type_signature(run.values[name]) for name in self._markers])
         return self._strategies.get(key) or self._strategies.put(key, self._choose(run), 10_000)
 
