@@ -10,6 +10,7 @@ from primacy.cluster.actions import (
     DropLease,
     EndRequest,
     FailRestore,
+    FailUpgrade,
     GiveUp,
     Kill,
     Plan,
@@ -23,7 +24,7 @@ from primacy.cluster.planner.plan_rejoin import HOPELESS_STARTS, plan_clone
 from primacy.cluster.planner.plan_sync_set import plan_sync_set, plan_transition
 from primacy.cluster.planner.plan_upgrade import plan_reuse
 from primacy.cluster.policy import Policy
-from primacy.cluster.upgrade import claim_kind
+from primacy.cluster.upgrade import claim_kind, live_attempt
 from primacy.cluster.view import DISK_FULL, View
 from primacy.engines.api import ServerState
 from primacy.model import Epoch
@@ -153,6 +154,10 @@ def _as_restoring_node(view: View) -> Plan | None:
 
 def _replace_data(view: View, policy: Policy) -> Plan:
     primary = view.store.primary
+    upgrade = live_attempt(view.store)
+    if upgrade is not None and view.node in upgrade.awaited:
+        # The primary would wait for this node to stop, and this node for a primary to clone from.
+        return act(FailUpgrade(reason="it has no copy of the current data yet"))
     if not view.engine.is_disk_full and (reusing := plan_reuse(view)) is not None:
         return reusing
     if primary is None or primary.node == view.node:

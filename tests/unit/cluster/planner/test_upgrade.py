@@ -69,6 +69,14 @@ def test_stopped_replica_stays_down_until_the_attempt_is_void():
     assert action(replica(store=replace(during(), primary=None), engine=down)) is do.Seal
 
 
+@pytest.mark.parametrize("phase", ["requested", "stopped", "converted"])
+def test_replica_with_replaced_data_ends_an_attempt_that_would_wait_for_it(phase):
+    first = Epoch(3)
+    attempt = during(record(A, first), phase=phase, epoch=first, awaited=(B,))
+    down = seen(B, state=ServerState.STOPPED)
+    assert action(replica(store=replace(attempt, first_epoch=first), engine=down)) is do.FailUpgrade
+
+
 def test_held_replica_waits_while_the_other_reuses_its_files():
     first = Epoch(3)
     after = replace(
