@@ -8,8 +8,8 @@ import pytest
 from tests.integration.mariadb.conftest import STEADY, TIMING, A, B, C, Trio
 from tests.integration.mariadb.test_dump_loading import program
 
-from primacy.engines.api import Branch
-from primacy.engines.mariadb.accounts import Login
+from primacy.engines.api import Branch, ServerState
+from primacy.engines.mariadb.accounts import ADMIN, Login
 from primacy.engines.mariadb.config_file import NEVER_MS
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.installation import rejected_options
@@ -176,3 +176,21 @@ async def test_cascade_reattaches_in_every_log_format(trio: Trio, binlog_format)
         branch = Branch(epoch=Epoch(2), node=C, first_sequence=first)
         found = await trio[A].engine.save_diverged([branch])
         assert (found.count, found.own_count, found.is_reversible) == (1, 0, False)
+
+
+async def test_new_agent_repairs_an_account_that_was_changed_without_it(trio: Trio):
+    account = f"'{ADMIN}'@'localhost'"
+    async with trio:
+        await trio.up()
+        for statement in (
+            f"REVOKE ALL PRIVILEGES, GRANT OPTION FROM {account}",
+            f"ALTER USER {account} IDENTIFIED BY 'other'",
+            f"DROP USER {account}",
+        ):
+            for node in (trio[A], trio[B]):
+                await node.sql(f"SET STATEMENT sql_log_bin = 0 FOR {statement}")
+                pid = node.pid
+                node.restart_agent()
+                assert await node.engine.attach()
+                assert (await node.engine.observe()).state is ServerState.RUNNING
+                assert node.pid == pid

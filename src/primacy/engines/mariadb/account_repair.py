@@ -11,6 +11,7 @@ so that a dump or a script which drops and recreates them does not run into the 
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -30,7 +31,7 @@ from primacy.engines.mariadb.accounts import (
     write_secrets,
 )
 from primacy.engines.mariadb.connection import Connection, Row, Session, Target, is_mariadb, rows
-from primacy.engines.mariadb.errors import LOCKED, code_of, translated
+from primacy.engines.mariadb.errors import LOCKED, code_of, is_about_the_account, translated
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status, unless_missing
 from primacy.engines.mariadb.server import BLOCKED_COMMIT_S, LocalServer, maintenance_session
@@ -124,6 +125,14 @@ class AccountRepair:
             return False
         self._report(f"the server refused the agent ({reason})")
         return True
+
+    async def repair_if_refused(self, probe: Callable[[], Awaitable[object]]) -> None:
+        """Prepare a server that ran without this agent. An earlier release granted it less."""
+        try:
+            await probe()
+        except PrimacyError as error:
+            if is_about_the_account(error):
+                await self._repair()
 
     async def _check(self, status: Status) -> None:
         try:

@@ -133,8 +133,11 @@ class BinlogEngine(ReleasedNames, ABC):
         if is_found and self._lifecycle.is_step_due:
             await self.stop()  # The next start runs the upgrade step again.
             return False
-        if is_found and await self._answers():
-            self._needs_salvage = await self._receiver.has_unapplied_relay_log()
+        if is_found:
+            await self._upkeep.accounts.repair_if_refused(self._server.health)
+            with suppress(Rejected):  # A server that still refuses the agent counts as hung.
+                if await self._answers():
+                    self._needs_salvage = await self._receiver.has_unapplied_relay_log()
         return is_found
 
     # -- observation
