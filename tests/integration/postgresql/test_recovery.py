@@ -61,6 +61,18 @@ async def test_the_end_of_a_shutdown_checkpoint_is_where_pg_waldump_finds_it(clu
     assert await wal.end() == offered
 
 
+async def test_a_new_agent_does_not_count_the_part_of_a_record_as_received(cluster):
+    before = await cluster.end(A)
+    async with await psycopg.AsyncConnection.connect(**cluster.harness.login(A)) as client:
+        # Until the commit, the WAL writer flushes only the record's whole pages.
+        await client.execute("SELECT pg_logical_emit_message(true, 'x', repeat('x', 30000))")
+        await cluster.until(B, lambda seen: seen.received.sequence > before.sequence + 16384)
+        sealed = await cluster[B].seal(cluster.next_epoch())
+        await client.rollback()
+    assert await cluster.new_agent(B)
+    assert (await cluster.seen(B)).received == sealed.received
+
+
 async def test_a_jump_in_epochs_is_a_small_step_in_timelines(cluster):
     cluster.epoch += EPOCH_GAP
     await cluster.hand_over(A, B, C)

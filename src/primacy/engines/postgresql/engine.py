@@ -125,6 +125,7 @@ class PostgresEngine(ReleasedNames):
             async with asyncio.timeout(self._settings.health_s):
                 await self.server.configure(holds_commits=False)
                 await self.server.check_reload()
+                await self._standby.find_end_if_detached()
         return True
 
     async def observe(self) -> Observation:

@@ -103,6 +103,15 @@ class Standby:
                 is_cascaded=role.is_cascaded,
             )
 
+    async def find_end_if_detached(self) -> None:
+        """Find the position at which a previous agent detached the server.
+
+        The server's own figure can lie within a record that it has received only in part.
+        """
+        role = self._server.role
+        if role.upstream is None and not (role.is_primary or role.is_repairing):
+            await self.detach()
+
     async def detach(self) -> int:
         """Stop the WAL receiver, and return the end of the last complete record."""
         server = self._server
