@@ -465,3 +465,14 @@ def test_error_classes_survive_control_protocol(tmp_path: Path) -> None:
         assert type(caught.value) is Conflict
         assert "current role" in caught.value.hint
         assert not isinstance(caught.value, Unavailable)
+
+
+def test_heartbeat_ages_if_a_transaction_begins_before_the_first_one(tmp_path: Path) -> None:
+    with nodes(tmp_path) as (a, _, _):
+        a.lead(1, acks=0)
+        with closing(a.connect()) as writer:
+            writer.execute("BEGIN IMMEDIATE")
+            writer.execute(CREATE)
+            shown = a.shown()
+        assert (shown.heartbeat, shown.is_held) == (0, True)
+        assert shown.heartbeat_age_s >= shown.held_s > 0

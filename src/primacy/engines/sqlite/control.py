@@ -389,7 +389,7 @@ class Shown(msgspec.Struct, frozen=True, kw_only=True, tag="shown"):
     heartbeat: int = 0
     """The number of the newest heartbeat applied since the server started, or 0."""
     heartbeat_age_s: float = 0.0
-    """The time since that heartbeat was applied."""
+    """The time since that heartbeat was applied, or since the server started."""
     is_held: bool = False
     """A client's transaction has the writer, and no other client is waiting for it."""
     disk_stuck_s: float = 0.0

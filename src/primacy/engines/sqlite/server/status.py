@@ -75,7 +75,7 @@ class StatusReporter:
             connections=state.connection_count(),
             held_s=now_s - pipeline.held_since_s if pipeline and pipeline.is_held else 0.0,
             heartbeat=state.heartbeat,
-            heartbeat_age_s=now_s - state.heartbeat_at_s if state.heartbeat else 0.0,
+            heartbeat_age_s=now_s - state.heartbeat_at_s,
             is_held=pipeline is not None and pipeline.is_held and not pipeline.inbox.is_wanted,
             disk_stuck_s=self._stuck_s(now_s),
         )
