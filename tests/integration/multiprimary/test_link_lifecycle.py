@@ -276,6 +276,7 @@ def test_site_that_was_away_too_long_is_told_and_resurrects_nothing():
         wait_for(lambda: links(two, "reason"), {"site1": "expired"})
         wait_for(lambda: rows(one, VALUES), [("new",)])
         group.close()
+        group.members.clear()  # As in a new `primacy up`, which has opened no member yet.
         shutil.rmtree(two.directory)
         group.prepare(2, ClusterOptions())
         group.start()

@@ -111,7 +111,9 @@ def check_restores(cluster, ledger, early, tmp_path):
 
 def apply_settings(cluster, **settings):
     tree = tomlkit.parse(cluster.config_path.read_text())
-    tree.setdefault("postgresql", {})["settings"] = settings
+    old = tree["postgresql"]["settings"]
+    need_a_restart = {name: old[name] for name in ("shared_buffers", "dynamic_shared_memory_type")}
+    tree["postgresql"]["settings"] = need_a_restart | settings
     (copy := cluster.config_path.with_name("new.toml")).write_text(tomlkit.dumps(tree))
     return run(cluster, "config", "apply", copy)
 
