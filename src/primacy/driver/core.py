@@ -34,6 +34,7 @@ from primacy.driver.handshake import Connector
 from primacy.driver.scope import current_scope
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
+from primacy.sqlwire.keywords import is_repeatable_pragma
 from primacy.sqlwire.protocol import (
     ROLLED_BACK,
     SMALLER_PARTS,
@@ -307,6 +308,7 @@ class Core:
                 yield from self._drop()
                 if not is_first:
                     raise _transaction_lost(lost) from lost
+                is_safe = is_safe or all(is_repeatable_pragma(s.sql) for s in asked.statements)
                 if not (is_safe or isinstance(lost, NotSent)):
                     raise OutcomeUnknown(f"the answer was lost: {lost}", hint=READ_FIRST) from lost
                 if not isinstance(lost, NotSent):

@@ -20,6 +20,9 @@ READS = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 MAY_READ = READS | {"WITH", "PRAGMA"}
 """The statements that are tried on a read-only connection before they go to the writer."""
 
+PRAGMAS_WRITTEN = frozenset({"application_id", "user_version"})
+"""These are stored in the database header, so changes to them are logged."""
+
 _BLANKS = re.compile(rf"(?:{SQLITE.space}|;|{SQLITE.comment})*", re.DOTALL)
 _TOKENS = re.compile(
     rf"""{SQLITE.not_code} | (?P<open>\() | (?P<close>\))
@@ -55,6 +58,15 @@ def _leads_to_query(sql: str) -> bool:
 
 
 _is_query_with = lru_cache(maxsize=1_000)(_leads_to_query)
+
+
+def is_repeatable_pragma(sql: str) -> bool:
+    """Whether the statement is a pragma that cannot store a value in the database."""
+    if first_word(sql) != "PRAGMA":
+        return False
+    text = sql.lower()
+    has_argument = "=" in text or "(" in text
+    return not (has_argument and any(name in text for name in PRAGMAS_WRITTEN))
 
 
 def is_blank(sql: str) -> bool:

@@ -158,6 +158,24 @@ def test_idempotent_requests_are_retried(sql: str, key: str, level: str | None) 
     assert len({each.number for each in a.runs}) == 3
 
 
+@pytest.mark.parametrize(
+    ("sql", "is_repeated"),
+    [
+        ("PRAGMA foreign_key_list(t)", True),
+        ("pragma user_version", True),
+        ("PRAGMA foreign_keys = ON", True),
+        ("PRAGMA main.USER_VERSION /* next */ = 2", False),
+        ("PRAGMA application_id(7)", False),
+    ],
+)
+def test_pragma_is_repeated_unless_it_stores_a_value(sql, is_repeated) -> None:
+    a = Server("a", answers=[Gone])
+    session = (world := World(a)).session()
+    with nullcontext() if is_repeated else pytest.raises(OutcomeUnknown):
+        execute(world, session, sql)
+    assert len(a.runs) == (2 if is_repeated else 1)
+
+
 @pytest.mark.parametrize("behind", [None, 0, 1])
 def test_write_is_repeated_only_if_the_last_message_says_that_it_did_not_arrive(behind) -> None:
     def last_message(message: FromClient) -> list[FromServer]:

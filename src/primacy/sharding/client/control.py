@@ -9,7 +9,6 @@ from primacy.driver.exceptions import (
     TransactionStateError,
 )
 from primacy.driver.scripts import numbered_statements
-from primacy.engines.sqlite.storage.authorizer import PRAGMAS_WRITTEN
 from primacy.engines.sqlite.storage.pragmas import PER_CLIENT
 from primacy.sharding.client.executor import Executor
 from primacy.sharding.client.settings import command_of
@@ -22,6 +21,7 @@ from primacy.sharding.sessions import Result
 from primacy.sharding.sessions.results import Parameters
 from primacy.sharding.transactions.coordinator import Step
 from primacy.sqlwire.commands import pragma_of
+from primacy.sqlwire.keywords import PRAGMAS_WRITTEN
 from primacy.sqlwire.lexer import statements, tokens
 from primacy.sqlwire.protocol import DEFER
 

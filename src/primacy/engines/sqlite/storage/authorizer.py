@@ -15,6 +15,7 @@ from primacy.engines.sqlite.storage.pragmas import FLAGS, PER_CLIENT
 from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.errors import Rejected
 from primacy.sqlwire import receipts, shards
+from primacy.sqlwire.keywords import PRAGMAS_WRITTEN
 
 
 class Caller(Enum):
@@ -57,8 +58,6 @@ PRAGMAS_WITH_ARGUMENT = frozenset(
         "quick_check table_info table_list table_xinfo",
     )
 )
-PRAGMAS_WRITTEN = frozenset({"application_id", "user_version"})
-"""These are stored in the database header, so changes to them are logged."""
 
 MODULES = frozenset(
     re.findall(

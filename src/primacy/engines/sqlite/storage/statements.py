@@ -13,11 +13,11 @@ from itertools import pairwise, product
 
 import apsw
 
-from primacy.engines.sqlite.storage.authorizer import PRAGMAS_WRITTEN, Action
+from primacy.engines.sqlite.storage.authorizer import Action
 from primacy.engines.sqlite.storage.images import Params
 from primacy.engines.sqlite.storage.schema import OWN, SEQUENCE, Schema
 from primacy.errors import Rejected
-from primacy.sqlwire.keywords import SQLITE
+from primacy.sqlwire.keywords import PRAGMAS_WRITTEN, SQLITE
 
 
 class Form(Enum):
