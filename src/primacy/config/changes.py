@@ -113,19 +113,26 @@ def _is_node_change(key: str, before: Config, after: Config) -> bool:
     return not is_kept or field not in ("state_dir", "database")
 
 
+def _why_refused(key: str, before: Config, after: Config) -> str:
+    if _is_node_change(key, before, after):
+        return (
+            "cannot be changed this way on a running cluster. Start from the current file and use"
+            " `primacy node`"
+        )
+    if ".settings." in key or key in _SERVER_PATHS:
+        return ON_EACH_HOST
+    if key == "postgresql.initdb_options":
+        return (
+            "is used only when a cluster is created. For another locale or encoding, run CREATE"
+            " DATABASE with TEMPLATE template0 and load the data into that database"
+        )
+    return "cannot be changed on a running cluster. Stop it and edit the file on every host"
+
+
 def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> list[Problem]:
     """The changes that a running cluster cannot apply. `allow_nodes` is for `primacy node`."""
     found = [
-        Problem(
-            each.key,
-            each.after,
-            "cannot be changed this way on a running cluster. Start from the current file and use"
-            " `primacy node`"
-            if _is_node_change(each.key, before, after)
-            else ON_EACH_HOST
-            if ".settings." in each.key or each.key in _SERVER_PATHS
-            else "cannot be changed on a running cluster. Stop it and edit the file on every host",
-        )
+        Problem(each.key, each.after, _why_refused(each.key, before, after))
         for each in changes(before, after)
         if not (allow_nodes and _is_node_change(each.key, before, after))
         and not TAKEN_OVER.fullmatch(each.key)

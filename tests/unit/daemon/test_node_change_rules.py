@@ -87,6 +87,13 @@ def test_invalid_requests(action, nodes, reason):
         request(action, nodes)
 
 
+def test_changed_initdb_options_are_not_said_to_apply_after_a_restart():
+    text = TEXT.replace("sqlite", "postgresql")
+    changed = text + '[postgresql]\ninitdb_options = ["--locale=C"]\n'
+    (problem,) = refusals(config(text), config(changed))
+    assert "only when a cluster is created" in problem.rule
+
+
 def test_paxos_members_are_fixed():
     with pytest.raises(Rejected, match="fixed"):
         request("add", NEW, HEAD + 'consensus = "paxos"\n' + "".join(TABLES))

@@ -1,6 +1,9 @@
 """Preparations for the pages that take an existing application to production."""
 
+import re
+
 from tests import servers
+from tests.integration.manual.blocks import ROOT
 from tests.integration.manual.preparations.steps import (
     prepares,
     rows_of_file,
@@ -48,11 +51,14 @@ def postgresql_walkthrough(reader):
         $pg_ctl init -o '-U admin --no-sync'
         echo 'host all admin all trust' >>/tmp/old/pg_hba.conf
         $pg_ctl start -o '-h 10.0.0.9 -k /tmp'
-        createdb -h /tmp -U admin shop
+        createdb -h /tmp -U admin -T template0 -E UTF8 --locale-provider=icu --icu-locale=en-US shop
         psql -h /tmp -U admin shop -c "CREATE SCHEMA billing" -c "CREATE EXTENSION pgstattuple"
         psql -h /tmp -U admin shop -c "CREATE TABLE orders AS SELECT 'tea' AS item"
     """)
-    reader.run_through("primacy init")
+    assert "en-US" in reader.run_through(r"\l shop")
+    page = (ROOT / "docs/guides/postgresql-walkthrough.md").read_text()
+    (locale,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    reader.sh(f"tee -a primacy.toml bundles/*/primacy.toml <<'END'\n{locale}END")
     start_deployment(reader)
     primary = status(reader)["primary"]
     sockets = f"/var/lib/primacy/shop/{primary}/run/postgresql"
@@ -67,6 +73,11 @@ def postgresql_walkthrough(reader):
     loaded = reader.run_through("PGPASSWORD")
     assert "orders" in loaded
     assert "WARNING" not in loaded
+    assert "apple" in reader.sh("""primacy sql --user app -c "SELECT least('Zoe', 'apple')" """)
+    reader.sh(r"""
+        primacy sql --user app -c 'SELECT lo_create(7)' -c 'DROP OWNED BY app'
+        primacy sql --user app -c 'SELECT lo_create(7)' -c '\i shop.sql'
+    """)
     assert "the postgresql cluster shop" in reader.run_through("primacy restore")
     reader.finish()
     assert "tea" in reader.sh("primacy sql --user app -c 'TABLE orders'")
