@@ -6,6 +6,7 @@ stable and documented; message texts are not.
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 Value = str | int | float | bool | None
 
@@ -41,6 +42,11 @@ class Counted:
 
 def ignore(_event: Event) -> None:
     """Discard an event."""
+
+
+def log_time(wall_s: float) -> str:
+    """Return the time with which a log line begins, such as `2026-01-31T09:30:00.250Z`."""
+    return datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
 
 
 def _shown(value: Value) -> str:

@@ -5,7 +5,6 @@ import os
 import queue
 import threading
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
@@ -14,7 +13,7 @@ from primacy.clock import Clock
 from primacy.model import NodeId
 from primacy.runtime.priority import share_priority
 from primacy.runtime.stderr import STDERR, print_error
-from primacy.telemetry import Event, Sink
+from primacy.telemetry import Event, Sink, log_time
 
 LOG_NAME = "agent.log"
 OLDER_LOG_NAME = "agent.log.1"
@@ -33,7 +32,7 @@ def event_sink(clock: Clock, node: NodeId, *, is_json: bool, state_dir: Path | N
 
     def write(event: Event) -> None:
         wall_s = clock.wall_s()
-        time = datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
+        time = log_time(wall_s)
         line = f"{time} {node} {event}"
         if file is not None:
             file.append(line)

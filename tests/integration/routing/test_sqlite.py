@@ -2,6 +2,7 @@
 and the test plays the agents."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -198,6 +199,7 @@ async def test_server_sees_client_address(tmp_path: Path) -> None:
         writer.close()
         log = given.trio[A].settings.layout.guard / "server.out"
         assert f"client={own[0]}:{own[1]}" in log.read_text()
+        assert re.search(r"^[\d-]{10}T[\d:.]{12}Z sql-serving ", log.read_text(), re.MULTILINE)
 
 
 async def test_a_counter_ends_at_the_number_of_calls_across_a_failover(tmp_path: Path) -> None:

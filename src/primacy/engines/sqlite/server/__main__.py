@@ -17,7 +17,7 @@ from primacy.engines.sqlite.server.process import SqliteServer
 from primacy.engines.sqlite.server.spec import Spec, read_spec
 from primacy.errors import Corrupt, PrimacyError, Rejected
 from primacy.runtime import loops
-from primacy.telemetry import Event
+from primacy.telemetry import Event, log_time
 
 EXIT_FAILED = 1
 EXIT_REJECTED = 2
@@ -65,7 +65,7 @@ async def serve(spec: Spec) -> str:
 def _to_stderr(event: Event) -> None:
     """Log an event. A write error, as on a full disk, loses only the event."""
     with suppress(OSError):
-        sys.stderr.write(f"{event}\n")
+        sys.stderr.write(f"{log_time(SystemClock().wall_s())} {event}\n")
         sys.stderr.flush()
 
 
