@@ -132,6 +132,7 @@ def test_files_on_this_host_are_shown_while_the_agent_is_down(config, monkeypatc
     assert exit_code_of(["logs", "a", "--lines", "1"]) == 0
     assert capfd.readouterr().out == "red \\x1b[31m\n"
     assert exit_code_of(["logs", "z"]) == 2
+    assert "there is no node 'z'" in capfd.readouterr().err
 
 
 def test_following_waits_for_a_node_that_restarts(monkeypatch, capfd):

@@ -96,8 +96,9 @@ def following(read: LogReader, query: LogsQuery) -> Iterator[LogsAnswer]:
 
 def _reader(config: Config, node: str | None, token_file: Path | None) -> LogReader:
     """Ask the node's agent. If it is down, read the files, provided that they are on this host."""
-    if node is None:
-        raise Rejected("no node is given", hint=f"Name one of {', '.join(config.members)}.")
+    if node is None or node not in config.nodes:
+        mistake = "no node is given" if node is None else f"there is no node {node!r}"
+        raise Rejected(mistake, hint=f"Name one of {', '.join(config.members)}.")
     client = _client(config, node, token_file) if config.api.enabled else None
 
     def read(query: LogsQuery) -> LogsAnswer:

@@ -66,8 +66,9 @@ def database_archive(
                 if archives and not holders:
                     raise Rejected(
                         f"{url} holds the archives {', '.join(archives)}, but no restore point",
-                        hint="Run `primacy backup create` on the cluster that holds the shard map,"
-                        f" or name a single archive, such as {below(url, archives[0])}.",
+                        hint=f"Name a single archive, such as {below(url, archives[0])}. If these"
+                        " are shards, run `primacy backup create` on the cluster that holds the"
+                        " shard map.",
                     )
         except NotFound:
             return None
