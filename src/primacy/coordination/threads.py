@@ -5,6 +5,7 @@ would see it as their running loop, and any of them could keep it from renewing 
 """
 
 import math
+import platform
 import sys
 import threading
 import time
@@ -31,6 +32,10 @@ def start_thread(work: Callable[[], None], name: str) -> None:
     if gevent is None:
         threading.Thread(target=work, name=name, daemon=True).start()
         return
+    if gevent.get_hub().loop.default:
+        # Azure's library calls this on import. The first call runs a program, which gevent
+        # permits only in the main thread, and later calls return the saved answer.
+        platform.processor()
 
     def run() -> None:
         try:
