@@ -52,6 +52,15 @@ def pytest_collection_finish():
     gc.enable()
 
 
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_protocol(item):
+    """Collect the sockets that a test may leak while its filter applies, not in a later test."""
+    result = yield
+    if any("ResourceWarning" in mark.args[0] for mark in item.iter_markers("filterwarnings")):
+        gc.collect()
+    return result
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem):
     """Run the test in the `asyncio.Runner` among its fixtures, or else in a new event loop."""
