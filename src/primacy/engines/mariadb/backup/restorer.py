@@ -12,6 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
 
+import pymysql
+
 from primacy.engines.archiving import (
     BaseInfo,
     Chunk,
@@ -45,7 +47,7 @@ from primacy.engines.process import program_path
 from primacy.engines.programs import Owner, Sandbox, run_blocking
 from primacy.engines.seed import Report
 from primacy.engines.unpacking import BaseReader
-from primacy.errors import Corrupt, PrimacyError, Rejected, Unavailable
+from primacy.errors import Corrupt, Rejected, Unavailable
 from primacy.model import Position
 from primacy.replication.upgrade import series_of
 from primacy.runtime.files import sync_tree
@@ -172,7 +174,7 @@ class MariaDbRestorer:
                 if data.startswith(prefix.encode()):
                     split = int(str(row["gtrid_length"]))
                     xid = f"X'{data[:split].hex()}', X'{data[split:].hex()}', {row['formatID']}"
-                    with suppress(PrimacyError):  # One without changes reports its rollback.
+                    with suppress(pymysql.MySQLError):  # One without changes reports its rollback.
                         rows(sql, f"XA ROLLBACK {xid}")
             warnings = _prepared_warnings(sql)
         remove_history(output)

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+import pymysql
+
 from primacy.engines.lending import lent
 from primacy.engines.mariadb import variables
 from primacy.engines.mariadb.accounts import Login
@@ -24,7 +26,6 @@ from primacy.engines.mariadb.settings import Programs
 from primacy.engines.mariadb.upgrade_step import upgrade_tables
 from primacy.engines.process import program_path
 from primacy.engines.programs import BlockingProgram, Owner, Sandbox, run_blocking, start_blocking
-from primacy.errors import PrimacyError
 
 POLL_S = 0.1
 ACCOUNT = "primacy_restore"
@@ -131,7 +132,7 @@ class ScratchServer:
             return {name: text for name, text in recorded.items() if actual.get(name, text) != text}
 
         for name, text in differences().items():
-            with suppress(PrimacyError):
+            with suppress(pymysql.MySQLError):
                 rows(sql, f"SET GLOBAL {name} = %s", int(text) if text.isdecimal() else text)
         return differences()
 
