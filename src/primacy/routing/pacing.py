@@ -7,6 +7,7 @@ as the server keeps answering.
 
 import asyncio
 import math
+from contextlib import ExitStack
 
 UNANSWERED_MAX = 64
 """Connections to one server that wait for its first byte or, on MySQL, for their login."""
@@ -19,7 +20,20 @@ class Pacer:
 
     def __init__(self) -> None:
         self.turns = asyncio.Semaphore(UNANSWERED_MAX)
+        self._own_turns = asyncio.Semaphore(UNANSWERED_MAX)
         self._answered_at_s = -math.inf
+
+    async def take_turn(self, *, is_forwarded: bool) -> ExitStack:
+        """Wait for a turn, which lasts until the result is closed.
+
+        This router's own clients join the queue in the same small numbers as another router's.
+        Otherwise that router would get no answer until all of them were served, and give up.
+        """
+        with ExitStack() as turn:
+            for queue in (self.turns,) if is_forwarded else (self._own_turns, self.turns):
+                await queue.acquire()
+                turn.callback(queue.release)
+            return turn.pop_all()
 
     def note_answer(self) -> None:
         self._answered_at_s = asyncio.get_running_loop().time()

@@ -393,7 +393,7 @@ class Session(BaseSession[ClientSide]):
 
     async def _connect_in_turn(self, server: ServerSide, found: Destination, pacer: Pacer) -> None:
         """A connection that stays unanswered, perhaps by its client's fault, gives up its turn."""
-        async with pacer.turns:
+        with await pacer.take_turn(is_forwarded=self._arrival.forwarded is not None):
             await self._connect(server, found)
             if server.is_open:
                 with suppress(TimeoutError):

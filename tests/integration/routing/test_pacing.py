@@ -28,6 +28,19 @@ async def test_a_silent_database_gets_only_a_few_of_the_waiting_clients(world, m
         assert {await each.line() for each in clients} == {b"i am a\n"}
 
 
+async def test_forwarded_client_does_not_wait_for_all_of_the_routers_own(monkeypatch):
+    monkeypatch.setattr(pacing, "UNANSWERED_MAX", 2)
+    pacer, served = pacing.Pacer(), []
+
+    async def client(is_forwarded):
+        with await pacer.take_turn(is_forwarded=is_forwarded):
+            served.append(is_forwarded)
+            await asyncio.sleep(0)
+
+    await asyncio.gather(*map(client, [False] * 20 + [True]))
+    assert served.index(True) == 2
+
+
 async def test_a_deadline_moves_only_while_the_server_answers_and_not_for_ever():
     pacer, now_s = pacing.Pacer(), asyncio.get_running_loop().time()
     assert pacer.extended(now_s - 5, 10) == now_s - 5

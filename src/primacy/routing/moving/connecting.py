@@ -49,14 +49,21 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
         if not await wait_until(has_caught_up, clock, within_s=CATCH_UP_S, every_s=POLL_S):
             raise ConnectionAbortedError("it is behind what the session has already read")
 
-    async def _call_in_turn(self, server: Link, found: Destination, deadline_s: float) -> None:
-        """Wait for the server's first byte, with the limits of a connection that passes through."""
+    @asynccontextmanager
+    async def _called_in_turn(
+        self, server: Link, found: Destination, deadline_s: float, *, is_new: bool
+    ) -> AsyncIterator[None]:
+        """Wait for the server's first byte, with the limits of a connection that passes through.
+
+        The caller logs in within the block. A server that speaks first has done no work for the
+        login yet, so a new client keeps its turn meanwhile, unless it is slow.
+        """
         loop = asyncio.get_running_loop()
         pacer = self._context.pacers[found.node]
         usual_s, timeout_s = loop.time() + ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S
         if found.epoch is not None:
             usual_s, timeout_s = max(usual_s, deadline_s), max(timeout_s, self._context.hold_s)
-        async with pacer.turns:
+        with await pacer.take_turn(is_forwarded=self._arrival.forwarded is not None) as turn:
             if self._cut or self._is_leaving or not self._client.is_open:
                 raise ConnectionAbortedError("it is no longer the place to connect to")
             async with asyncio.timeout_at(pacer.extended(usual_s, timeout_s)):
@@ -66,7 +73,12 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
                 await self._call(server)
                 while not server.buffer:
                     await server.wait()
-        pacer.note_answer()
+            pacer.note_answer()
+            if not is_new or self._context.session_type.client_speaks_first:
+                turn.close()
+            else:
+                turn.callback(loop.call_later(ANSWER_TIMEOUT_S, turn.close).cancel)
+            yield
 
     async def _open(self, server: Link, found: Destination, purpose: Purpose) -> None:
         await self._connect(server, found)

@@ -481,9 +481,10 @@ class MovableSession(ConnectingSession):
         if self._is_started and self._client.buffer and found.epoch and self._is_switching():
             self._admitted_at = self._saved.position
         try:
-            await self._call_in_turn(server, found, deadline_s)
-            self._epoch = self._epoch if self._is_started else self._context.view().recorded_epoch
-            await self._log_in(found)
+            async with self._called_in_turn(server, found, deadline_s, is_new=not self._is_started):
+                if not self._is_started:
+                    self._epoch = self._context.view().recorded_epoch
+                await self._log_in(found)
             if self._left is not None:
                 await self._complete_move(server, self._left, found)
         except (OSError, Corrupt) as error:
