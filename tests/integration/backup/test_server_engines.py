@@ -259,8 +259,13 @@ def test_log_is_held_across_restarts_and_damage_stops_a_restore(engine, tmp_path
         cluster.start(cluster.stop())
         admin(cluster, *rotate * 3)
         source.hold_log(info.position)
-        last, data = eventually(lambda: read_log(source, info.position))
-        assert b"original" in data
+        chunks, after, data = [], info.position, b""
+        end = eventually(source.acknowledged)
+        while b"original" not in data:  # The padding of a WAL segment can fill the first chunk.
+            last, data = read_log(source, after)
+            assert after.sequence < min(last.sequence, end.sequence), "the log lacks the row"
+            chunks.append(Chunk(after, last, io.BytesIO(data.replace(b"original", b"modified"))))
+            after = last
 
         def release_and_read():
             source.hold_log(source.acknowledged())
@@ -269,9 +274,8 @@ def test_log_is_held_across_restarts_and_damage_stops_a_restore(engine, tmp_path
 
         with pytest.raises(LogPurged):
             eventually(release_and_read)
-    chunk = Chunk(info.position, last, io.BytesIO(data.replace(b"original", b"modified")))
     restorer = backup_adapter(engine).restorer(None)
     reader = BaseReader(lambda _: iter([[base.getvalue()]]), base.tell(), Mark(), Mock())
     restorer.unpack(info, reader, tmp_path / "restored")
     with pytest.raises(Corrupt, match=r"did not reach|replay stopped"):
-        restorer.replay(info, iter([chunk]), Target(), tmp_path / "restored", print)
+        restorer.replay(info, iter(chunks), Target(), tmp_path / "restored", print)
