@@ -32,7 +32,8 @@ def test_setting_that_the_server_refuses_is_reported(data):
 
 def test_prepared_transaction_without_changes_is_rolled_back(data, monkeypatch):
     restorer = MariaDbRestorer(Programs())
-    with restorer._server(data) as server:
+    scratch = ScratchServer(programs=Programs(), options=(), values={}, configured=None)
+    with scratch.running(data) as server:
         with closing(server.connect()) as client:
             for step in ("START", "END", "PREPARE"):
                 rows(client, f"XA {step} 'own-1'")
