@@ -250,7 +250,11 @@ def test_upgrade_under_load_loses_no_write(engine, release, machine, monkeypatch
         with ledger.writing():
             switch_to_session_mode(machine, url)
 
-    until(lambda: not machine.run("status", code=None)["problems"], "the former primary's return")
+    try:
+        until(lambda: not machine.run("status", code=None)["problems"], "a healthy cluster")
+    except AssertionError as error:
+        error.add_note(str(machine.run("status", code=None)["problems"]))
+        raise
     machine.run("down")
     output = machine.home / "output"
     assert not machine.run("restore", archive, "--backup", base, "--output", output)["warnings"]
