@@ -124,22 +124,28 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
         port = _Port(self.tls, self.requires_tls, admit, factory, events, tls_required, keeps_nodes)
         return lambda: _Handshake(port)
 
-    async def connect(self, address: Address, protocol: P) -> P:
-        """Connect `protocol` to a node. Raises `OSError`; the caller sets the timeout."""
-        return await connect(address, protocol, self.client_tls)
+    async def connect(self, address: Address, protocol: P, *, tcp_s: float | None = None) -> P:
+        """Connect `protocol` to a node. Raises `OSError`; the caller sets the overall timeout."""
+        return await connect(address, protocol, self.client_tls, tcp_s=tcp_s)
 
 
 PLAIN = Network()
 
 
-async def connect(address: Address, protocol: P, tls: Tls | None = None) -> P:
-    """Connect `protocol` to `address`, over TLS if credentials are given."""
-    loop = asyncio.get_running_loop()
-    if tls is None:
-        await loop.create_connection(lambda: protocol, address.host, address.port)
-    else:
-        session = TlsSession(tls, is_server=False)
-        raw, _ = await loop.create_connection(asyncio.Protocol, address.host, address.port)
+async def connect(
+    address: Address, protocol: P, tls: Tls | None = None, *, tcp_s: float | None = None
+) -> P:
+    """Connect `protocol` to `address`, over TLS if credentials are given.
+
+    `tcp_s` limits the wait for the other host's kernel. It does not limit the TLS handshake, which
+    also waits for the server's process.
+    """
+    session = None if tls is None else TlsSession(tls, is_server=False)
+    first = protocol if session is None else asyncio.Protocol()
+    async with asyncio.timeout(tcp_s):
+        loop = asyncio.get_running_loop()
+        raw, _ = await loop.create_connection(lambda: first, address.host, address.port)
+    if session is not None:
         await start_tls(raw, session, protocol)
     return protocol
 

@@ -7,7 +7,8 @@ as the server keeps answering.
 
 import asyncio
 import math
-from contextlib import ExitStack
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 
 UNANSWERED_MAX = 64
 """Connections to one server that wait for its first byte or, on MySQL, for their login."""
@@ -41,3 +42,22 @@ class Pacer:
     def extended(self, deadline_s: float, timeout_s: float) -> float:
         """Postpone a deadline until the server has answered nobody for `timeout_s`."""
         return max(deadline_s, min(self._answered_at_s + timeout_s, deadline_s + EXTENSION_MAX_S))
+
+    @asynccontextmanager
+    async def timeout(self, deadline_s: float, timeout_s: float) -> AsyncIterator[asyncio.Timeout]:
+        """Raise `TimeoutError` in the block at the deadline, which later answers postpone."""
+        loop = asyncio.get_running_loop()
+
+        def check() -> None:
+            nonlocal timer
+            if (until_s := self.extended(deadline_s, timeout_s)) > loop.time():
+                timer = loop.call_at(until_s, check)
+            elif not limit.expired():
+                limit.reschedule(until_s)
+
+        async with asyncio.timeout(None) as limit:
+            timer = loop.call_at(self.extended(deadline_s, timeout_s), check)
+            try:
+                yield limit
+            finally:
+                timer.cancel()

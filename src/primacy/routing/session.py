@@ -42,6 +42,10 @@ from primacy.routing.view import RouterView
 from primacy.telemetry import Event, Sink
 
 CONNECT_TIMEOUT_S = 2.0
+"""The time allowed for the TCP connection. A TLS handshake counts as waiting for the answer.
+
+A handshake that is given up stays in a busy router's listen queue, where it delays every later one.
+"""
 ANSWER_TIMEOUT_S = 3.0
 """The time allowed to connect and receive the first byte, even if `hold_s` is shorter.
 
@@ -209,8 +213,7 @@ class BaseSession(ABC, Generic[ClientT]):
         self._last_problem = f"{found.node} closed the connection before it answered"
         network = self._context.network if isinstance(found, ToPeer) else PLAIN
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await network.connect(address, server)
+            await network.connect(address, server, tcp_s=CONNECT_TIMEOUT_S)
         except TimeoutError:
             self._last_problem = f"{found.node} ({address}) does not accept connections"
         except OSError as error:

@@ -49,6 +49,16 @@ async def test_a_deadline_moves_only_while_the_server_answers_and_not_for_ever()
     assert pacer.extended(now_s - 500, 10) == now_s - 500 + pacing.EXTENSION_MAX_S
 
 
+async def test_answers_postpone_a_timeout_that_is_already_running():
+    pacer, loop = pacing.Pacer(), asyncio.get_running_loop()
+    began_s = loop.time()
+    loop.call_soon(pacer.note_answer)
+    with pytest.raises(TimeoutError):
+        async with pacer.timeout(began_s + 0.05, 0.3):
+            await asyncio.Event().wait()
+    assert loop.time() >= began_s + 0.3
+
+
 @pytest.mark.parametrize(
     ("reply", "continues"),
     [

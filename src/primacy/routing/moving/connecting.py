@@ -26,6 +26,8 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
         self._can_move = True
         self._is_leaving = False
         """Its server is being drained."""
+        self._opening: asyncio.Timeout | None = None
+        """The limit of a connection that is not open yet, and so cannot be aborted."""
 
     def _question(self) -> Question:
         """Keep the reads of one client address on one replica, where it can cancel them."""
@@ -66,9 +68,12 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
         with await pacer.take_turn(is_forwarded=self._arrival.forwarded is not None) as turn:
             if self._cut or self._is_leaving or not self._client.is_open:
                 raise ConnectionAbortedError("it is no longer the place to connect to")
-            async with asyncio.timeout_at(pacer.extended(usual_s, timeout_s)):
+            async with pacer.timeout(usual_s, timeout_s) as self._opening:
                 purpose = Purpose.MOVABLE if self._can_move else Purpose.CLIENT
-                await self._open(server, found, purpose)
+                try:
+                    await self._open(server, found, purpose)
+                finally:
+                    self._opening = None
                 self.review()
                 await self._call(server)
                 while not server.buffer:
@@ -79,6 +84,12 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
             else:
                 turn.callback(loop.call_later(ANSWER_TIMEOUT_S, turn.close).cancel)
             yield
+
+    def _abort(self, server: Link) -> None:
+        """End the connection to the server, or the attempt to open it."""
+        server.abort()
+        if self._opening is not None and not self._opening.expired():
+            self._opening.reschedule(0)
 
     async def _open(self, server: Link, found: Destination, purpose: Purpose) -> None:
         await self._connect(server, found)

@@ -119,7 +119,7 @@ class MovableSession(ConnectingSession):
         if self._cut or self._is_leaving or self._has_lost_writes():
             self._client.receiver = None
         if self._cut or (self._is_leaving and not self._needs_this_server):
-            server.abort()
+            self._abort(server)
 
     def is_due(self) -> bool:
         if self._server is None:
