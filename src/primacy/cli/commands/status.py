@@ -147,10 +147,10 @@ def headline(answer: ClusterAnswer) -> list[str]:
         f" {answering} of {len(store.members)} members answer"
     )
     if proof := answer.backup_proof:
-        lines.append(f"last proven restore: {when(proof.finished_s)}, {proof.outcome}")
+        lines.append(f"last proven restore: {when(proof.finished_s)} UTC, {proof.outcome}")
     if last is not None:
         lost = f"; {last.lost_count} transactions lost" if last.lost_count else ""
-        lines.append(f"last change: {when(last.at_s)} {last.kind} to {last.node}{lost}")
+        lines.append(f"last change: {when(last.at_s)} UTC, {last.kind} to {last.node}{lost}")
         if last.cause:
             lines.append(f"cause: {last.cause}")
     lines += [*versions(answer), *comparison(answer), *map(describe, answer.objectives)]
@@ -165,7 +165,7 @@ def comparison(answer: ClusterAnswer) -> list[str]:
         return ["last compared: never"] if has_copies and answer.store.has_majority else []
     nodes: dict[str, list[str]] = {}
     for node, result in summary.nodes.items():
-        time = f"at {when(result.compared_at_s)}" if result.compared_at_s else "not yet"
+        time = f"at {when(result.compared_at_s)} UTC" if result.compared_at_s else "not yet"
         time += "" if result.result in ("equal", "incomplete") else f" ({result.result})"
         nodes.setdefault(time, []).append(node)
     listed = "; ".join(f"{', '.join(names)} {time}" for time, names in nodes.items())
