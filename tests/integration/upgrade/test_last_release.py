@@ -46,6 +46,7 @@ class Machine:
     def __init__(self, home):
         self.home = home
         self.config_path = home / ".primacy/primacy.toml"
+        self.crashed = set()
 
     def upgrade(self):
         """Replace the files under the running processes, as pip does."""
@@ -88,11 +89,24 @@ class Machine:
     def healthy_primary(self):
         def primary():
             status = self.run("status", code=None)
+            self.dismiss_unacknowledged(status)
             return not status["problems"] and status["primary"]
 
-        return until(primary, "a healthy cluster", within_s=WITHIN_S)
+        try:
+            return until(primary, "a healthy cluster", within_s=WITHIN_S)
+        except AssertionError as error:
+            error.add_note(str(self.run("status", code=None)["problems"]))
+            raise
+
+    def dismiss_unacknowledged(self, status):
+        """A primary that crashes during a commit saves it, which `status` reports as a problem."""
+        remedy = r"Reapply what you need, then run `primacy diverged dismiss ((\w)-\S+)`"
+        for ident, node in re.findall(remedy, str(status["findings"])):
+            assert node in self.crashed
+            self.run("diverged", "dismiss", ident)
 
     def crash(self, node):
+        self.crashed.add(node)
         state_dir = load(self.config_path).state_dir(node)
         path = self.config_path
         run_blocking(kill_all(lambda: node_processes(state_dir, node, path), SystemClock()))
@@ -250,11 +264,7 @@ def test_upgrade_under_load_loses_no_write(engine, release, machine, monkeypatch
         with ledger.writing():
             switch_to_session_mode(machine, url)
 
-    try:
-        until(lambda: not machine.run("status", code=None)["problems"], "a healthy cluster")
-    except AssertionError as error:
-        error.add_note(str(machine.run("status", code=None)["problems"]))
-        raise
+    machine.healthy_primary()
     machine.run("down")
     output = machine.home / "output"
     assert not machine.run("restore", archive, "--backup", base, "--output", output)["warnings"]
