@@ -77,6 +77,8 @@ SCENARIOS = [  # The area, the initials of the engines, and the function that wr
     * 2,
     ("policies", "p", stored_code.policy),
 ]
+FIRST_SEEDS = 8
+"""On MariaDB and MySQL, the first trigger is one that must be refused, so a second one follows."""
 ACCEPTED_MIN = 0.6
 ACCEPTED_IN_EACH_AREA_MIN = 0.3
 """Shares of the statements that run on both databases with the same effect."""
@@ -182,13 +184,13 @@ def assert_mostly_accepted(outcomes):
 
 
 def test_one_scenario_of_each_area(comparison):
-    assert_mostly_accepted(check(comparison, range(7)))
+    assert_mostly_accepted(check(comparison, range(FIRST_SEEDS)))
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(0, 400, 100))
 def test_many_scenarios(comparison, first):
-    seeds = range(max(first, 7), first + 100)
+    seeds = range(max(first, FIRST_SEEDS), first + 100)
     if chosen := os.environ.get("SCENARIOS"):
         check(comparison, [each for each in map(int, chosen.split(",")) if each in seeds])
     else:
