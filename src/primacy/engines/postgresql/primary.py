@@ -33,6 +33,13 @@ _WRITERS = (
     " '^(client backend|autovacuum worker|walsender|logical replication .*worker)$')"
 )
 """An extension's idle worker is left alone, because it might not be started again."""
+_TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58")
+"""SQLSTATEs of lost connections, conflicts, lack of resources, locks, timeouts and I/O errors."""
+
+
+def _is_transient(error: psycopg.Error) -> bool:
+    """Whether the statement may succeed later, without a change to the objects that it uses."""
+    return error.sqlstate is None or error.sqlstate.startswith(_TRANSIENT_STATES)
 
 
 class Primary:
@@ -173,10 +180,8 @@ class Primary:
             except Unavailable as error:
                 if not has_table or self._is_closing:
                     raise
-                cause = error.__cause__  # Locks, timeouts and lost connections are operational.
-                if isinstance(cause, psycopg.Error) and not isinstance(
-                    cause, psycopg.OperationalError
-                ):
+                cause = error.__cause__
+                if isinstance(cause, psycopg.Error) and not _is_transient(cause):
                     self._server.heartbeat_error = cause.diag.message_primary or error.what
                 self._server.has_heartbeat_table = False  # Until upkeep has looked at it.
                 lsn = await self._beat(level, has_table=False)
