@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import time
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 
 import psycopg
 import tomlkit
@@ -14,8 +15,16 @@ actions = Actions()
 
 
 def on_every_node(admin, *statements):
+    """A former primary is stopped again for its rewind, which ends the sessions that it has."""
+
+    def has_run(node):
+        with suppress(psycopg.errors.AdminShutdown):
+            admin.sql(*statements, node=node)
+            return True
+        return False
+
     for node in admin.cluster.nodes:
-        admin.sql(*statements, node=node)
+        assert becomes_true(partial(has_run, node))
 
 
 # ---- dumps and restores

@@ -65,6 +65,10 @@ class Pair:
         if (change := self.writer.change()) is not None:
             self._entries.append(Entry(change.kind, change.payload, change.schema_hash, 0))
 
+    def abandon_group(self) -> None:
+        self.writer.rollback()
+        self._entries.clear()
+
     def end_group(self, *, is_applied: bool = True) -> None:
         data, self.point = record.encode(
             self._entries, after=self.point, epoch=EPOCH, source=SOURCE

@@ -17,6 +17,7 @@ import apsw
 from tests.unit.engines.sqlite.storage.pair import Pair
 
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
+from primacy.engines.sqlite.storage.failures import GroupLost
 from primacy.engines.sqlite.storage.images import Images, Value
 from primacy.errors import Rejected
 
@@ -207,13 +208,21 @@ class RandomClients:
 
     def group(self) -> None:
         self.pair.begin()
-        for _ in range(self._rng.randrange(1, GROUP_MAX)):
-            if self._rng.random() < 0.6:
-                self._one_shot()
-            else:
-                self._transaction()
-            self.pair.note_change()
-        self.pair.end_group()
+        try:
+            for _ in range(self._rng.randrange(1, GROUP_MAX)):
+                if self._rng.random() < 0.6:
+                    self._one_shot()
+                else:
+                    self._transaction()
+                self.pair.note_change()
+        except GroupLost as error:
+            # SQLite reports an exhausted AUTOINCREMENT as a full disk, and undoes the whole group.
+            if not isinstance(error.__cause__, apsw.FullError):
+                raise
+            self.pair.abandon_group()
+            self.outcomes["group lost"] += 1
+        else:
+            self.pair.end_group()
 
     def _tried(self, sql: str, params: tuple[Value, ...], *, is_alone: bool) -> None:
         writer = self.pair.writer
