@@ -125,6 +125,8 @@ ONLY = {
     ),
 }
 RESET_BY_AGENT = ("sync_", "innodb_flush", "rpl_", "gtid_", "binlog_", "server_id", "super_")
+FORMAT_IS_IN_USE = 3747
+"""MySQL refuses to change `binlog_format` on a replica whose applier is running."""
 
 
 def on_primary(statements):
@@ -143,7 +145,11 @@ def with_variables(variables):
                 for name, value in variables.items():
                     cursor.execute(f"SELECT @@global.{name}")
                     before[name] = cursor.fetchone()[0]
-                    cursor.execute(f"SET GLOBAL {name} = %s", (value,))
+                    try:
+                        cursor.execute(f"SET GLOBAL {name} = %s", (value,))
+                    except pymysql.OperationalError as error:
+                        if error.args[0] != FORMAT_IS_IN_USE:
+                            raise
         yield
         for node in admin.cluster.nodes:
             with admin.session(node) as cursor:

@@ -190,6 +190,7 @@ class Audit:
                 "its applier was stopped by hand. It still receives the log, which a failover"
                 " would have to apply first",
                 f"Run `START REPLICA SQL_THREAD` on {node}.",
+                is_problem=True,
             )
 
     def _of_connections(self) -> Iterator[Finding]:
