@@ -3,11 +3,13 @@
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
 
 import pytest
 from tests.integration.verification.databases import (
     PLANTED,
     cli,
+    connect,
     engine_of,
     plant_differences,
     remove_table_file,
@@ -17,6 +19,10 @@ from tests.integration.verification.databases import (
     writing,
 )
 from tests.polling import until
+
+from primacy.daemon.verify.mysql import reader_for
+from primacy.errors import Unavailable
+from primacy.verification.model import Range, TableName
 
 pytestmark = pytest.mark.integration
 
@@ -135,6 +141,25 @@ def test_two_nodes_that_differ_are_both_reported_and_both_kept():
         assert "the definitions" in text
         assert "with no majority" in text
         assert set(results(verify(cluster)[1]).values()) == {"disputed"}
+
+
+@pytest.mark.servers
+@pytest.mark.soak
+@pytest.mark.parametrize("server", ["mariadb", "mysql", "mysql-newest"])
+def test_a_range_is_not_pinned_while_a_writer_holds_one_of_its_rows(server):
+    whole = Range(TableName("", "app", "queue"))
+    with (
+        started(server, nodes=1) as cluster,
+        closing(reader_for(cluster.config, cluster.primary)) as reader,
+        closing(connect(cluster)) as writer,
+    ):
+        writer.begin()
+        writer.query("INSERT INTO queue VALUES (3)")
+        with pytest.raises(Unavailable, match="Lock wait timeout"), reader.pin(whole, ()):
+            pass
+        writer.commit()
+        with reader.pin(whole, ()):
+            assert reader.digest(whole).rows == 1
 
 
 @pytest.mark.soak

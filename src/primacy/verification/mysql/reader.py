@@ -209,7 +209,8 @@ class MySqlReader:
             holder.rows(f"LOCK TABLES {layout.table} READ")
             return
         mode = "LOCK IN SHARE MODE" if holder.is_mariadb else "FOR SHARE"
-        locking = f"SELECT COUNT(*) {layout.source(within)} {mode}"
+        # With NOWAIT, MySQL's COUNT(*) of a whole table stops at a locked row without an error.
+        locking = f"SELECT SUM(1) {layout.source(within)} {mode}"
         for _ in attempts(NO_WAIT_FOR_S):  # A session that does not wait causes no deadlock.
             with suppress(Unavailable):
                 holder.rows(f"{locking} NOWAIT")
