@@ -47,6 +47,7 @@ class Pacer:
     async def timeout(self, deadline_s: float, timeout_s: float) -> AsyncIterator[asyncio.Timeout]:
         """Raise `TimeoutError` in the block at the deadline, which later answers postpone."""
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer
