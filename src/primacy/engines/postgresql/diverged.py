@@ -192,6 +192,15 @@ async def _run_pg_rewind(server: Server, primary: NodeId, login: Mapping[str, st
         conditions.pop("rewind", None)
 
 
+async def _shut_down(server: Server) -> None:
+    """Stop the server. If that is cancelled, kill it, so that a retry does not find it exiting."""
+    try:
+        await server.stop()
+    except asyncio.CancelledError:
+        await server.kill()
+        raise
+
+
 async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch) -> None:
     """Rewind a running standby to the primary's history, and leave it running and detached."""
     seals = server.seals
@@ -202,7 +211,7 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
     # With no restartpoint left to make, the shutdown records the true end of replay, which is as
     # far as pg_rewind looks for changed blocks.
     if server.lacks_sql:
-        await server.stop()
+        await _shut_down(server)
         await server.start()
     else:
         await server.sql.value("CHECKPOINT", within_s=START_S)
@@ -210,7 +219,7 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
     is_known = int(control["Latest checkpoint's TimeLineID"]) == server.wal.history().timeline
     if not is_known and server.version < REWIND_READS_TIMELINE_VERSION:
         raise Conflict("its last timeline has no checkpoint", hint="The node will be copied.")
-    await server.stop()
+    await _shut_down(server)
     await to_its_end(seals.mark_rewinding, epoch)
     try:
         output = await _run_pg_rewind(server, primary, login)
