@@ -83,7 +83,11 @@ class Breaker:
         """Run the rounds with short health timeouts, because servers are frozen only briefly."""
         await self._cluster.ready()
         async with self._cluster.impatient(*MEMBERS):
-            await self._play(rounds)
+            try:
+                await self._play(rounds)
+            except Exception as error:
+                error.add_note("\n".join(self.done))
+                raise
 
     async def _play(self, rounds: int) -> None:
         cluster = self._cluster
@@ -423,7 +427,7 @@ async def break_it(engine: str, seed: int, rounds: int) -> str:
             await breaker.play(rounds)
         except (AssertionError, ExceptionGroup, TimeoutError, PrimacyError) as error:
             trace = "".join(traceback.format_exception(error))
-            return "\n".join([*breaker.done, trace, f"seed {seed} failed"])
+            return "\n".join([trace, f"seed {seed} failed"])
         finally:
             await harness.close()
     counts = f"{len(breaker.acked)} acknowledged, {breaker.unknown_count} unknown"
