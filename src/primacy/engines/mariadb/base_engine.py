@@ -460,6 +460,7 @@ class BinlogEngine(ReleasedNames, ABC):
             await self.start(as_primary=True)
         if self._directory.is_clone_pending:
             await self.start(as_primary=True)
+        await self._server.wait_for_receiver_start()
         # An agent crash or a cancelled start may have skipped this check.
         self._needs_salvage = await self._receiver.has_unapplied_relay_log()
         if self._needs_salvage and not (await self._server.status()).errant:

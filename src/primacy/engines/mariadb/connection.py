@@ -239,6 +239,7 @@ class _Worker:
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._connection: Connection | None = None
         self._socket: socket.socket | None = None
+        self._is_retired = False
         self._served_count = 0
         self._given_count = 0
         self._thread = threading.Thread(target=self._serve, name=f"mariadb-{purpose}", daemon=True)
@@ -256,6 +257,7 @@ class _Worker:
 
     def retire(self) -> None:
         """Tell the thread to exit, shutting its socket down if it is blocked."""
+        self._is_retired = True
         self._jobs.put(None)
         opened = self._socket
         if self.is_busy and opened is not None:
@@ -276,7 +278,10 @@ class _Worker:
 
     def _attempt(self, query: Query[object]) -> tuple[object, Exception | None]:
         try:
-            return query(self._connected()), None
+            connection = self._connected()
+            if self._is_retired:  # The socket may be newer than the one that `retire` shut down.
+                return None, Unavailable("the connection was closed", hint="Try again.")
+            return query(connection), None
         except pymysql.MySQLError as error:
             problem = translated(error)
             if not isinstance(error, pymysql.ProgrammingError | pymysql.IntegrityError):

@@ -140,6 +140,7 @@ class Follower:
         self.unserved_by = None
         self.primary = primary
         source = via or primary
+        await self._server.wait_for_receiver_start()
         status = await self._server.status()
         upstream = status.upstream
         is_attached = (
@@ -339,9 +340,11 @@ class Follower:
             *self._acknowledging(is_on=acknowledge),
             f"CHANGE MASTER TO {self._connection_clauses(primary)}, MASTER_USE_GTID = slave_pos,"
             " IGNORE_SERVER_IDS = (), DO_DOMAIN_IDS = (), IGNORE_DOMAIN_IDS = ()",
-            f"START SLAVE UNTIL master_gtid_pos = '{until}'" if until else "START SLAVE",
         ]
         await self._server.execute(*statements)
+        await self._server.start_receiver(
+            f"START SLAVE UNTIL master_gtid_pos = '{until}'" if until else "START SLAVE"
+        )
 
     def _acknowledging(self, *, is_on: bool) -> list[str]:
         """Return the statements for a stopped receiver. It never acknowledges without syncing."""
@@ -363,7 +366,7 @@ class Follower:
                 hint="The agent replays the relay log and tries again.",
             )
         replica = self._settings.dialect.replica
-        await self._server.execute(f"START {replica} IO_THREAD{self._start_options(source)}")
+        await self._server.start_receiver(f"START {replica} IO_THREAD{self._start_options(source)}")
 
 
 def _check_closed(status: Status) -> None:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
 from primacy.engines.mariadb.binlog.files import sync_relay_logs
-from primacy.engines.mariadb.connection import Connection, Query, Session, T, Target, rows
+from primacy.engines.mariadb.connection import Connection, Query, Session, T, Target, integer, rows
 from primacy.engines.mariadb.epoch_history import EpochHistory
 from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.observe import (
@@ -23,6 +23,7 @@ from primacy.engines.mariadb.observe import (
 )
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.table_repair import find_damage, restore_tables
+from primacy.errors import Unavailable
 from primacy.model import NodeId
 
 HEALTH_WRITE_EVERY_S = 0.3
@@ -194,6 +195,32 @@ class LocalServer:
                 rows(connection, statement)
 
         await self.run(query)
+
+    async def start_receiver(self, statement: str) -> None:
+        """Run a statement that starts the receiver, under the lock of `wait_for_receiver_start`."""
+        await self.run(lambda connection: self._under_start_lock(connection, statement))
+
+    async def wait_for_receiver_start(self) -> None:
+        """Wait until the server has finished any `start_receiver` whose caller has given up.
+
+        The server completes a statement even after its connection was closed. A receiver could
+        otherwise start after a seal, and acknowledge commits of the former primary.
+        """
+        await self.run(self._under_start_lock)
+
+    def _under_start_lock(self, connection: Connection, *statements: str) -> None:
+        # Applications cannot guess the name, so they cannot delay a failover with it.
+        name = f"primacy-start-{login(self._settings.cluster_secret, 'start-lock').password}"
+        if not integer(connection, "SELECT GET_LOCK(%s, %s)", name, self._timing.command_s):
+            raise Unavailable(
+                "the server is still starting its receiver", hint="It is hung or overloaded."
+            )
+        try:
+            for statement in statements:
+                rows(connection, statement)
+        finally:
+            if connection.open:
+                rows(connection, "DO RELEASE_LOCK(%s)", name)
 
     async def run_on_second_session(self, query: Query[T]) -> T:
         """Run `query` on a second connection, for use while the command connection is busy."""

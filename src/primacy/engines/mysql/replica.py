@@ -162,8 +162,8 @@ class MySqlFollower(Follower):
             f" REPLICATE_IGNORE_TABLE = ({', '.join(settings.dialect.local_tables)})",
             f"CHANGE REPLICATION SOURCE TO {self._connection_clauses(primary)},"
             " SOURCE_AUTO_POSITION = 1, SOURCE_RETRY_COUNT = 0, GET_SOURCE_PUBLIC_KEY = 1",
-            f"START REPLICA{self._start_options(primary)}",
         )
+        await self._server.start_receiver(f"START REPLICA{self._start_options(primary)}")
 
 
 def _wait_for_backup_lock(connection: Connection) -> None:
