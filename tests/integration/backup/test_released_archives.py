@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.soak,
     pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
-RELEASES = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9"}
+RELEASES = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9", "0.4.0": "50077fcd"}
 ROWS = "SELECT x FROM t ORDER BY x"
 FORMAT = "SELECT ROW_FORMAT FROM information_schema.TABLES WHERE TABLE_NAME = 'later'"
 
@@ -79,7 +79,8 @@ def test_archive_of_an_earlier_release(engine, release, released):
         sql(cluster, "INSERT INTO t VALUES (2)", "CREATE TABLE later (x int)")
         released("down", *place)
         assert bool(list(archive.glob("base/*.000000"))) == (release == "0.2.0")
-        warning = "did not record the server's settings" * is_binlog
+        lacks_settings = is_binlog and release in ("0.2.0", "0.3.0")
+        warning = "did not record the server's settings" * lacks_settings
         assert restored_rows(engine, archive, home / "old", warning=warning) == [1, 2]
         if is_binlog:
             assert restored_rows(engine, archive, home / "configured", *config) == [1, 2]

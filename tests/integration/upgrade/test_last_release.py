@@ -33,8 +33,8 @@ from primacy.runtime.features import NEWEST_LEVEL
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-COMMITS = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9"}
-LEVELS = {"0.2.0": 3, "0.3.0": 4}
+COMMITS = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9", "0.4.0": "50077fcd"}
+LEVELS = {"0.2.0": 3, "0.3.0": 4, "0.4.0": 5}
 REPOSITORY = Path(__file__).parents[3]
 WITHIN_S = 400
 MYSQL = ("user=nobody", "settings.innodb_redo_log_capacity=8M", "settings.performance_schema=OFF")
