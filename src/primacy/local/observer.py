@@ -142,7 +142,7 @@ class ClusterObserver:
             if left_s <= 0:
                 raise Unavailable(
                     f"timed out after {within_s:.0f} s waiting for {what}: "
-                    f"{'; '.join(self.problems())}",
+                    f"{'; '.join(self.problems()) or 'all nodes are healthy'}",
                     hint="Run the demo with --keep and read the agents' logs.",
                 )
             self._changed.clear()

@@ -5,10 +5,17 @@ import signal
 from uuid import uuid4
 
 from primacy.coordination.api import Put, Txn
+from primacy.coordination.records import read
 from primacy.demo.faults.context import HOST_DOWN_S, FaultContext
 from primacy.errors import Unavailable
 from primacy.model import NodeId
-from primacy.replication.records import SWITCHOVER_KEY, SwitchoverRequest, encoded
+from primacy.replication.records import (
+    OUTCOMES_PREFIX,
+    SWITCHOVER_KEY,
+    RequestOutcome,
+    SwitchoverRequest,
+    encoded,
+)
 
 SUSPENDED_S = 20.0
 """How long a host stays frozen, or a killed agent stays down."""
@@ -50,7 +57,17 @@ async def hand_over(context: FaultContext, primary: NodeId, target: NodeId) -> N
     )
     context.narrate("demo", f"switchover from {primary} to {target}")
     await context.observer.store.txn(Txn(then=(Put(SWITCHOVER_KEY, encoded(request)),)))
-    await context.replaced(epoch)
+    try:
+        await context.replaced(epoch)
+    except Unavailable:
+        key = f"{OUTCOMES_PREFIX}{request.request_id}"
+        outcome, _ = await read(context.observer.store, key, RequestOutcome)
+        if outcome is None or outcome.is_done:
+            raise
+        raise Unavailable(
+            f"the switchover to {target} was refused: {outcome.detail}",
+            hint="Run the demo with --keep and read the agents' logs.",
+        ) from None
 
 
 async def freeze(context: FaultContext, primary: NodeId) -> None:
