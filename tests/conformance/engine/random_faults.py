@@ -383,25 +383,49 @@ class Breaker:
             await cluster.attach(primary, node, acknowledge=acknowledge)
         except Conflict as error:
             self._note(f"  {node} is {error}"[:300])
-            if not found.count:  # It has epochs that were begun but never recorded.
-                await self._clone(node, primary)
-                await cluster[node].start(as_primary=True)
-            else:
+            if found.count and cluster.can_rewind:
                 async with cluster.harness.serving(primary):
                     await cluster[node].rewind(found, primary, cluster.epoch)
+            else:  # A count of zero means that it has epochs that were begun but never recorded.
+                await self._clone(node, primary)
+                await cluster[node].start(as_primary=True)
             await cluster.attach(primary, node, acknowledge=acknowledge)
 
     async def _clone(self, node: NodeId, donor: NodeId) -> None:
         self._note(f"  {node} is cloned")
         self._sealed.pop(node, None)
         async with self._cluster.harness.serving(donor):
-            await self._cluster[node].clone(donor, lambda _: None)
+            copying = asyncio.create_task(self._cluster[node].clone(donor, lambda _: None))
+            try:
+                while not (await asyncio.wait([copying], timeout=1.0))[0]:
+                    if await self._blocks_copies(donor):
+                        raise Conflict(f"commits wait on {donor}", hint="Attach a member first.")
+                await copying
+            finally:
+                copying.cancel()
+                await asyncio.wait([copying])
+
+    async def _blocks_copies(self, donor: NodeId) -> bool:
+        """A copy of MariaDB or MySQL waits for commits, and so for a replica to confirm them."""
+        sending = (await self._cluster.seen(donor)).sending
+        is_unconfirmed = not sending.repeats_acks and self._members.keys().isdisjoint(
+            sending.receivers
+        )
+        return is_unconfirmed and sending.waiting_commits > 0
 
     async def _take_in(self, node: NodeId) -> None:
         primary, cluster = self._led(), self._cluster
         await cluster[primary].admit(node)
         await patiently_a_while(lambda: self._rejoin(node, primary, acknowledge=False))
-        await cluster.caught_up(primary, node)
+        end = await cluster.end(primary)
+        seen = await cluster.until(
+            node, lambda seen: seen.applied >= end or seen.replication.is_diverged
+        )
+        if seen.replication.is_diverged:  # A primary that was cloned has no log from before then.
+            self._note(f"  {primary} lacks the log that {node} needs")
+            await self._clone(node, primary)
+            await self._rejoin(node, primary, acknowledge=False)
+            await cluster.caught_up(primary, node)
         if self._primary == primary:
             self._members[node] = (await cluster.seen(node)).incarnation
             self._note(f"  {node} is in the record")
