@@ -149,6 +149,7 @@ async def live_cluster(
     has_writers: bool = True,
     witnesses: tuple[str, ...] = (),
     cluster_of: type[LocalCluster] = LocalCluster,
+    database_of: type[MariaDbDemo] = MariaDbDemo,
 ) -> AsyncIterator[Live]:
     """Start a cluster with writers, and stop all its processes on exit."""
     root = Path(tempfile.mkdtemp(prefix="primacy-test-"))
@@ -158,7 +159,7 @@ async def live_cluster(
         root, clock=clock, names=("a", "b", "c"), settings=given, witnesses=witnesses
     )
     observer = ClusterObserver(cluster, clock=clock, narrate=lambda _who, _what: None)
-    database = MariaDbDemo(cluster)
+    database = database_of(cluster)
     writers: subprocess.Popen[bytes] | None = None
     watching = asyncio.get_running_loop().create_task(observer.run())
     try:
