@@ -108,8 +108,11 @@ def create_label(
 
 def _any_label(storage: Storage) -> tuple[Label, dict[str, str]]:
     """Return the label, and its error by name if the spare copy had to be used."""
+    hint = "Check the URL."
+    if storage.is_directory:
+        hint = "Check the path, and run the command on a machine that mounts this directory."
     error: Rejected = NotFound(
-        f"there is no archive at {storage.url}: {LABEL} is missing", hint="Check the URL."
+        f"there is no archive at {storage.url}: {LABEL} is missing", hint=hint
     )
     try:
         if label := read_label(storage):

@@ -12,11 +12,13 @@ import pytest
 from tests.unit.backup.given import START_S, Engine, Primary, ignore, restored
 
 from primacy.backup import retention
-from primacy.backup.archive import check_owner, create_label, read_label
+from primacy.backup.archive import Archive, check_owner, create_label, read_label
 from primacy.backup.catalog import SPARE
 from primacy.backup.envelope import FRAME_BYTES, Envelope
 from primacy.backup.keys import StoreCopy
+from primacy.backup.location import parse_location
 from primacy.backup.restoring import check_position, plan_restore, restore
+from primacy.backup.storage import Storage
 from primacy.engines.archiving import LogPoint, Target
 from primacy.errors import Conflict, Corrupt, NotFound, Rejected
 
@@ -226,3 +228,9 @@ def test_envelope_detects_every_change(passphrase):
     for name, each in [("y", data), *(("x", each) for each in changed)]:
         with pytest.raises(Corrupt):
             list(envelope.decode(name, io.BytesIO(each)))
+
+
+def test_a_missing_directory_may_be_mounted_on_another_machine(tmp_path):
+    with pytest.raises(NotFound, match="there is no archive") as raised:
+        Archive(Storage(parse_location(str(tmp_path / "unmounted")), {}))
+    assert "on a machine that mounts this directory" in raised.value.hint
