@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.soak,
     pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
-RELEASES = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9", "0.4.0": "50077fcd"}
+RELEASES = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9", "0.4.0": "99b4b86d"}
 ROWS = "SELECT x FROM t ORDER BY x"
 FORMAT = "SELECT ROW_FORMAT FROM information_schema.TABLES WHERE TABLE_NAME = 'later'"
 

@@ -33,7 +33,7 @@ from primacy.runtime.features import NEWEST_LEVEL
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-COMMITS = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9", "0.4.0": "50077fcd"}
+COMMITS = {"0.2.0": "5772d46e", "0.3.0": "e2b194a9", "0.4.0": "99b4b86d"}
 LEVELS = {"0.2.0": 3, "0.3.0": 4, "0.4.0": 5}
 REPOSITORY = Path(__file__).parents[3]
 WITHIN_S = 400
