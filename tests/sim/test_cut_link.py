@@ -1,21 +1,53 @@
-"""One cut link between the primary and the store's leader does not depose the primary."""
+"""Cut or lossy links at a replica that leads the store do not depose the primary."""
 
 from dataclasses import replace
 
 import pytest
 from tests.sim.mutants import with_parts
 
-from primacy.consensus.machine import TransferLeadership
+from primacy.consensus.machine import LinksLossy, TransferLeadership
 from primacy.consensus.raft.timing import Timing
 from primacy.runtime.features import Level
 from primacy.sim import run
 from primacy.sim.settings import DAMAGE_SEEDS, draw
+from primacy.sim.store.store_client import SimStore
 
-CUT_AT_S, CHECK_AT_S, DURATION_S = 7.0, 13.0, 40.0
+FAULT_AT_S, CHECK_AT_S, DURATION_S = 7.0, 13.0, 40.0
 
 
-def epochs_around_a_cut(seed, consensus, monkeypatch, **options):
-    """Return the primary and its epoch, before the cut and long after it."""
+class AgentStore(SimStore):
+    """Asks the leader that its node's member knows, as an agent does through `led_by`."""
+
+    async def _attempt(self, body):
+        own = self._members.get(self._node)
+        if own is not None and own.member is not None:
+            self._target = own.member.raft.leader or self._target
+        return await super()._attempt(body)
+
+
+def cut_link(context, primary, leader):
+    context.network.cuts.update([(primary, leader), (leader, primary)])
+
+
+def unnoticed_loss(context, primary, leader):
+    """The leader's heartbeats still arrive, but the primary's connection to it stalls."""
+    context.network.lags_s[primary, leader, "store"] = 4.0
+
+
+def noticed_loss(context, primary, leader):
+    unnoticed_loss(context, primary, leader)
+    peers = frozenset(context.nodes) - {leader}
+
+    def notice():
+        context.network.flow_cuts.update((leader, peer, "raft") for peer in peers)
+        context.nodes[leader].member.step(LinksLossy(peers))  # Its last message is lost.
+        context.network.flow_cuts.clear()
+
+    context.after(0.6, notice)
+
+
+def epochs_around(fault, seed, consensus, monkeypatch, level=Level.V6):
+    """Return the primary and its epoch, before the fault and long after it."""
     setup = draw(DAMAGE_SEEDS[seed])
     quiet = replace(
         setup,
@@ -25,7 +57,9 @@ def epochs_around_a_cut(seed, consensus, monkeypatch, **options):
         fault_every_s=1e9,
     )
     monkeypatch.setattr(run, "draw", lambda *_: quiet)
-    simulation = run.Run(seed, consensus=consensus, **options)
+    simulation = run.Run(
+        seed, consensus=consensus, assembly=with_parts(client=AgentStore, level=level)
+    )
     context = simulation._context  # noqa: SLF001 - the faults' view of the cluster.
     seen = []
 
@@ -37,30 +71,31 @@ def epochs_around_a_cut(seed, consensus, monkeypatch, **options):
         primary = context.primary()
         context.nodes[primary].member.step(TransferLeadership(context.other_than(primary)))
 
-    def cut():
+    def strike():
         look()
         primary, leader = context.primary(), context.leader()
         assert leader not in (primary, None)
-        context.network.cuts.update([(primary, leader), (leader, primary)])
+        fault(context, primary, leader)
 
-    context.after(CUT_AT_S - 1, let_a_replica_lead)
-    context.after(CUT_AT_S, cut)
+    context.after(FAULT_AT_S - 1, let_a_replica_lead)
+    context.after(FAULT_AT_S, strike)
     context.after(CHECK_AT_S, look)
     assert simulation.go(DURATION_S, until_s=CHECK_AT_S + 0.1).broken is None
     return seen
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("fault", [cut_link, noticed_loss])
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.soak_on(*range(1, 12))
-def test_primary_keeps_its_epoch(seed, consensus, monkeypatch):
-    before, after = epochs_around_a_cut(seed, consensus, monkeypatch)
+def test_primary_keeps_its_epoch(seed, fault, consensus, monkeypatch):
+    before, after = epochs_around(fault, seed, consensus, monkeypatch)
     assert before is not None
     assert after == before
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
-def test_primary_is_deposed_if_the_leadership_does_not_move(consensus, monkeypatch):
-    earlier = with_parts(level=Level.V5)
-    before, after = epochs_around_a_cut(0, consensus, monkeypatch, assembly=earlier)
+@pytest.mark.parametrize("fault", [cut_link, unnoticed_loss])
+def test_primary_is_deposed_if_the_leadership_does_not_move(fault, consensus, monkeypatch):
+    before, after = epochs_around(fault, 0, consensus, monkeypatch, level=Level.V5)
     assert after != before

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from primacy.cluster.view import LinkView
-from primacy.runtime.tcp_statistics import TcpStatistics
+from primacy.runtime.tcp_statistics import LOSS_SHARE, TcpStatistics
 
 SAMPLE_EVERY_S = 1.0
 BUSY_BYTES = 32 << 10
@@ -18,8 +18,6 @@ STALLED_TIMEOUTS = 2
 REMEMBERED_S = 3.0
 """A link stays busy or stalled for this long, which covers a replica's reconnection."""
 
-LOSS_SHARE = 0.1
-"""Congestion control keeps the losses of a link that is merely saturated well below this."""
 LOSSES_MIN = 5
 LOSS_WINDOW_S = 30.0
 """A link is lossy if `LOSSES_MIN` samples in this time show losses. One outage causes fewer."""

@@ -93,6 +93,12 @@ class TransferLeadership(msgspec.Struct, frozen=True):
     to: NodeId
 
 
+class LinksLossy(msgspec.Struct, frozen=True):
+    """The links to these peers lose many packets. If they form a quorum, a leader steps down."""
+
+    peers: frozenset[NodeId]
+
+
 class SnapshotSaved(msgspec.Struct, frozen=True):
     """The host has durably saved a snapshot up to `meta`, so the log can be compacted."""
 
@@ -221,6 +227,7 @@ Event = (
     | Propose
     | ReadIndex
     | TransferLeadership
+    | LinksLossy
     | SnapshotSaved
     | SnapshotSent
     | SnapshotReceived

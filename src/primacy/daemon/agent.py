@@ -163,7 +163,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
             store_client(parts.config, parts.clock, near=parts.node)
         )
         await stack.enter_async_context(reporting_host_errors(store, window))
-        server = await _start_store(parts, store, tasks)
+        server = await _start_store(parts, store, window, tasks)
         await asyncio.to_thread(mark_users_outdated, parts.config.state_dir(parts.node))
         nodes = await _follow_configuration(parts, lifecycle, store, server, tasks)
         tasks.create_task(sync_feature_level(parts, store, lifecycle.name), name="feature-level")
@@ -208,7 +208,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
 
 
 async def _start_store(
-    parts: Components, store: DeclaredStore, tasks: asyncio.TaskGroup
+    parts: Components, store: DeclaredStore, window: SnapshotSlot, tasks: asyncio.TaskGroup
 ) -> StoreServer | None:
     """Start this node's member of the embedded store, or join the external one.
 
@@ -221,7 +221,7 @@ async def _start_store(
         return None
     await twins.refuse_if_answered(parts)
     await restored.create_store(parts)
-    server = store_server(parts, on_leader=cast(StoreClient, store).led_by)
+    server = store_server(parts, window, on_leader=cast(StoreClient, store).led_by)
     tasks.create_task(run_member(server, parts, store), name="store")
     tasks.create_task(report_older_disk(server, parts, store), name="store-report")
     tasks.create_task(publish_digests(server, store, parts.node, parts.clock), name="store-digest")

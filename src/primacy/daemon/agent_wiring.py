@@ -70,7 +70,9 @@ def policy(config: Config) -> Policy:
     )
 
 
-def store_server(parts: Components, *, on_leader: Callable[[NodeId], None]) -> StoreServer:
+def store_server(
+    parts: Components, window: SnapshotSlot, *, on_leader: Callable[[NodeId], None]
+) -> StoreServer:
     config = parts.config
     node = parts.node
     settings = StoreSettings(
@@ -87,7 +89,12 @@ def store_server(parts: Components, *, on_leader: Callable[[NodeId], None]) -> S
         consensus=config.cluster.consensus,
     )
     return StoreServer(
-        settings, clock=parts.clock, rng=rng(), events=parts.events, on_leader=on_leader
+        settings,
+        clock=parts.clock,
+        rng=rng(),
+        events=parts.events,
+        on_leader=on_leader,
+        is_primary=lambda: window.newest is not None and window.newest.view.is_primary,
     )
 
 

@@ -141,6 +141,10 @@ class TcpTransport:
         """Whether a connection to `to` is open. It may have failed without being noticed yet."""
         return to in self._outgoing
 
+    def sockets(self) -> dict[NodeId, socket.socket]:
+        """The socket on which this member sends to each connected peer."""
+        return {peer: link.socket for peer, link in self._outgoing.items()}
+
     async def __aenter__(self) -> "TcpTransport":
         self._server = await self._network.listen(
             self._listen, lambda: _Incoming(self), name="peer", events=self._sink
@@ -260,11 +264,13 @@ class _Outgoing(asyncio.Protocol):
         self._counts = counts
         self._decoder = FrameDecoder(size_max=UNAUTHENTICATED_BYTES_MAX)
         self.version = VERSIONS.oldest
+        self.socket: socket.socket
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
+        self.socket = transport.get_extra_info("socket")
         set_options(transport)
 
     def connection_lost(self, _error: Exception | None) -> None:

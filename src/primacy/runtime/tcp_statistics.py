@@ -1,6 +1,7 @@
-"""Reads the kernel's counters of other processes' TCP connections, through sock_diag(7).
+"""Reads the kernel's counters of TCP connections.
 
-It needs no privileges. The kernel filters by port, so connections to other ports cost little.
+Those of other processes come from sock_diag(7), which needs no privileges. The kernel filters by
+port, so connections to other ports cost little.
 """
 
 import ipaddress
@@ -9,6 +10,9 @@ import socket
 import struct
 from collections.abc import Iterator
 from typing import NamedTuple
+
+LOSS_SHARE = 0.1
+"""Congestion control keeps the losses of a link that is merely saturated well below this."""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -49,6 +53,16 @@ def host_key(address: str | bytes) -> str:
     if isinstance(parsed, ipaddress.IPv6Address) and parsed.ipv4_mapped:
         parsed = parsed.ipv4_mapped
     return "localhost" if parsed.is_loopback else str(parsed)
+
+
+def sent_and_lost_packets(sock: socket.socket) -> tuple[int, int] | None:
+    """Return the counters of one of this process's sockets, if it is open and has them."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        _, resent, _, sent, unnecessary = _TCP_INFO.unpack(info)
+    except (OSError, struct.error):
+        return None
+    return sent, resent - unnecessary
 
 
 def accepted_connections(port: int) -> list[TcpStatistics]:

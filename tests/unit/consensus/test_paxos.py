@@ -106,9 +106,8 @@ class Schedule:
             elif draw < 0.97:
                 proposal = m.Propose((b"%d" % number,), number)
                 transfer = m.TransferLeadership(self.random.choice(self.names))
-                self.step(
-                    name, self.random.choice([*[proposal] * 4, m.ReadIndex(number), transfer])
-                )
+                rare = [m.ReadIndex(number), transfer, m.LinksLossy(frozenset(self.names))]
+                self.step(name, self.random.choice([*[proposal] * 4, *rare]))
             elif draw < 0.975:
                 self.boot(name)
             elif draw < 0.985:

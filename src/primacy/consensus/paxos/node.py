@@ -15,7 +15,7 @@ from primacy.consensus.paxos.candidate import Candidate
 from primacy.consensus.paxos.group import Group
 from primacy.consensus.paxos.leader import Leader
 from primacy.consensus.paxos.messages import Message
-from primacy.consensus.raft.bridging import Bridging
+from primacy.consensus.raft.bridging import ABSTAIN_TIMEOUTS, Bridging
 from primacy.consensus.raft.core import Restored, State
 from primacy.consensus.raft.timing import Limits, Timing
 from primacy.model import LogIndex, NodeId, Term
@@ -125,11 +125,22 @@ class MultiPaxos:
             case machine.TransferLeadership(to) if isinstance(role, Leader):
                 if to in self._group.peers:
                     self._group.send(to, messages.TakeOver(self.term))
+            case machine.LinksLossy(peers) if isinstance(role, Leader):
+                self._on_lossy_links(role, peers)
             case machine.Propose(_, request_id) | machine.ReadIndex(request_id):
                 reason = "this member is not the leader"
                 self._group.effects.append(machine.Refused(request_id, self.leader, reason))
             case _:
                 pass
+
+    def _on_lossy_links(self, role: Leader, peers: frozenset[NodeId]) -> None:
+        heard_at_s = role.heard_at_s(without=self.node)
+        is_replaceable = len(peers.intersection(heard_at_s)) >= self._group.majority
+        if is_replaceable and self._bridging.try_leaving(self._now_s):
+            successor = max(heard_at_s, key=heard_at_s.__getitem__)
+            self._group.send(successor, messages.TakeOver(self.term))
+            self._follow(None)
+            self.wake_at_s = self._now_s + ABSTAIN_TIMEOUTS * self._timing.election_timeout_max_s
 
     def _on_timer(self) -> None:
         now_s, timing = self._now_s, self._timing

@@ -1,9 +1,11 @@
-"""Moves the leadership of a group away from a cut link. Raft and Multi-Paxos both use it.
+"""Moves the leadership of a group away from a cut or lossy link. Raft and Multi-Paxos both use it.
 
 Clients write only through the leader, so a node that cannot reach it would lose its leases, even
 though it reaches a majority. Such a node looks for a new leader. A follower that hears both this
 search and the leader offers to take over, and the leader accepts if a voter has become silent.
-The result is an ordinary transfer of leadership, so only liveness depends on these rules.
+
+A leader whose own links lose packets is still heard, but delays the renewals of all other nodes. It
+steps down, which needs no message to arrive. Only liveness depends on these rules.
 """
 
 import math
@@ -14,6 +16,8 @@ from primacy.model import NodeId
 
 PAUSE_TIMEOUTS = 10
 """The election timeouts between two transfers by one member, in case no member reaches all."""
+ABSTAIN_TIMEOUTS = 3
+"""The election timeouts for which a leader that has left because of its links does not campaign."""
 
 
 class Bridging:
@@ -21,7 +25,7 @@ class Bridging:
         self._timing = timing
         self._searched_at_s: dict[NodeId, float] = {}
         self._offer_due_s = math.inf
-        self._accepts_from_s = -math.inf
+        self._may_leave_from_s = -math.inf
 
     def on_search(self, voter: NodeId, now_s: float) -> None:
         """Note that a voter has asked for support. If it reaches the leader, it asks that too."""
@@ -45,7 +49,11 @@ class Bridging:
             max(at_s, self._searched_at_s.get(voter, at_s)) <= silent_since_s
             for voter, at_s in heard_at_s.items()
         )
-        if not has_lost_a_voter or now_s < self._accepts_from_s:
+        return has_lost_a_voter and self.try_leaving(now_s)
+
+    def try_leaving(self, now_s: float) -> bool:
+        """Whether the leader may give up its role now. If so, the next pause begins."""
+        if now_s < self._may_leave_from_s:
             return False
-        self._accepts_from_s = now_s + PAUSE_TIMEOUTS * self._timing.election_timeout_max_s
+        self._may_leave_from_s = now_s + PAUSE_TIMEOUTS * self._timing.election_timeout_max_s
         return True

@@ -7,7 +7,7 @@ unless that leader asked for the election.
 
 import math
 
-from primacy.consensus.raft.bridging import Bridging
+from primacy.consensus.raft.bridging import ABSTAIN_TIMEOUTS, Bridging
 from primacy.consensus.raft.core import Core, State
 from primacy.consensus.raft.messages import (
     PreVoteReply,
@@ -207,6 +207,13 @@ class Election:
             best = max(matches, key=lambda peer: matches[peer])
             core.send(best, TimeoutNow(core.term, core.incarnation))
         core.follow(core.term, None)
+
+    def on_lossy_links(self, peers: frozenset[NodeId]) -> None:
+        core = self._core
+        is_replaceable = core.state is State.LEADER and core.membership.is_quorum(peers)
+        if is_replaceable and self._bridging.try_leaving(core.now_s):
+            self.leave_to_another()
+            core.election_due_s = core.now_s + ABSTAIN_TIMEOUTS * core.timing.election_timeout_max_s
 
     def offer_to_lead(self, leader: NodeId) -> None:
         """Offer to take over if a voter that reaches this follower is looking for a leader."""

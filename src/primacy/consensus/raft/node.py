@@ -13,6 +13,7 @@ from typing import assert_never
 from primacy.consensus.machine import (
     Effect,
     Event,
+    LinksLossy,
     Persisted,
     Propose,
     ReadIndex,
@@ -189,6 +190,8 @@ class Raft:
                 self._on_time()
             case Propose() | ReadIndex() | TransferLeadership():
                 self._on_request(event)
+            case LinksLossy(peers):
+                self._election.on_lossy_links(peers)
             case SnapshotSaved() | SnapshotSent() | SnapshotReceived():
                 self._on_snapshot_event(event)
             case _:

@@ -5,6 +5,7 @@ writes survive a crash. Its directory must belong to this node alone.
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -19,6 +20,7 @@ from primacy.consensus.machine import (
     Excluded,
     Install,
     LeaderChanged,
+    LinksLossy,
     Persist,
     Send,
     SendSnapshot,
@@ -46,9 +48,11 @@ from primacy.model import Address, NodeId
 from primacy.net.network import PLAIN, Network
 from primacy.net.tcp import TcpTransport
 from primacy.runtime.member.host import HostCounts, MachineHost
+from primacy.runtime.member.packet_loss import LossWindow
 from primacy.runtime.member.snapshots import SnapshotStore
 from primacy.runtime.member.storage import MemberStorage
 from primacy.runtime.stalls import StallMeter
+from primacy.runtime.tcp_statistics import sent_and_lost_packets
 from primacy.telemetry import Event, Sink
 
 _ENCODER = msgspec.msgpack.Encoder()
@@ -93,14 +97,18 @@ class StoreServer:
         rng: random.Random,
         events: Sink,
         on_leader: Callable[[NodeId], None] = ignore_leader,
+        is_primary: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the server.
 
         `rng` randomises election and reconnect delays, and does not affect safety. `on_leader`
-        is called with each new leader, which may be this member.
+        is called with each new leader, which may be this member. While `is_primary` returns true,
+        lossy links do not make this member give up its leadership, because the node's own renewals
+        would then have to cross them.
         """
         self._settings = settings
         self._on_leader = on_leader
+        self._is_primary = is_primary
         self._clock = clock
         self._rng = rng
         self._events = events
@@ -202,6 +210,7 @@ class StoreServer:
                 tasks.create_task(host.run(), name="store-host")
                 tasks.create_task(listener.run(), name="store-listener")
                 tasks.create_task(self._install_received(), name="store-install")
+                tasks.create_task(self._report_lossy_links(transport), name="store-links")
                 self.is_open.set()
                 await self._lend_transport(transport)
 
@@ -213,6 +222,21 @@ class StoreServer:
             await asyncio.Event().wait()
         finally:
             self._transport = None
+
+    async def _report_lossy_links(self, transport: TcpTransport) -> None:
+        timing = self._settings.timing
+        window = LossWindow(math.ceil(timing.election_timeout_max_s / timing.heartbeat_s))
+        while self._member is not None and self._host is not None:
+            await self._clock.sleep(timing.heartbeat_s)
+            may_leave = self._member.is_ready_leader and not self._is_primary()
+            sockets = transport.sockets() if may_leave else {}
+            counters = {
+                peer: packets
+                for peer, sock in sockets.items()
+                if (packets := sent_and_lost_packets(sock))
+            }
+            if lossy := window.lossy_peers(counters):
+                self._host.post(LinksLossy(lossy))
 
     def _restored_state(self, restored: Restored) -> Kv:
         """Load the initial state, with blocking I/O."""
