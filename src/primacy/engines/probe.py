@@ -61,10 +61,11 @@ async def probe_server(
         if not watching.is_overloaded and (guarded := process.guarded) is not None:
             pid = guarded.database.name.pid
             watching.is_overloaded = await asyncio.to_thread(is_overloaded, pid)
-        detail = error.what
-        if guarded is not None and guarded.silent_s() >= GUARD_NAMED_AFTER_S:
-            detail = f"{GUARD_SILENT.message}, and {detail}"
-        return replace(silent(ServerState.HUNG, detail), is_overloaded=watching.is_overloaded)
-    watching.note_answer()
-    process.answered()
+        seen = replace(silent(ServerState.HUNG, error.what), is_overloaded=watching.is_overloaded)
+    else:
+        watching.note_answer()
+        process.answered()
+    is_guard_silent = guarded is not None and guarded.silent_s() >= GUARD_NAMED_AFTER_S
+    if seen.state is ServerState.HUNG and is_guard_silent:
+        return replace(seen, detail=f"{GUARD_SILENT.message}, and {seen.detail}")
     return seen
