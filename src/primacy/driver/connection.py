@@ -87,6 +87,8 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
             if options:
                 raise TypeError(f"{next(iter(options))!r} is not an argument of sqlite3.connect()")
             target = target.target
+        elif target == ":memory:" and not self.has_base:  # A subclass has applied `os.fspath`.
+            target = self._sql_session.core.target
         elif not isinstance(target, Target):
             target = target_of(str(target), **options)
         checks_thread = own.get("check_same_thread", is_like_sqlite3)

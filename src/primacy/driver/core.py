@@ -405,8 +405,13 @@ class Core:
             self.require_private_state("a program's own LIKE or REGEXP")
         return declarations
 
+    @property
+    def has_private_state(self) -> bool:
+        """Whether the server supports a connection's own functions and temporary tables."""
+        return _has_private_state(self.greeting)
+
     def require_private_state(self, feature: str) -> None:
-        if not _has_private_state(self.greeting):
+        if not self.has_private_state:
             raise NotSupportedError(
                 f"the server's release does not support {feature}", hint="Upgrade the cluster."
             )
@@ -503,7 +508,8 @@ class Core:
 
     def check_open(self) -> None:
         if self.is_closed:
-            raise ConnectionClosed("the connection is closed", hint="Open another one.")
+            # SQLAlchemy's dialect for sqlite3 recognizes a closed connection by this message.
+            raise ConnectionClosed("Cannot operate on a closed database", hint="Connect again.")
 
 
 def _has_private_state(greeting: Greeting | None) -> bool:

@@ -56,10 +56,6 @@ _INLINED = {"coalesce", "ifnull", "iif", "if", "likely", "unlikely", "likelihood
 """SQLite can compile these into instructions that do not name them."""
 _HAS_NO_PLAN = ("", "PRAGMA", "EXPLAIN", "VACUUM", "SAVEPOINT", "RELEASE", "ROLLBACK")
 _MISSING = re.compile(r"(?:(?:no such|unknown) (function|collation) ?\w*:|unsafe use of) ([^\s(]+)")
-_LIMITATIONS = {
-    "function": "neither the schema nor a server up to release 0.4.0 can call it",
-    "collation": "a client's collations are not supported",
-}
 _CALL = re.compile(r"(\w+|->>?)\((-?\d+)\)")
 _OPCODE, _OPERAND = 1, 5
 
@@ -79,10 +75,15 @@ class _Registration:
     def matches(self, call: FunctionCall) -> bool:
         return call.name == self.name and self.argument_count in (-1, call.argument_count)
 
-    def refusal(self) -> StatementRefused:
+    def refusal(self, core: Core) -> StatementRefused:
+        if self.kind == "collation":
+            limitation = "a client's collations are not supported"
+        elif core.has_private_state:
+            limitation = "the schema cannot use it"
+        else:
+            limitation = "the server's release cannot call it back"
         return _NotOnServer(
-            f"the {self.kind} {self.name} is registered only in this program, and "
-            f"{_LIMITATIONS[self.kind]}",
+            f"the {self.kind} {self.name} is registered only in this program, and {limitation}",
             hint=HINT,
             code=1,
             name="SQLITE_ERROR",
@@ -154,7 +155,7 @@ class ClientFunctions:
                 name = (missing[1] or "function", folded(missing[2]).removeprefix(ALIAS_PREFIX))
                 for each in self._registered.values():
                     if (each.kind, each.name) == name:
-                        raise each.refusal() from error
+                        raise each.refusal(self._core) from error
             raise
         if request.functions and done.columns:
             return replace(done, columns=[each.replace(ALIAS_PREFIX, "") for each in done.columns])
@@ -230,7 +231,7 @@ class ClientFunctions:
                 continue
             is_named = (plan is None or each.name in _INLINED) and _is_named(each, statement.sql)
             if is_named or _is_in_plan(each, plan or []):
-                raise each.refusal()
+                raise each.refusal(self._core)
 
     def _ask(
         self,

@@ -67,7 +67,7 @@ def test_every_spelling_of_the_path_leads_to_the_cluster(db, tmp_path):
         with closing(sqlite3.connect(name, uri=True)) as local:
             assert type(local) is sqlite3.Connection
     with pytest.raises(sqlite3.NotSupportedError, match="redirected"):
-        sqlite3.Connection("app.db")
+        ConnectionBase("app.db")
     assert not (tmp_path / "app.db").exists()
 
 
@@ -165,7 +165,8 @@ class OwnNames(sqlite3.Connection):
 class TypesByName(sqlite3.Connection):
     def __init__(self, database, **_):
         types = sqlite3.PARSE_DECLTYPES
-        sqlite3.Connection.__init__(self, database, detect_types=types, check_same_thread=False)
+        name = os.fspath(database)
+        sqlite3.Connection.__init__(self, name, detect_types=types, check_same_thread=False)
 
 
 @pytest.mark.parametrize("factory", [OwnNames, TypesByName])
@@ -193,7 +194,7 @@ def test_private_names_are_unlike_those_of_a_subclass(db):
 def test_constructor_cannot_run_sql_on_a_local_database(db, method):
     class Bypassing(sqlite3.Connection):
         def __init__(self, *arguments, **options):
-            sqlite3.Connection.__init__(self, *arguments, **options)
+            ConnectionBase.__init__(self, *arguments, **options)
             getattr(ConnectionBase, method)(self, "CREATE TABLE local (a)")
 
     with pytest.raises(sqlite3.NotSupportedError, match="super"):

@@ -12,11 +12,11 @@ import shutil
 import sys
 from collections.abc import Callable
 from contextlib import closing
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any, Self
 
 from primacy.integrations.redirection import file_access
-from primacy.integrations.redirection.classes import stand_in_for
+from primacy.integrations.redirection.classes import stand_in_for, stand_in_for_connection
 from primacy.integrations.redirection.other_files import OtherFiles, warn
 
 if TYPE_CHECKING:
@@ -26,10 +26,10 @@ VARIABLE = "PRIMACY_REDIRECTIONS"
 """A JSON array with the `path`, `url` and working `directory` of each redirection."""
 
 _ARGUMENTS = (
-    *("timeout", "detect_types", "isolation_level", "check_same_thread", "factory"),
+    *("database", "timeout", "detect_types", "isolation_level", "check_same_thread", "factory"),
     *("cached_statements", "uri"),
 )
-"""Those of `sqlite3.connect` after the database, in order."""
+"""Those of `sqlite3.connect`, in order."""
 _TRUE = ("1", "yes", "true", "on")
 
 _ACTIVE: dict[str, "Redirection"] = {}
@@ -62,9 +62,6 @@ class Redirection:
 
     def __exit__(self, *_: object) -> None:
         self.undo()
-
-    def connect(self, options: dict[str, Any], *, is_read_only: bool) -> Any:
-        return self.file().connect(options, is_read_only=is_read_only)
 
     def file(self) -> "ClusterFile":
         from primacy.integrations.redirection.cluster_file import ClusterFile
@@ -111,7 +108,7 @@ def _report_escape(path: str) -> None:
 def _install() -> None:
     """Replace sqlite3's entry points and `copyfile`, and refuse any other way to the files."""
     sqlite3 = importlib.import_module("_sqlite3")
-    _replace("Connection", sqlite3.Connection, stand_in_for)
+    _replace("Connection", sqlite3.Connection, partial(stand_in_for_connection, opener=_open))
     _replace("Cursor", sqlite3.Cursor, stand_in_for)
     _replace("connect", sqlite3.connect, _redirecting)
     _replace("copyfile", shutil.copyfile, _copying_from_cluster)
@@ -147,25 +144,36 @@ def _copying_from_cluster(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _redirecting(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
-    def connect(database: Any, *arguments: Any, **keywords: Any) -> Any:
-        options = dict(zip(_ARGUMENTS, arguments, strict=False))
-        is_valid = len(options) == len(arguments) and options.keys().isdisjoint(keywords)
-        options |= keywords
-        path, parameters = _file_of(database, is_uri=bool(options.get("uri")))
-        if not is_valid or path not in _ACTIVE:
-            if "factory" not in options:  # Its type remains what `sqlite3.Connection` names.
-                keywords["factory"] = sys.modules["_sqlite3"].Connection
-            return original(database, *arguments, **keywords)
-        if (mode := parameters.get("mode", "rwc")) not in ("ro", "rw", "rwc"):
-            raise importlib.import_module("_sqlite3").OperationalError(
-                f"no such access mode: {mode}"
-            )
-        is_read_only = mode == "ro" or parameters.get("immutable", "").lower() in _TRUE
-        if _ACTIVE[path].has_placeholder:
-            _ACTIVE[path].file().ensure_placeholder(may_create=mode == "rwc")
-        return _ACTIVE[path].connect(options, is_read_only=is_read_only)
+    def connect(*arguments: Any, **keywords: Any) -> Any:
+        if (connection := _open(None, arguments, keywords)) is not None:
+            return connection
+        if len(arguments) <= _ARGUMENTS.index("factory"):
+            # Its type remains what `sqlite3.Connection` names.
+            keywords.setdefault("factory", sys.modules["_sqlite3"].Connection)
+        return original(*arguments, **keywords)
 
     return connect
+
+
+def _open(instance: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+    """Connect to the cluster, or return None if the arguments name no redirected path.
+
+    `instance` is a new instance of a subclass of `sqlite3.Connection` that is to be the connection.
+    """
+    options = dict(zip(_ARGUMENTS, arguments, strict=False))
+    if len(options) != len(arguments) or not options.keys().isdisjoint(keywords):
+        return None
+    options |= keywords
+    path, parameters = _file_of(options.pop("database", None), is_uri=bool(options.get("uri")))
+    if path not in _ACTIVE:
+        return None
+    if (mode := parameters.get("mode", "rwc")) not in ("ro", "rw", "rwc"):
+        raise importlib.import_module("_sqlite3").OperationalError(f"no such access mode: {mode}")
+    is_read_only = mode == "ro" or parameters.get("immutable", "").lower() in _TRUE
+    file = _ACTIVE[path].file()
+    if _ACTIVE[path].has_placeholder:
+        file.ensure_placeholder(may_create=mode == "rwc")
+    return file.connect(options, instance, is_read_only=is_read_only)
 
 
 def _file_of(database: Any, *, is_uri: bool) -> tuple[str, dict[str, str]]:

@@ -1,8 +1,8 @@
 """Stand-ins for sqlite3's classes, through which a call can reach a connection to a cluster.
 
 A subclass may call `sqlite3.Cursor.execute(self, ...)` instead of using `super()`. The method of
-the real class would look for a local database. The stand-ins define no methods of their own, so
-calls on an instance are not affected.
+the real class would look for a local database. A program may also open its database by calling the
+class of its connections instead of `sqlite3.connect`.
 """
 
 import sys
@@ -14,6 +14,12 @@ from typing import Any
 
 _ORIGINALS: dict[type, type] = {}
 """The class for which each stand-in stands."""
+
+Opener = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
+"""Given an instance to open, or None, and the arguments of `sqlite3.connect`, it returns the
+connection to a cluster. It returns None if the path is not redirected."""
+
+_OPENERS: dict[type, Opener] = {}
 
 
 class _StandIn(ABCMeta):
@@ -35,6 +41,8 @@ class _StandIn(ABCMeta):
 
             if issubclass(cls, bases.CursorBase):
                 return bases.new_cursor(cls, _driver_class("Cursor"), *arguments, **options)
+        if cls in _OPENERS and (connection := _OPENERS[cls](None, arguments, options)) is not None:
+            return connection
         return super().__call__(*arguments, **options)
 
     def __instancecheck__(cls, instance: object) -> bool:
@@ -44,11 +52,30 @@ class _StandIn(ABCMeta):
         return type.__subclasscheck__(_ORIGINALS.get(cls, cls), subclass)
 
 
-@cache
-def stand_in_for(original: type) -> type:
+def stand_in_for(original: type, **methods: object) -> type:
     names = {"__module__": original.__module__, "__doc__": original.__doc__, "__slots__": ()}
-    stand_in = _StandIn(original.__name__, (original,), names)
+    stand_in = _StandIn(original.__name__, (original,), names | methods)
     _ORIGINALS[stand_in] = original
+    return stand_in
+
+
+def stand_in_for_connection(original: Any, opener: Opener) -> type:
+    def initialize(self: Any, /, *arguments: Any, **options: Any) -> None:
+        if opener(self, arguments, options) is None:
+            _dispatching(original.__init__)(self, *arguments, **options)
+
+    def backup(self: Any, /, target: Any, **options: Any) -> None:
+        if isinstance(target, _driver_class("Connection")):
+            from primacy.driver.exceptions import NotSupportedError
+
+            raise NotSupportedError(
+                "backup() cannot replace the database of a cluster",
+                hint="Use `primacy restore`, or start a new cluster with `primacy up --from FILE`.",
+            )
+        _dispatching(original.backup)(self, target, **options)
+
+    stand_in = stand_in_for(original, __init__=initialize, backup=backup)
+    _OPENERS[stand_in] = opener
     return stand_in
 
 

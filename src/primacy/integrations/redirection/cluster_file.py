@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from primacy.driver.bases import made_by
+from primacy.driver.bases import made_by, on_cluster
 from primacy.driver.connection import Connection, ConnectionAsSqlite3
 from primacy.driver.exceptions import NOT_APPLIED, NotSupportedError, StatementRefused
 from primacy.driver.redirected_file import Database
@@ -42,7 +42,8 @@ class ClusterFile:
         self._target = replace(target, **files)
         self._path = Path(path)
 
-    def connect(self, options: dict[str, Any], *, is_read_only: bool) -> Any:
+    def connect(self, options: dict[str, Any], instance: Any, *, is_read_only: bool) -> Any:
+        """Return a new connection, or turn `instance` into one unless it is None."""
         database = Database(
             self._target,
             str(self._path),
@@ -51,7 +52,11 @@ class ClusterFile:
             vacuum_into=self.vacuum_into,
         )
         factory = options.pop("factory", ConnectionAsSqlite3)
-        return made_by(factory, ConnectionAsSqlite3, database, options)
+        if instance is None:
+            return made_by(factory, ConnectionAsSqlite3, database, options)
+        instance.__class__ = on_cluster(type(instance), ConnectionAsSqlite3)
+        Connection.__init__(instance, database, **options)
+        return instance
 
     def ensure_placeholder(self, *, may_create: bool) -> None:
         """Write the placeholder where SQLite would create the file, and fail where SQLite would."""

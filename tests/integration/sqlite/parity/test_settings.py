@@ -124,6 +124,37 @@ def test_methods_can_be_called_through_their_class(connect, name):
     assert type(connect("plain.db")) is sqlite3.Connection
 
 
+@pytest.mark.parametrize("name", ["plain.db", "app.db"])
+def test_connection_can_be_opened_by_calling_its_class(connect, tmp_path, name):
+    class Store(sqlite3.Connection):
+        def __init__(self, label):
+            self.label = label
+            super().__init__(tmp_path / name, isolation_level=None)
+            self.row_factory = sqlite3.Row
+
+    class ByName(sqlite3.Connection):
+        def __init__(self, path, label=""):
+            sqlite3.Connection.__init__(self, path)
+            self.label = label
+
+    connect(name).execute("CREATE TABLE t (v)")
+    with closing(Store("own")) as store:
+        added = store.execute("INSERT INTO t VALUES (1) RETURNING v").fetchall()
+        assert (isinstance(store, Store), store.label, added[0]["v"]) == (True, "own", 1)
+    for factory in (sqlite3.Connection, ByName):
+        with closing(factory(tmp_path / name)) as db:
+            assert db.execute("SELECT v FROM t").fetchall() == [(1,)]
+        with pytest.raises(
+            sqlite3.ProgrammingError, match=r"Cannot operate on a closed database\."
+        ):
+            db.execute("SELECT 1")
+
+
+def test_backup_into_the_cluster_is_refused_with_the_reason(connect):
+    with pytest.raises(sqlite3.NotSupportedError, match="cannot replace the database of a cluster"):
+        connect("plain.db").backup(connect())
+
+
 def test_reads_are_checked_with_the_state_that_they_had(connect):
     db, other = connect(), connect()
     db.executescript(
