@@ -7,22 +7,24 @@ DIRECTORY is CPython's `Lib/test` for the running version of Python. The results
 docs/internals/suites.md.
 """
 
+import fnmatch
 import os
 import sqlite3
 import subprocess
 import sys
 import tempfile
 import tomllib
-import types
 import unittest
 from contextlib import chdir, suppress
 from pathlib import Path
+
+import test
 
 import primacy
 from primacy import driver
 from primacy.driver.dump import quoted_name
 
-SQLITE3_MODULES = ("dbapi", "transactions", "types", "factory")
+SQLITE3_MODULES = "dbapi transactions types factory userfunctions hooks regression"
 DIFFERENCES = Path(__file__).with_name("sqlite3_differences.toml")
 
 REQUIREMENTS = """
@@ -81,7 +83,8 @@ def run_sqlalchemy(url, *options):
 
 def run_sqlite3(url, directory):
     """Every database name is given one redirected path. The cluster is emptied between tests."""
-    opened, admin = [], driver.connect(url, isolation_level=None, foreign_keys="off")
+    names, opened = [], []
+    admin = driver.connect(url, isolation_level=None, foreign_keys="off")
     scratch = tempfile.TemporaryDirectory()
     path = Path(scratch.name, "suite.db")
     primacy.redirect(path, f"{url}?timeout_s=8")
@@ -93,7 +96,8 @@ def run_sqlite3(url, directory):
         return opened[-1]
 
     class Result(unittest.TestResult):
-        def stopTest(self, _test):  # noqa: N802 - unittest's name.
+        def stopTest(self, case):  # noqa: N802 - unittest's name.
+            names.append(name_of(case))
             while opened:
                 with suppress(Exception):
                     driver.Connection.close(opened.pop())
@@ -102,24 +106,36 @@ def run_sqlite3(url, directory):
                 if not name.startswith("sqlite_"):
                     admin.execute(f"DROP {kind} IF EXISTS {quoted_name(name)}")
 
-    sys.modules["test"] = types.ModuleType("test")
-    sys.modules["test"].__path__ = [directory]
-    names = [f"test.test_sqlite3.test_{each}" for each in SQLITE3_MODULES]
-    suite = unittest.defaultTestLoader.loadTestsFromNames(names)
+    test.__path__.insert(0, directory)  # Python's own package has the helpers, `test.support`.
+    modules = [f"test.test_sqlite3.test_{each}" for each in SQLITE3_MODULES.split()]
+    suite = unittest.defaultTestLoader.loadTestsFromNames(modules)
     sqlite3.connect = connect
     with scratch, chdir(scratch.name):
         result = suite.run(Result())
-    return report_sqlite3(result)
+    return report_sqlite3(result, names)
 
 
-def report_sqlite3(result):
+def name_of(case):
+    return getattr(case, "test_case", case).id().split(".", 3)[-1]
+
+
+def listed_reasons(names):
+    """Return the reason for each of these tests that is listed for the running Python."""
+    reasons = {}
+    for reason, entries in tomllib.loads(DIFFERENCES.read_text()).items():
+        for pattern, _, version in (each.partition(" in ") for each in entries):
+            if sys.version.startswith(version):
+                reasons |= dict.fromkeys(fnmatch.filter(names, pattern), reason)
+    return reasons
+
+
+def report_sqlite3(result, names):
     """Fail unless the tests that do not pass are exactly the listed ones."""
     problems = {
-        getattr(test, "test_case", test).id().split(".", 3)[-1]: text.strip().splitlines()[-1]
-        for test, text in result.failures + result.errors + result.skipped
+        name_of(case): text.strip().splitlines()[-1]
+        for case, text in result.failures + result.errors + result.skipped
     }
-    listed = tomllib.loads(DIFFERENCES.read_text())
-    reasons = {name: reason for reason, names in listed.items() for name in names}
+    reasons = listed_reasons(names)
     for name, problem in sorted(problems.items()):
         sys.stdout.write(f"{name}: {reasons.get(name) or f'NOT LISTED: {problem}'}\n")
     for name in sorted(reasons.keys() - problems.keys()):
