@@ -1,5 +1,6 @@
-"""Unmodified libraries give the same results on a cluster as on a file, also across switchovers."""
+"""Unmodified programs give the same results on a cluster as on a file, also across switchovers."""
 
+import json
 import os
 import re
 import subprocess
@@ -9,40 +10,65 @@ from pathlib import Path
 import libsql
 import pytest
 from tests import servers
+from tests.integration.apps.sqlite_applications import APPLICATIONS
 from tests.polling import until
 from tests.ports import free_ports
 
 import primacy
+from primacy.integrations.redirection import placeholder
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-PROGRAM = Path(__file__).with_name("sqlite_programs.py")
 GUIDE = Path(__file__).parents[3] / "docs/guides/libsql.md"
 ROUNDS = 3
+NO_TELEMETRY = {
+    "DO_NOT_TRACK": "1",
+    "DBT_SEND_ANONYMOUS_USAGE_STATS": "false",
+    "LANGSMITH_TRACING": "false",
+    "MLFLOW_DISABLE_TELEMETRY": "true",
+}
 
 
-def results(folder, prefix=(), during_round=lambda: None):
+def results(folder, server, arguments, prefix=(), during_round=lambda: None):
+    """Run the program beside this file that is named after `server`, with that one's packages."""
     folder.mkdir()
-    (packages,) = servers.directory("sqlite-programs").glob("lib/python3.??/site-packages")
+    program = Path(__file__).with_name(f"{server.replace('-', '_')}.py")
+    (packages,) = servers.directory(server).glob("lib/python3.??/site-packages")
     options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "cwd": folder}
-    environment = os.environ | {"PYTHONPATH": str(packages), "LANGSMITH_TRACING": "false"}
-    with subprocess.Popen([*prefix, sys.executable, PROGRAM], env=environment, **options) as run:
+    environment = os.environ | NO_TELEMETRY | {"PYTHONPATH": str(packages), "HOME": str(folder)}
+    command = [*prefix, sys.executable, program, *arguments]
+    with subprocess.Popen(command, env=environment, **options) as run:
         lines = []
         for number in range(ROUNDS):
             print(file=run.stdin, flush=True)
             if number:
                 during_round()
-            lines.append(run.stdout.readline())
+            lines.append(json.loads(run.stdout.readline()))
     assert run.returncode == 0
     return lines
 
 
-def test_libraries_run_through_switchovers(tmp_path):
+def compare_with_file(tmp_path, server, *arguments, path="app.db"):
+    on_file = results(tmp_path / "file", server, arguments)
+    assert on_file[0] != on_file[-1]
     settings = {"cluster": {"lease_ttl_s": 30}}
     with primacy.local_cluster(partitions=False, settings=settings) as cluster:
-        prefix = [sys.executable, "-m", "primacy", "exec", "--database", f"app.db={cluster.url}"]
-        redirected = results(tmp_path / "cluster", [*prefix, "--"], cluster.switchover)
-    assert redirected == results(tmp_path / "file")
+        program = [sys.executable, "-m", "primacy"]
+        prefix = [*program, "exec", "--database", f"{path}={cluster.url}", "--"]
+        redirected = results(tmp_path / "cluster", server, arguments, prefix, cluster.switchover)
+        assert redirected == on_file
+        subprocess.run([*program, "verify", "--dir", cluster.directory], check=True, timeout=300)
+    assert (tmp_path / "cluster" / path).read_bytes() == placeholder.TEXT
+
+
+def test_libraries_run_through_switchovers(tmp_path):
+    compare_with_file(tmp_path, "sqlite-programs")
+
+
+@pytest.mark.parametrize("name", APPLICATIONS)
+def test_application_installs_and_runs_through_switchovers(tmp_path, name):
+    path = "site/db/trac.db" if name == "trac" else "app.db"
+    compare_with_file(tmp_path, "sqlite-applications", name, path=path)
 
 
 def test_libsql_client_survives_the_loss_of_each_host_behind_haproxy(tmp_path):
