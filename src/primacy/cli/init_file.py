@@ -115,6 +115,8 @@ def rendered(options: InitOptions) -> str:
         **restored_tables(options.source),
         "nodes": dict(_node_tables(options)),
     }
+    if options.engine == "postgresql":
+        tables.setdefault("postgresql", {})["failover_slots"] = "all"
     for key, file_name in options.files.items():
         section, _, setting = key.partition(".")
         tables.setdefault(section, {})[setting] = file_name

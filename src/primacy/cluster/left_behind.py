@@ -12,9 +12,13 @@ from typing import Literal, NamedTuple
 from primacy.model import NodeId
 from primacy.replication.records import (
     DISPOSABLE,
+    EXTENSION,
     FAILOVER_SLOT,
+    GLOBAL_VARIABLE,
     LOGICAL_SLOT,
     PHYSICAL_SLOT,
+    SERVER_OBJECT,
+    SYSTEM_SETTING,
     UNLOGGED_CONTENTS,
     NodeStatus,
 )
@@ -23,9 +27,11 @@ from primacy.replication.suspicion import SuspectRecord
 NAMES_SHOWN_MAX = 10
 UNREPLICATED = "unreplicated changes"
 
-Harm = Literal["destroyed", "stranded", "minor"]
+Harm = Literal["destroyed", "stranded", "minor", "transient"]
 """`destroyed`: the last copy may be dropped. `stranded`: it stays on the former primary.
-`minor`: it is reported, but delays only the switchover of an automatic update."""
+`minor`: it is reported, but delays only the switchover of an automatic update.
+`transient`: it is only reported, because a restart would discard it too."""
+SERIOUS: tuple[Harm, ...] = ("destroyed", "stranded")
 
 _KINDS: Mapping[str, tuple[Harm, str]] = {
     FAILOVER_SLOT: (
@@ -35,13 +41,20 @@ _KINDS: Mapping[str, tuple[Harm, str]] = {
     ),
     LOGICAL_SLOT: (
         "stranded",
-        "Turn on the slot's failover option, which needs PostgreSQL 17 (see `primacy upgrade`).",
+        'Set postgresql.failover_slots = "all". That needs PostgreSQL 17 (see `primacy upgrade`).',
     ),
     PHYSICAL_SLOT: ("minor", "Create the physical slot again on the new primary."),
     UNLOGGED_CONTENTS: (
         "minor",
         "Run ALTER TABLE ... SET LOGGED to keep the contents, or"
         f" COMMENT ON TABLE ... IS '{DISPOSABLE}' if they may be lost.",
+    ),
+    EXTENSION: ("minor", "Install the plugin or component on each node."),
+    SERVER_OBJECT: ("minor", "Run the statement that defined it on each node."),
+    SYSTEM_SETTING: ("minor", "Put the setting in primacy.toml, and run `primacy config apply`."),
+    GLOBAL_VARIABLE: (
+        "transient",
+        "To keep a variable, put it in primacy.toml and run `primacy config apply`.",
     ),
 }
 
@@ -64,16 +77,21 @@ def left_behind(
     if primary == target or primary not in nodes:
         return []
     on_target = nodes[target].local_objects if target in nodes else ()
-    copies = {str(each) for each in on_target if each.is_copy}
+    copies = {(str(each), each.checksum) for each in on_target if each.is_copy}
     items = [
         LeftBehind(str(each), *_KINDS.get(each.kind, ("minor", "")))
         for each in nodes[primary].local_objects
-        if str(each) not in copies
+        if (str(each), each.checksum) not in copies
     ]
     if target in suspects and suspects[target].seen_on == primary:
         what = f"{UNREPLICATED} ({suspects[target].detail})"
         items.append(LeftBehind(what, "stranded", "Copy the replicas again with `primacy reinit`."))
     return items
+
+
+def lasting(items: Iterable[LeftBehind]) -> list[LeftBehind]:
+    """Keep what an automatic update must not leave behind."""
+    return [each for each in items if each.harm != "transient"]
 
 
 def named(descriptions: Iterable[str]) -> str:

@@ -3,7 +3,7 @@
 import ipaddress
 import re
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 from pydantic_core import PydanticCustomError
@@ -78,6 +78,9 @@ class Postgresql(Section):
     """More arguments for `initdb`, such as `--locale=en_US.UTF-8`."""
     clone_mb_s: Annotated[int, Field(ge=0, le=1024)] = 200
     """The rate limit of `pg_basebackup` in megabytes per second. 0 means no limit."""
+    failover_slots: Literal["requested", "all"] = "requested"
+    """Which logical slots are synchronised to the replicas on version 17 and later: those whose
+    consumers ask for it, or all. `primacy init` writes `all`."""
     hba: Annotated[
         list[Annotated[str, Field(max_length=2000), AfterValidator(_check_rule)]],
         Field(max_length=1000),

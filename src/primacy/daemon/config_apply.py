@@ -186,6 +186,8 @@ async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId
             await require_level(store, Level.V6, f"cluster.{key}")
     if "unreplicated_writes" in plan.after.router.model_fields_set:
         await require_level(store, Level.V6, "router.unreplicated_writes")
+    if "failover_slots" in plan.after.postgresql.model_fields_set:
+        await require_level(store, Level.V6, "postgresql.failover_slots")
     if await cluster_level(store) < Level.V4:
         warn("warning: the nodes do not check the file until all of them are upgraded")
         return []

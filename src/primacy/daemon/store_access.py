@@ -54,6 +54,7 @@ def _placement(config: Config, name: NodeId) -> Placement:
         purpose=node.purpose,
         delay_s=node.delay_s,
         is_dr=name in config.dr_nodes,
+        is_cascading=bool(node.upstream),
         address=str(node.database_address),
     )
 

@@ -139,6 +139,8 @@ OPEN_TRANSACTION = Finding(
 
 FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT = "failover slot", "logical slot", "physical slot"
 UNLOGGED_CONTENTS = "the contents of unlogged"
+EXTENSION, SERVER_OBJECT = "plugin or component", "the definition of"
+GLOBAL_VARIABLE, SYSTEM_SETTING = "the effect of SET GLOBAL", "the effect of ALTER SYSTEM SET"
 DISPOSABLE = "primacy:disposable"
 """In the comment on an unlogged relation or its schema, this says that it may be emptied."""
 
@@ -149,7 +151,9 @@ class LocalObject(msgspec.Struct, frozen=True):
     kind: str
     name: str
     is_copy: bool = False
-    """Whether the server keeps it in step with the primary's, so that it can replace it."""
+    """Whether it can replace the primary's object of that name, if their checksums are equal."""
+    checksum: int = 0
+    """That of its definition, which may contain a secret."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"

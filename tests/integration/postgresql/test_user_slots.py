@@ -24,8 +24,9 @@ CREATE = "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')"
 
 
 def version_18():
+    """As in a cluster from an earlier release, only the consumer can ask for a failover slot."""
     bin_dir = str(servers.directory("postgresql-18") / "bin")
-    return start_cluster({"postgresql": {"bin_dir": bin_dir}})
+    return start_cluster({"postgresql": {"bin_dir": bin_dir, "failover_slots": "requested"}})
 
 
 def turn_on_failover(cluster):
@@ -56,6 +57,37 @@ def test_a_slot_is_stranded_only_by_force_and_switching_back_recovers_it(cluster
     assert "n[integer]:41" in admin(cluster, cluster.switchover(old), CHANGES)
 
 
+def test_a_value_from_alter_system_is_named_until_every_node_has_it(cluster):
+    def is_named():
+        return "ALTER SYSTEM SET work_mem" in command(cluster, "switchover", "--check").stdout
+
+    admin(cluster, cluster.primary, "ALTER SYSTEM SET work_mem = '5MB'")
+    eventually(is_named)
+    for node in cluster.replicas:
+        admin(cluster, node, "ALTER SYSTEM SET work_mem = '5MB'")
+    eventually(lambda: not is_named())
+
+
+@pytest.mark.soak
+def test_the_remedies_protect_a_slot_that_was_stranded_and_created_again(tmp_path):
+    with version_18() as cluster:
+        first = cluster.primary
+        admin(cluster, first, CREATE)
+        query(cluster.url, "CREATE TABLE fed AS SELECT 41 AS n")
+        second = cluster.switchover(force=True)
+        admin(cluster, second, CREATE)
+        eventually(lambda: 'Set postgresql.failover_slots = "all"' in findings(cluster))
+        changed = tmp_path / "primacy.toml"
+        changed.write_text(cluster.config_path.read_text().replace('"requested"', '"all"'))
+        applied = command(cluster, "config", "apply", changed)
+        assert applied.returncode == 0, applied
+        eventually(lambda: f"{first}: no slot can be synchronised to it" in findings(cluster))
+        assert "n[integer]:41" in admin(cluster, first, CHANGES)
+        admin(cluster, first, "SELECT pg_drop_replication_slot('feed')")
+        consume_until_protected(cluster)
+        assert "logical slots, protected: feed" in command(cluster, "status").stdout
+
+
 @pytest.mark.soak
 def test_switching_back_does_not_destroy_the_slot_of_a_paused_consumer():
     with version_18() as cluster:
@@ -67,6 +99,7 @@ def test_switching_back_does_not_destroy_the_slot_of_a_paused_consumer():
         consume_until_protected(cluster)
         query(cluster.url, "INSERT INTO fed VALUES (41)")
         second = cluster.switchover()
+        command(cluster, "reinit", first, "--yes")  # A new copy has to wait for the consumer.
         with pytest.raises(Conflict, match=f"{first} has no ready copy of failover slot feed"):
             cluster.switchover(first)
         assert f"change of primary to {first}: failover slot feed" in findings(cluster)

@@ -29,7 +29,14 @@ from primacy.errors import Rejected
 from primacy.local.options import merged
 from primacy.model import Finding
 from primacy.multiprimary.records import LinkStatus
-from primacy.replication.records import ConfigSeen, DivergedRecord, HistoryRecord, Pause
+from primacy.replication.records import (
+    PHYSICAL_SLOT,
+    ConfigSeen,
+    DivergedRecord,
+    HistoryRecord,
+    LocalObject,
+    Pause,
+)
 from primacy.routing.reports import BlockingCode
 from primacy.verification.records import NodeResult, Summary, Unchecked
 from primacy.web.dashboard.verdicts import is_data_safe
@@ -226,7 +233,16 @@ def test_only_failovers_since_the_lease_was_raised_count(raised_s, names):
 
 
 def test_every_check_has_a_case():
-    assert {name for names, _ in CASES for name in names.split()} == {c.name for c in CHECKS}
+    warning = {check.name for check in CHECKS} - {"left-behind"}
+    assert {name for names, _ in CASES for name in names.split()} == warning
+
+
+def test_what_a_change_of_primary_leaves_behind_is_listed_without_a_warning():
+    nodes = reports()
+    nodes[A] = changed(nodes[A], local_objects=(LocalObject(PHYSICAL_SLOT, "barman"),))
+    by_name = {each.name: each for each in examine(evidence(nodes=nodes))}
+    assert by_name["left-behind"].message.endswith("would leave behind physical slot barman")
+    assert findings(by_name.values()) == []
 
 
 def test_without_a_majority_only_the_configuration_can_pass():

@@ -157,7 +157,15 @@ def headline(answer: ClusterAnswer) -> list[str]:
         if last.cause:
             lines.append(f"cause: {last.cause}")
     lines += [*versions(answer), *comparison(answer), *map(describe, answer.objectives)]
-    return [*lines, *placements(answer)]
+    return [*lines, *placements(answer), *logical_slots(answer)]
+
+
+def logical_slots(answer: ClusterAnswer) -> list[str]:
+    names: dict[str, list[str]] = {}
+    for slot in answer.logical_slots:
+        state = "protected" if slot.is_protected else f"not protected ({slot.reason})"
+        names.setdefault(state, []).append(slot.name)
+    return [printable(f"logical slots, {state}: {', '.join(names[state])}") for state in names]
 
 
 def comparison(answer: ClusterAnswer) -> list[str]:

@@ -221,9 +221,19 @@ class LeftBehindAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     what: str
     harm: str
-    """`destroyed`, `stranded` on the former primary, or `minor`."""
+    """`destroyed`, `stranded` on the former primary, `minor`, or `transient` like a restart."""
     missing_on: list[str]
     remedy: str
+
+
+class SlotAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """One of the primary's logical slots."""
+
+    name: str
+    is_protected: bool
+    """Whether a failover keeps the slot and every acknowledged change that it has not delivered."""
+    reason: str
+    """Why it is not protected."""
 
 
 class ClusterAnswer(Answer, frozen=True, kw_only=True):
@@ -258,6 +268,7 @@ class ClusterAnswer(Answer, frozen=True, kw_only=True):
     comparison: Summary | None = None
     """The latest comparison of the copies, or null if there has been none."""
     left_behind: list[LeftBehindAnswer] = []
+    logical_slots: list[SlotAnswer] = []
 
 
 class ChangeAnswer(Answer, frozen=True, kw_only=True):

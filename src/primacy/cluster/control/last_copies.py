@@ -5,13 +5,18 @@ from collections.abc import Collection
 from primacy.cluster.left_behind import named
 from primacy.coordination.api import Store
 from primacy.coordination.records import read_prefix
-from primacy.replication.records import NODES_PREFIX, NodeStatus
+from primacy.replication.records import GLOBAL_VARIABLE, NODES_PREFIX, NodeStatus
 
 
 async def last_copy_warnings(store: Store, discarded: Collection[str]) -> list[str]:
     """Name the objects that only the `discarded` nodes have. The result has at most one item."""
     statuses = (await read_prefix(store, NODES_PREFIX, NodeStatus)).values()
-    owned = [(status.node, str(each)) for status in statuses for each in status.local_objects]
+    owned = [
+        (status.node, str(each))
+        for status in statuses
+        for each in status.local_objects
+        if each.kind != GLOBAL_VARIABLE
+    ]
     kept = {what for node, what in owned if node not in discarded}
     lost = {what for _, what in owned} - kept
     return [f"this discards the last copy of {named(lost)}"] if lost else []

@@ -3,13 +3,13 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from primacy.cluster.control.answers import LeftBehindAnswer
+from primacy.cluster.control.answers import LeftBehindAnswer, SlotAnswer
 from primacy.cluster.control.node_health import is_reporting
 from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
-from primacy.cluster.left_behind import UNREPLICATED, LeftBehind, left_behind, named
+from primacy.cluster.left_behind import SERIOUS, UNREPLICATED, LeftBehind, left_behind, named
 from primacy.model import Finding, NodeId
-from primacy.replication.records import UNLOGGED_CONTENTS
+from primacy.replication.records import FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT
 
 LOSS_SHOWN_FOR_S = 86_400.0
 """Afterwards, only the history names what a change of primary has left behind."""
@@ -28,21 +28,42 @@ def left_behind_answers(snapshot: ClusterStatus) -> list[LeftBehindAnswer]:
     ]
 
 
+def slot_answers(snapshot: ClusterStatus) -> list[SlotAnswer]:
+    if snapshot.primary is None or snapshot.primary.node not in snapshot.nodes:
+        return []
+    missing_on = {each.what: each.missing_on for each in left_behind_answers(snapshot)}
+    has_successor = any(_successors(snapshot))
+    answers = []
+    for slot in snapshot.nodes[snapshot.primary.node].local_objects:
+        if slot.kind not in (FAILOVER_SLOT, LOGICAL_SLOT):
+            continue
+        reason = ""
+        if nodes := missing_on.get(str(slot)):
+            reason = f"no ready copy on {', '.join(nodes)}"
+        elif not has_successor:
+            reason = "no replica could take over"
+        elif snapshot.durability is None or not snapshot.durability.acks:
+            reason = "replication is asynchronous"
+        answers.append(SlotAnswer(name=slot.name, is_protected=not reason, reason=reason))
+    return answers
+
+
 def _successors(snapshot: ClusterStatus) -> Iterator[NodeId]:
-    """Yield the running nodes, without special-purpose and cascading replicas."""
+    """Yield the sync set, even if it is down, and the ordinary direct replicas that are running."""
     primary = snapshot.primary and snapshot.primary.node
+    sync_set = {each.node for each in snapshot.durability.members} if snapshot.durability else set()
     for node in snapshot.members:
         placement = snapshot.placements.get(node, Placement())
-        if not is_reporting(snapshot, node) or placement.purpose or placement.is_dr:
+        if node == primary or node in snapshot.witnesses or placement.purpose or placement.is_dr:
             continue
-        if snapshot.nodes[node].upstream in (None, primary):
+        if node in sync_set or (is_reporting(snapshot, node) and not placement.is_cascading):
             yield node
 
 
 def left_behind_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
     groups: dict[tuple[str, str], list[str]] = defaultdict(list)
     for each in left_behind_answers(snapshot):
-        if each.harm != "minor" and not each.what.startswith(UNREPLICATED):
+        if each.harm in SERIOUS and not each.what.startswith(UNREPLICATED):
             groups[" or ".join(each.missing_on), each.remedy].append(each.what)
     for (nodes, remedy), names in groups.items():
         message = f"not protected against a change of primary to {nodes}: {named(names)}"
@@ -59,7 +80,7 @@ def _of_past_changes(snapshot: ClusterStatus) -> Iterator[Finding]:
         for change in snapshot.history
         if snapshot.read_at_s - change.wall_s < LOSS_SHOWN_FOR_S
         for what in change.left_behind
-        if what not in present and not what.startswith((UNREPLICATED, UNLOGGED_CONTENTS))
+        if what not in present and what.startswith((FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT))
     }
     if missing:
         yield Finding(

@@ -19,6 +19,7 @@ class Placement:
     purpose: str = ""
     delay_s: int = 0
     is_dr: bool = False
+    is_cascading: bool = False
     address: str = ""
     """The database server's own address."""
 

@@ -21,7 +21,7 @@ from primacy.cluster.control.answers import (
 from primacy.cluster.control.diverged import diverged_answer
 from primacy.cluster.control.durability import EffectivePolicy, policy_answer
 from primacy.cluster.control.findings import cluster_findings, objectives
-from primacy.cluster.control.left_behind import left_behind_answers
+from primacy.cluster.control.left_behind import left_behind_answers, slot_answers
 from primacy.cluster.control.node_health import STALE_AFTER_S, health, is_reporting, role
 from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
@@ -134,6 +134,7 @@ def answer_of(snapshot: ClusterStatus, findings: Sequence[Finding] | None = None
         objectives=objectives(snapshot),
         comparison=snapshot.comparison,
         left_behind=left_behind_answers(snapshot),
+        logical_slots=slot_answers(snapshot),
         notes=[
             *notes(snapshot),
             *(f"{each.node}: {text}" for each in snapshot.nodes.values() for text in each.warnings),

@@ -18,7 +18,7 @@ from primacy.cluster.actions import (
     act,
     wait,
 )
-from primacy.cluster.left_behind import LeftBehind, left_behind, named, remedies
+from primacy.cluster.left_behind import SERIOUS, LeftBehind, lasting, left_behind, named, remedies
 from primacy.cluster.planner.plan_drain import plan_departures, plan_drain
 from primacy.cluster.planner.plan_opening import plan_ack_on, plan_prerequisites
 from primacy.cluster.planner.plan_restore import plan_stop
@@ -190,11 +190,12 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
 def _left_behind(view: View, target: NodeId) -> list[LeftBehind]:
     """Use this node's latest observation, which it may not have published yet."""
     own = NodeStatus(node=view.node, local_objects=view.engine.local_objects)
-    return left_behind({**view.store.nodes, view.node: own}, view.store.suspects, view.node, target)
+    nodes = {**view.store.nodes, view.node: own}
+    return lasting(left_behind(nodes, view.store.suspects, view.node, target))
 
 
 def _obstacles(view: View, policy: Policy, target: NodeId) -> list[LeftBehind]:
-    refused = ("destroyed", "stranded") if policy.refuses_stranding else ("destroyed",)
+    refused = SERIOUS if policy.refuses_stranding else ("destroyed",)
     return [each for each in _left_behind(view, target) if each.harm in refused]
 
 

@@ -9,8 +9,10 @@
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 
 from primacy.cluster.actions import Claim, Initialise, Plan, Salvage, Seal, Start, act, wait
+from primacy.cluster.left_behind import left_behind
 from primacy.cluster.older_copies import seal_shortfall
 from primacy.cluster.planner import plan_former
 from primacy.cluster.planner.plan_opening import STARTS_PER_CLAIM
@@ -192,6 +194,7 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
         return wait(f"sealed for epoch {epoch}: {reason}", look_again_s=policy.tie_wait_s)
     if not accepted and (deferring := plan_former.plan_deference(view, policy, own)) is not None:
         return deferring
+    verdict = _prefer_copies(view, policy, own, verdict)
     left_s = _defer_s(view, policy, own, verdict)
     if left_s > 0:
         return wait(
@@ -242,12 +245,43 @@ def _changed_since_seal(view: View, own: SealNote) -> str:
     return ""
 
 
+def _slots_lacking(view: View, node: NodeId) -> int:
+    """Count the former primary's failover slots that the election of `node` would destroy."""
+    record = view.store.durability
+    former = record.primary.node if record else node
+    return sum(each.harm == "destroyed" for each in left_behind(view.store.nodes, {}, former, node))
+
+
+def _prefer_copies(view: View, policy: Policy, own: SealNote, verdict: Verdict) -> Verdict:
+    """Among equally advanced nodes with sound data, let one that lacks fewer slots go first."""
+    lacking = {
+        note.node: _slots_lacking(view, note.node)
+        for note in view.store.seals.values()
+        if note.node in verdict.counted
+        and note.received == own.received
+        and _can_lead(view, policy, note)
+        and not (note.is_errant or view.store.is_wrong(note.node))
+    }
+    if own.node not in lacking:
+        return verdict
+    best = min(sorted(lacking), key=lacking.__getitem__)
+    if lacking[best] < lacking[own.node]:
+        reason = f"{best} has more of the failover slots"
+        return replace(verdict, is_tie=True, goes_first=best, reason=reason)
+    if verdict.goes_first is not None and lacking.get(verdict.goes_first, 0) > lacking[own.node]:
+        reason = f"as advanced as {verdict.goes_first}, and has more of the failover slots"
+        return replace(verdict, is_tie=False, goes_first=None, reason=reason)
+    return verdict
+
+
 def _defer_s(view: View, policy: Policy, own: SealNote, verdict: Verdict) -> float:
     """Return how much longer to defer to an equally advanced node, or 0."""
     is_first_gone = verdict.goes_first is not None and is_silent(view, policy, verdict.goes_first)
     if not verdict.is_tie or is_first_gone:
         return 0.0
     is_unfit = own.is_errant or view.store.is_wrong(own.node)
+    if verdict.goes_first is not None:
+        is_unfit |= _slots_lacking(view, own.node) > _slots_lacking(view, verdict.goes_first)
     timeout_s = ERRANT_WAIT_TTLS * policy.lease_ttl_s if is_unfit else policy.tie_wait_s
     return max(0.0, timeout_s - view.store.vacant_for_s)
 

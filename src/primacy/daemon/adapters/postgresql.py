@@ -204,6 +204,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         cache_sizes=postgresql_caches(config, node),
         hba=section.hba,
         clone_mb_s=section.clone_mb_s,
+        marks_all_slots=section.failover_slots == "all",
         keeps_readers=bool(config.node(node).purpose),
         health_s=HEALTH_SHARE * config.lease_ttl_s,
     )

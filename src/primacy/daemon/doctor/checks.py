@@ -14,9 +14,11 @@ import msgspec
 
 from primacy.cluster.control.display import when
 from primacy.cluster.control.findings import cluster_findings, objectives
+from primacy.cluster.control.left_behind import left_behind_answers
 from primacy.cluster.control.node_health import LAGGING_AFTER_S, is_reporting
 from primacy.cluster.control.objectives import describe
 from primacy.cluster.control.status_snapshot import ClusterStatus
+from primacy.cluster.left_behind import named
 from primacy.config import Config, is_loopback
 from primacy.config.regions import has_successor
 from primacy.coordination.api import Store
@@ -326,11 +328,22 @@ def _from_engines(message: str) -> Callable[[Evidence], Iterable[Finding]]:
     return run
 
 
+def _left_behind(evidence: Evidence) -> Iterator[Finding]:
+    """Show the whole list. What needs action also has a warning under another check."""
+    if evidence.status.primary is None:
+        yield unknown("there is no primary")
+    elif items := left_behind_answers(evidence.status):
+        yield ok(f"a change of primary would leave behind {named({each.what for each in items})}")
+    else:
+        yield ok("a change of primary would leave nothing behind")
+
+
 CHECKS = (
     Check("availability", lambda _: [ok("all nodes are healthy")], is_about_data=False),
     Check("durability", _durability),
     Check("database", _from_engines("no database reports damage or a risk")),
     Check("writers", _from_engines("no writer is known to bypass synchronous replication")),
+    Check("left-behind", _left_behind),
     Check("sessions", check_sessions),
     Check("objectives", _objectives),
     Check("timeouts", _timeouts, "vitals", is_about_data=False),

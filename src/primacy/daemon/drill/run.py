@@ -23,7 +23,7 @@ from primacy.cluster.diagnostics import (
     read_drills,
 )
 from primacy.cluster.features import require_level
-from primacy.cluster.left_behind import named
+from primacy.cluster.left_behind import SERIOUS, named
 from primacy.config import Config
 from primacy.config.regions import acknowledgers, has_successor
 from primacy.coordination.api import LEASE_TTL_MAX_S, Put, Txn, absent
@@ -104,7 +104,7 @@ def check_policy(
 
 def _check_slots(snapshot: ClusterStatus) -> None:
     """After a crash, the former primary may be rewound, which removes its slots."""
-    if at_risk := [each for each in left_behind_answers(snapshot) if each.harm != "minor"]:
+    if at_risk := [each for each in left_behind_answers(snapshot) if each.harm in SERIOUS]:
         raise Conflict(
             f"this drill could destroy the last copy of {named(each.what for each in at_risk)}",
             hint=f"Nothing was interrupted. {at_risk[0].remedy}",

@@ -11,7 +11,7 @@ import msgspec
 from primacy.cluster.control.health import health_problems
 from primacy.cluster.control.node_health import is_reporting, node_problem
 from primacy.cluster.control.status_snapshot import ClusterStatus
-from primacy.cluster.left_behind import left_behind, named, remedies
+from primacy.cluster.left_behind import lasting, left_behind, named, remedies
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import StoreView
 from primacy.daemon.agent_wiring import policy as configured_policy
@@ -155,7 +155,8 @@ def _successor(snapshot: ClusterStatus, policy: Policy, primary: NodeStatus) -> 
             "Install the update on the other hosts.",
         )
     losses = {
-        node: left_behind(snapshot.nodes, snapshot.suspects, primary.node, node) for node in updated
+        node: lasting(left_behind(snapshot.nodes, snapshot.suspects, primary.node, node))
+        for node in updated
     }
     best = min(updated, key=lambda node: (len(losses[node]), -policy.weight(node), node))
     if lost := losses[best]:

@@ -12,12 +12,14 @@ from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.data_checks import NAMES_SHOWN, obstacles
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
 from primacy.engines.mariadb.headroom import Headroom
+from primacy.engines.mariadb.local_objects import read_first_values, read_local_objects
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.server import maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity
 from primacy.errors import PrimacyError
 from primacy.model import Finding
+from primacy.replication.records import LocalObject
 from primacy.runtime.tasks import start_task
 from primacy.telemetry import Sink
 
@@ -49,6 +51,9 @@ class Audit:
         """The value of `init_connect` that last failed, and when."""
         self._of_server: list[Finding] = []
         self._of_tables: list[Finding] = []
+        self._first_values: dict[str, str] = {}
+        self.local_objects: tuple[LocalObject, ...] = ()
+        """What was last read. A successor compares it after the server has stopped."""
 
     def reset(self) -> None:
         if self._task is not None:
@@ -56,6 +61,7 @@ class Audit:
         self._session.reset()
         self._of_server = []
         self._of_tables = []
+        self._first_values = {}
 
     def findings(self, status: Status) -> list[Finding]:
         """Return the last results, and begin another round if one is due."""
@@ -77,6 +83,10 @@ class Audit:
                 lambda connection: list(self._read(connection, is_stalled=is_stalled)),
                 within_s=settings.timing.command_s,
             )
+        with suppress(PrimacyError, OSError):
+            self.local_objects = await self._session.run(
+                self._read_local_objects, within_s=settings.timing.command_s
+            )
         if status.is_read_only or now_s < self._scan_due_s:
             return
         began_s = self._clock.now_s()
@@ -93,6 +103,10 @@ class Audit:
                 for it in found
             ]
         self._scan_due_s = began_s + min((self._clock.now_s() - began_s) / SCAN_SHARE, 600.0)
+
+    def _read_local_objects(self, connection: Connection) -> tuple[LocalObject, ...]:
+        self._first_values = self._first_values or read_first_values(connection, self._settings)
+        return read_local_objects(connection, self._settings, self._first_values)
 
     @property
     def _consequence(self) -> str:

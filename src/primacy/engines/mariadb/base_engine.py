@@ -170,6 +170,7 @@ class BinlogEngine(ReleasedNames, ABC):
             findings=tuple(findings),
             settings_error=error,
             bin_dir=self.upgrader.bin_dir,
+            local_objects=self._upkeep.audit.local_objects,
         )
 
     async def _observe_once(self) -> Observation:

@@ -37,11 +37,15 @@ _DEFAULTS = {
 """Variables that must keep the server's default, unless the configuration sets them."""
 
 
+def started_options(settings: MariaDbSettings) -> dict[str, str]:
+    text = settings.layout.config_file.read_text(encoding="utf-8")
+    return dict(re.findall(r"^(\w+) += (\S*)", text, re.MULTILINE))
+
+
 def required_variables(connection: Connection, settings: MariaDbSettings) -> dict[str, str]:
     """Return the watched values with which the server was started. The agent's own settings can
     be newer, during a rolling restart."""
-    text = settings.layout.config_file.read_text(encoding="utf-8")
-    options = dict(re.findall(r"^(\w+) += (\S*)", text, re.MULTILINE))
+    options = started_options(settings)
     defaults = {"require_secure_transport": "OFF", **_DEFAULTS[settings.dialect.engine]}
     required = {name: value for name, value in defaults.items() if name not in options}
     required |= {name: value for name, value in options.items() if WATCHED.fullmatch(name)}

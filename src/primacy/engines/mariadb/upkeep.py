@@ -36,7 +36,7 @@ class Upkeep:
         self._clock = server.clock
         self._notices = notices
         self.accounts = AccountRepair(settings, server, server.clock, notices)
-        self._audit = Audit(settings, server.clock, server.headroom, notices.events)
+        self.audit = Audit(settings, server.clock, server.headroom, notices.events)
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
         self._required: Mapping[str, str] = {}
         self._ran_s = self._replica_ran_s = float("-inf")
@@ -82,7 +82,7 @@ class Upkeep:
         """Forget the server, which has stopped or is about to start."""
         self._session.reset()
         self.accounts.reset()
-        self._audit.reset()
+        self.audit.reset()
         self._stalled = None
         self._required = {}
         self.findings = []
@@ -91,7 +91,7 @@ class Upkeep:
         now_s = self._clock.now_s()
         if self._is_suspended:
             return
-        self.findings = self._audit.findings(status)
+        self.findings = self.audit.findings(status)
         if now_s - self._ran_s < EVERY_S or self._session.is_busy:
             return
         self._ran_s = now_s

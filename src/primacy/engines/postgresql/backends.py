@@ -50,9 +50,9 @@ def signal_child(parent: int, pid: int, number: int) -> None:
                 process.kill(number)
 
 
-def child_titled(parent: int, kind: bytes) -> bool:
-    """Whether the postmaster `parent` has a child of this kind, such as `archiver`."""
-    return any(title.startswith(kind) for title in _titles(parent))
+def child_titled(parent: int, kind: bytes) -> int:
+    """Return the postmaster's child of this kind, such as `archiver`, or 0 if it has none."""
+    return next((pid for pid in children(parent) if _title(pid).startswith(kind)), 0)
 
 
 def has_sessions(parent: int) -> bool:
@@ -61,7 +61,7 @@ def has_sessions(parent: int) -> bool:
 
 
 def startup_process(parent: int) -> int:
-    return next((pid for pid in children(parent) if _title(pid).startswith(b"startup")), 0)
+    return child_titled(parent, b"startup")
 
 
 def _titles(parent: int) -> list[bytes]:

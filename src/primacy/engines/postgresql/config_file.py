@@ -42,7 +42,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     excluded: frozenset[NodeId] = frozenset()
     locked_roles: frozenset[str] = frozenset()
     slots: frozenset[str] = frozenset()
-    """The physical slots that existed when last checked."""
+    """The physical slots for which the consumers of failover slots wait."""
     minimums: dict[str, int] = {}
     """Parameters that had to be raised to the values in the control file."""
     retention_mb: int = 4096
@@ -168,13 +168,18 @@ def render_passfile(password: str) -> str:
     return f"*:*:*:*:{escaped}\n" if password else ""
 
 
+def copies_slots(settings: PostgresSettings, role: Role) -> bool:
+    """Whether a standby synchronises failover slots. A cascading one does only in the sync set."""
+    is_direct = role.upstream is not None and not role.is_cascaded and not role.is_repairing
+    may_take_over = role.acknowledges or not settings.upstreams.get(settings.node)
+    return is_direct and may_take_over and not settings.delay_s
+
+
 def _slot_synchronisation(settings: PostgresSettings, role: Role) -> dict[str, object]:
     """Copy failover slots to direct standbys, and keep logical consumers behind those standbys."""
-    direct = {node_role(node) for node in settings.direct_standbys if node not in role.excluded}
-    is_direct = role.upstream is not None and not role.is_cascaded and not role.is_repairing
     return {
-        "sync_replication_slots": is_direct and not settings.delay_s,
-        "synchronized_standby_slots": ",".join(sorted(direct & role.slots)),
+        "sync_replication_slots": copies_slots(settings, role),
+        "synchronized_standby_slots": ",".join(sorted(role.slots)),
     }
 
 

@@ -75,8 +75,10 @@ class PostgresEngine(ReleasedNames):
         work = [
             self._repeat(self._repair_standby, REPAIR_EVERY_S),
             self._repeat(self.upkeep.run_once, MAINTAIN_EVERY_S),
+            self._repeat(self._primary.pace_consumers, MAINTAIN_EVERY_S),
             self._repeat(self.upkeep.checkpoint_new_timeline, MAINTAIN_EVERY_S),
             self._repeat(self.upkeep.mirror_upstream, MIRROR_EVERY_S),
+            self._repeat(self.upkeep.failover_slots.discard_stale_copies, MIRROR_EVERY_S),
             self._repeat(self._collations.refresh, COLLATIONS_EVERY_S),
             self._repeat(self.damage.look, CHECKSUMS_EVERY_S),
             self.damage.run(),
@@ -265,6 +267,7 @@ class PostgresEngine(ReleasedNames):
         if not found.is_reversible:
             raise Conflict(found.obstacle or "there is nothing to rewind", hint="Clone the node.")
         self._seals.check_not_refused(epoch)
+        self.upkeep.forget_local_objects()  # pg_rewind removes all slots.
         await diverged.rewind(self.server, self._standby, primary, epoch)
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:

@@ -1,12 +1,14 @@
 """Periodic upkeep of a running server. A step that fails does not hold up the others."""
 
 import asyncio
+import zlib
 from collections.abc import Awaitable, Callable
 
 from primacy.engines.postgresql import catalog, risks, slots, user_slots
 from primacy.engines.postgresql.archive_queue import ArchiveQueue
-from primacy.engines.postgresql.config_file import remove_overrides
+from primacy.engines.postgresql.config_file import overrides, remove_overrides
 from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.failover_slots import FailoverSlots
 from primacy.engines.postgresql.login_settings import check_login_settings
 from primacy.engines.postgresql.notices import listed
 from primacy.engines.postgresql.parameters import STANDBY_MINIMUMS
@@ -17,13 +19,14 @@ from primacy.engines.postgresql.settings import DATABASES, node_role
 from primacy.engines.postgresql.unlogged_survey import survey_unlogged
 from primacy.errors import PrimacyError
 from primacy.model import Finding
-from primacy.replication.records import UNLOGGED_CONTENTS, LocalObject
+from primacy.replication.records import SYSTEM_SETTING, UNLOGGED_CONTENTS, LocalObject
 
 UNUSED_SLOT_S = 60.0
 """How long a slot that no node needs here may stand still before it is dropped."""
 RETENTION_CHANGE_MIN = 0.25
 FAILING_AFTER_S = 30.0
-UNLOGGED_PUBLISHED_MAX = 20
+PUBLISHED_MAX = 20
+"""The most unlogged relations, and the most settings, that a node's status names."""
 
 _IS_DATABASE_WANTED = rf"""
 SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_get_activity(NULL)
@@ -48,22 +51,24 @@ class Maintenance:
         self._peers = dict(server.settings.peers)
         self.nodes_seen = set(self._peers)
         self._repairs = Repairs(server)
+        self.failover_slots = FailoverSlots(server)
         self._archive = ArchiveQueue(server, server.notices)
-        self._unused_since_s: dict[tuple[str, int], float] = {}
+        self._still_since_s: dict[tuple[str, int], float] = {}
         self._ran_s: dict[str, float] = {}
         self._failing_since_s: dict[str, float] = {}
         self._running_steps = asyncio.Lock()
         self._checkpointed_epoch = 0
         self._user_slots: tuple[LocalObject, ...] = ()
         self._unlogged: tuple[LocalObject, ...] = ()
+        self._overrides: tuple[LocalObject, ...] = ()
 
     @property
     def local_objects(self) -> tuple[LocalObject, ...]:
         """What was last read. A successor compares it after the server has stopped."""
-        return self._user_slots + self._unlogged
+        return self._user_slots + self._unlogged + self._overrides
 
     def forget_local_objects(self) -> None:
-        self._user_slots = self._unlogged = ()
+        self._user_slots = self._unlogged = self._overrides = ()
 
     async def run_once(self) -> None:
         """Run the steps that are due, and then raise the first failure."""
@@ -98,6 +103,7 @@ class Maintenance:
         return {
             "restore primacy's roles": (repairs.roles, 0),
             "check the subscriptions": (repairs.subscriptions, 0),
+            "mark the logical slots for failover": (self.failover_slots.mark, 0),
             **steps,
             "hand over the archive queue": (lambda: self._archive.maintain(sample.flushed), 0),
             "restore the database postgres": (repairs.database, 2),
@@ -130,6 +136,11 @@ class Maintenance:
         peers = dict(settings.peers)
         self.nodes_seen.update(peers)
         removed = await asyncio.to_thread(remove_overrides, settings, server.layout.pgdata)
+        kept = sorted((await asyncio.to_thread(overrides, server.layout.pgdata)).items())
+        self._overrides = tuple(
+            LocalObject(SYSTEM_SETTING, name, is_copy=True, checksum=zlib.crc32(text.encode()))
+            for name, text in kept[:PUBLISHED_MAX]
+        )
         if removed:
             server.notices.add(
                 f"ALTER SYSTEM was undone for {listed(removed)}",
@@ -161,7 +172,8 @@ class Maintenance:
         with peer_pool(self._settings, role.upstream) as upstream:
             await self._archive.mirror(upstream)
             theirs = await slots.read_slots(upstream)
-        await slots.mirror(server.sql, self._settings.slots_for(""), theirs)
+            await slots.mirror(server.sql, self._settings.slots_for(""), theirs)
+            await self.failover_slots.hasten_copies(upstream, theirs)
 
     async def checkpoint_new_timeline(self) -> None:
         """Finish the checkpoint after a promotion early, because pg_rewind depends on it."""
@@ -190,54 +202,38 @@ class Maintenance:
     async def read_slots(self) -> dict[str, slots.Slot]:
         """Read the server's slots, and bring `local_objects` up to date."""
         current = await slots.read_slots(self._sql)
-        self._user_slots = user_slots.local_objects(current)
+        self._user_slots = user_slots.local_objects(
+            current, marks_all=self.failover_slots.marks_all
+        )
         return current
 
     async def read_unlogged(self) -> list[Finding]:
         """Survey the primary's unlogged relations, and bring `local_objects` up to date."""
         relations = await survey_unlogged(self._settings, self._sql)
-        filled = sorted(filter(relations.get, relations))[:UNLOGGED_PUBLISHED_MAX]
+        filled = sorted(filter(relations.get, relations))[:PUBLISHED_MAX]
         self._unlogged = tuple(LocalObject(UNLOGGED_CONTENTS, name) for name in filled)
         return risks.of_unlogged(relations)
 
-    async def _drop_superseded_slots(self, own: dict[str, slots.Slot]) -> None:
-        """Drop a former primary's failover slots where they block the synchronised copies.
-
-        A slot that the upstream lacks blocks nothing, and is the last copy.
-        """
-        originals = [name for name, slot in own.items() if slot.is_failover and not slot.is_synced]
-        if not originals or self._server.role.upstream is None:
-            return
-        with peer_pool(self._settings, self._server.role.upstream) as upstream:
-            theirs = await slots.read_slots(upstream)
-        names = [name for name in originals if name in theirs and theirs[name].is_failover]
-        await slots.drop_slots(self._sql, "slot_name = ANY(%s) AND pg_is_in_recovery()", names)
-        for name in names:
-            del own[name]
-
     async def _tidy_slots(self, sample: Sample) -> list[Finding]:
-        server = self._server
         settings = self._settings
         now_s = self._server.clock.now_s()
-        found = await self.read_slots()
-        if sample.is_streaming:
-            await self._drop_superseded_slots(found)
-        direct = frozenset(
-            map(node_role, settings.direct_standbys if server.role.is_primary else ())
-        )
-        if (present := direct.intersection(found)) != server.role.slots:
-            await server.configure(slots=present)
+        present = await self.read_slots()
+        blocking = await self.failover_slots.drop_superseded(present) if sample.is_streaming else []
         wanted = settings.slots_for(settings.node)
         wanted |= frozenset() if settings.delay_s else settings.slots_for("")
-        self._unused_since_s = {
-            (name, slot.restart): self._unused_since_s.get((name, slot.restart), now_s)
-            for name, slot in found.items()
-            if not slot.is_active and name not in wanted
-        }
-        unused_s = {name: now_s - since_s for (name, _), since_s in self._unused_since_s.items()}
-        for name in filter(slots.is_node_slot, unused_s):
-            if unused_s[name] >= UNUSED_SLOT_S:
+        positions = [
+            (name, slot.confirmed or slot.restart)
+            for name, slot in present.items()
+            if name not in wanted and (slot.is_logical or not slot.is_active)
+        ]
+        self._still_since_s = {each: self._still_since_s.get(each, now_s) for each in positions}
+        still_s = {name: now_s - since_s for (name, _), since_s in self._still_since_s.items()}
+        for name in filter(slots.is_node_slot, still_s):
+            if still_s[name] >= UNUSED_SLOT_S:
                 await slots.drop_slots(self._sql, "slot_name = %s", name)
-        return list(
-            user_slots.findings(found, unused_s, settings.node, is_standby=sample.in_recovery)
-        )
+        awaited = [node for node in settings.others if node_role(node) in sample.role.slots]
+        return [
+            *blocking,
+            *user_slots.findings(present, still_s, settings.node, is_standby=sample.in_recovery),
+            *(() if sample.in_recovery else user_slots.stalls(present, still_s, awaited)),
+        ]

@@ -12,8 +12,9 @@ from contextlib import suppress
 import psycopg
 
 from primacy.engines.postgresql import catalog, slots, unlogged
-from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, write_owned
+from primacy.engines.postgresql.config_file import write_owned
 from primacy.engines.postgresql.connection import QUERY_S
+from primacy.engines.postgresql.failover_slots import read_awaited_slots
 from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import POLL_FIRST_S, PROMOTING_NAME, Server
 from primacy.engines.postgresql.settings import AGENT_ROLE, DATABASES, node_role
@@ -51,6 +52,8 @@ class Primary:
         self._settings = server.settings
         self._is_closing = False
         self._heartbeat_lock = asyncio.Lock()
+        self._pacing_lock = asyncio.Lock()
+        """Without it, an older choice of slots could replace a newer one."""
         self.heartbeat = 0
         """The LSN of the last heartbeat."""
 
@@ -63,9 +66,6 @@ class Primary:
             with suppress(Unavailable):
                 await self._disconnect(_SESSIONS)
                 await slots.create_slots(self._sql, sorted(self._settings.slots_for("")))
-                if server.version >= SLOT_SYNC_VERSION:
-                    direct = frozenset(map(node_role, self._settings.direct_standbys))
-                    await server.configure(slots=direct)
         await to_its_end(server.wal.prepare_timeline, epoch)
         (server.layout.run / PROMOTING_NAME).touch()
         await self.until_promoted()
@@ -122,6 +122,7 @@ class Primary:
             raise
         await server.configure(acks=acks, holds_commits=False)
         if sample.role.is_open:
+            await self.pace_consumers()
             await self.write_marker()  # Waiting commits are reconsidered at the next reply.
 
     async def _hold_commits(self) -> None:
@@ -147,7 +148,17 @@ class Primary:
     async def open(self) -> None:
         if (await self._server.sample()).in_recovery:
             raise Conflict("the server is a standby", hint="Begin an epoch first.")
-        await self._server.configure(is_open=True)
+        async with self._pacing_lock:
+            await self._server.configure(is_open=True, slots=await read_awaited_slots(self._server))
+
+    async def pace_consumers(self) -> None:
+        """Bring the standbys for which the consumers of failover slots wait up to date."""
+        server = self._server
+        if not server.role.is_open:
+            return
+        async with self._pacing_lock:
+            if (awaited := await read_awaited_slots(server)) != server.role.slots:
+                await server.configure(slots=awaited)
 
     async def close(self) -> int:
         """End all client sessions and return the LSN that covers every acknowledged commit."""
@@ -210,6 +221,7 @@ class Primary:
             node_role(node),
             node,
         )
+        await self.pace_consumers()  # It may return as a standby outside the sync set.
 
     async def lock_out(self, roles: Collection[str]) -> frozenset[str]:
         await self._server.configure(locked_roles=self._server.role.locked_roles | set(roles))

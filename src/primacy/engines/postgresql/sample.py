@@ -24,7 +24,8 @@ SELECT json_strip_nulls(json_build_object(
                  'upstream_end', latest_end_lsn - '0/0') FROM pg_stat_get_wal_receiver()
                WHERE pid IS NOT NULL),
   'senders', (SELECT json_agg(json_build_object(
-                'pid', pid, 'user', pg_get_userbyid(usesysid), 'name', application_name))
+                'pid', pid, 'user', pg_get_userbyid(usesysid), 'name', application_name,
+                'is_caught_up', s.state = 'streaming'))
               FROM activity JOIN pg_stat_get_wal_senders() s USING (pid)
               WHERE s.state IN ('catchup', 'streaming')),
   'waiting', (SELECT json_agg(concat(pid, ' ', backend_xid, ' ', query_start) ORDER BY query_start)
@@ -54,6 +55,7 @@ class Sender(msgspec.Struct, frozen=True):
     pid: int
     user: str = ""
     name: str = ""
+    is_caught_up: bool = False
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):

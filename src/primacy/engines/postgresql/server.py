@@ -7,8 +7,10 @@ it writable, so a restart can never produce a second primary.
 import asyncio
 import math
 import os
+import shutil
 import signal
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import msgspec
 
@@ -18,6 +20,7 @@ from primacy.engines.postgresql import backends, slots, unlogged
 from primacy.engines.postgresql.commit_log import check_commit_log
 from primacy.engines.postgresql.config_file import (
     OVERRIDES_NAME,
+    SLOT_SYNC_VERSION,
     Role,
     overrides,
     read_role,
@@ -108,12 +111,18 @@ class Server:
         self.start_error = ""
         """Why the last start failed, if a new copy of the data would not help."""
         self.settings_error = ""
+        self.unwanted_slots: list[str] = []
+        """The replication slots whose files the next start removes."""
         self._recovery: ProgressWatch | None = None
         self._writing = asyncio.Lock()
 
     @property
     def version(self) -> int:
         return self.layout.version
+
+    @property
+    def synchronises_slots(self) -> bool:
+        return self.version >= SLOT_SYNC_VERSION and self.settings.has_logical_wal
 
     @property
     def pid(self) -> int:
@@ -243,6 +252,10 @@ class Server:
         stale += [layout.run / PROMOTING_NAME, *layout.sockets.glob(".s.PGSQL.*")]
         for path in stale + (self.wal.later_files(self.wal_end) if self.wal_end else []):
             path.unlink(missing_ok=True)
+        while self.unwanted_slots:
+            slot = layout.pgdata / "pg_replslot" / self.unwanted_slots.pop()
+            with suppress(FileNotFoundError):  # A start removes what an interruption leaves.
+                shutil.rmtree(slot.rename(slot.with_suffix(".tmp")))
         self.wal.fill_histories(self.wal.history().timeline)
         write_owned(layout.pgdata / "standby.signal", "", self.settings.owner)
         write_files(self.settings, self.role, self.version)

@@ -139,6 +139,8 @@ class PostgresSettings:
     """The apply delay of each node."""
     keeps_readers: bool = False
     """Whether the node is reserved for a purpose, so that no failover waits for it."""
+    marks_all_slots: bool = False
+    """Whether the primary turns on the failover option of every logical slot."""
     launcher: Path | None = None
     health_s: float = 2.0
     """How long the server may take to answer before it counts as hung."""
@@ -177,6 +179,10 @@ class PostgresSettings:
         return frozenset(
             node_role(node) for node in self.others if self.upstreams.get(node, "") == upstream
         )
+
+    @property
+    def has_logical_wal(self) -> bool:
+        return self.parameters.get("wal_level", "logical") == "logical"
 
     @property
     def delay_s(self) -> int:

@@ -27,7 +27,11 @@ SELECT coalesce(json_object_agg(slot_name, json_strip_nulls(json_build_object(
   'holds_vacuum', xmin IS NOT NULL OR catalog_xmin IS NOT NULL,
   'is_temporary', temporary, 'is_failover', (to_json(s) ->> 'failover')::bool,
   'is_lost', wal_status = 'lost' OR (to_json(s) ->> 'conflicting')::bool,
-  'is_synced', (to_json(s) ->> 'synced')::bool))), '{}')::text
+  'is_synced', (to_json(s) ->> 'synced')::bool, 'pid', active_pid,
+  'confirmed', confirmed_flush_lsn - '0/0',
+  'awaits_standbys', CASE WHEN slot_type = 'logical' AND active THEN (
+    SELECT wait_event = 'WaitForStandbyConfirmation' FROM pg_stat_get_activity(active_pid)) END
+))), '{}')::text
 FROM pg_get_replication_slots() s
 """
 _IS_USELESS = "(restart_lsn IS NULL OR wal_status = 'lost' OR slot_type <> 'physical')"
@@ -47,6 +51,12 @@ class Slot(msgspec.Struct, frozen=True, kw_only=True):
     is_failover: bool = False
     is_lost: bool = False
     """Whether the server has invalidated it."""
+    pid: int = 0
+    """The process that uses it."""
+    confirmed: int = 0
+    """The LSN that the consumer of a logical slot has confirmed, or 0 while it is being created."""
+    awaits_standbys: bool = False
+    """Whether its consumer is waiting for `synchronized_standby_slots`."""
 
 
 async def read_slots(sql: Pool) -> dict[str, Slot]:

@@ -1,6 +1,6 @@
 """Describes the replication slots that users have created on one server. No I/O."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from primacy.engines.postgresql.notices import listed
 from primacy.engines.postgresql.slots import Slot, is_node_slot
@@ -10,7 +10,9 @@ from primacy.replication.records import FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SL
 ARCHIVING_SLOTS = ("primacy_archive", "primacy_archive_command")
 """Each node maintains these itself, so a switchover leaves nothing behind in them."""
 ABANDONED_AFTER_S = 30.0
-"""How long a slot may be inactive on the primary before it is reported."""
+"""How long a slot may stand still on the primary, unused or waiting for standbys, unreported."""
+STALLED_AFTER_S = 300.0
+"""The same if its consumer is connected. Some consumers confirm only once a minute."""
 
 
 def _permanent(slots: Mapping[str, Slot]) -> dict[str, Slot]:
@@ -22,25 +24,28 @@ def _permanent(slots: Mapping[str, Slot]) -> dict[str, Slot]:
     }
 
 
-def local_objects(slots: Mapping[str, Slot]) -> tuple[LocalObject, ...]:
-    """List the slots from which a consumer could resume if this server were the primary."""
+def local_objects(slots: Mapping[str, Slot], *, marks_all: bool = False) -> tuple[LocalObject, ...]:
+    """List the slots from which a consumer could resume if this server were the primary.
+
+    With `marks_all`, a logical slot that is about to be marked already counts as a failover slot.
+    """
     return tuple(
-        LocalObject(_kind(slot), name, is_copy=slot.is_synced)
+        LocalObject(_kind(slot, marks_all=marks_all), name, is_copy=slot.is_synced)
         for name, slot in _permanent(slots).items()
         if not slot.is_lost and name not in ARCHIVING_SLOTS
     )
 
 
-def _kind(slot: Slot) -> str:
+def _kind(slot: Slot, *, marks_all: bool) -> str:
     if not slot.is_logical:
         return PHYSICAL_SLOT
-    return FAILOVER_SLOT if slot.is_failover else LOGICAL_SLOT
+    return FAILOVER_SLOT if slot.is_failover or marks_all else LOGICAL_SLOT
 
 
 def findings(
-    slots: Mapping[str, Slot], unused_s: Mapping[str, float], node: NodeId, *, is_standby: bool
+    slots: Mapping[str, Slot], still_s: Mapping[str, float], node: NodeId, *, is_standby: bool
 ) -> Iterator[Finding]:
-    """Report lost and abandoned slots. `unused_s` says how long each inactive one has not moved."""
+    """Report lost and abandoned slots. `still_s` says for how long each has not moved."""
 
     def drop(names: list[str]) -> str:
         return f"on {node} run: SELECT pg_drop_replication_slot('{names[0]}')"
@@ -49,7 +54,7 @@ def findings(
     for name, slot in _permanent(slots).items():
         if is_standby and slot.is_synced:
             continue  # The server maintains it. After a promotion, it keeps this flag.
-        is_due = name in unused_s and (is_standby or unused_s[name] >= ABANDONED_AFTER_S)
+        is_due = not slot.is_active and (is_standby or still_s.get(name, 0) >= ABANDONED_AFTER_S)
         if slot.is_lost:
             lost.append(name)
         elif slot.holds_vacuum and is_due:
@@ -76,4 +81,35 @@ def findings(
             "warning",
             f"unused replication slots hold back vacuum and retain WAL: {listed(abandoned)}",
             f"{resume} To discard the unread changes instead, {drop(abandoned)}",
+        )
+
+
+def stalls(
+    slots: Mapping[str, Slot], still_s: Mapping[str, float], awaited: Sequence[NodeId]
+) -> Iterator[Finding]:
+    """Report the primary's logical slots that do not advance although a consumer is connected."""
+    waiting, unconfirmed = [], []
+    for name, slot in _permanent(slots).items():
+        if not (slot.is_logical and slot.is_active and slot.confirmed) or slot.is_lost:
+            continue
+        if slot.awaits_standbys and still_s[name] >= ABANDONED_AFTER_S:
+            waiting.append(name)
+        elif still_s[name] >= STALLED_AFTER_S:
+            unconfirmed.append(name)
+    if waiting:
+        yield Finding(
+            "database",
+            "warning",
+            f"logical slots are stalled until {', '.join(awaited)} can receive their changes, which"
+            f" a failover could otherwise remove: {listed(waiting)}",
+            "Bring the replicas back. The consumers then resume without a gap.",
+        )
+    if unconfirmed:
+        yield Finding(
+            "database",
+            "warning",
+            "logical slots are stalled and retain WAL, because their consumers are connected but"
+            f" confirm nothing: {listed(unconfirmed)}",
+            "Check the consumers. One that confirms only changes of its own tables needs a"
+            " heartbeat while those are idle.",
         )

@@ -3,14 +3,30 @@
 from dataclasses import replace
 
 import pytest
-from tests.unit.cluster.situations import INC, POLICY, A, B, C, primary, record, status, store
+from tests.unit.cluster.situations import (
+    AHEAD,
+    BOTH_SEALED,
+    INC,
+    POLICY,
+    A,
+    B,
+    C,
+    primary,
+    record,
+    seal,
+    status,
+    store,
+    vacant,
+)
 
 from primacy.cluster import actions as do
 from primacy.cluster.planner.plan import plan
 from primacy.replication.records import (
     FAILOVER_SLOT,
+    GLOBAL_VARIABLE,
     LOGICAL_SLOT,
     PHYSICAL_SLOT,
+    SYSTEM_SETTING,
     UNLOGGED_CONTENTS,
     LocalObject,
     SwitchoverRequest,
@@ -79,8 +95,40 @@ def test_the_return_to_the_preferred_site_waits_for_the_copy():
     assert isinstance(planned(None, on_c=(COPY,), policy=policy).action, do.AskSwitchover)
 
 
-@pytest.mark.parametrize("kind", [LOGICAL_SLOT, PHYSICAL_SLOT, UNLOGGED_CONTENTS])
+@pytest.mark.parametrize("kind", [LOGICAL_SLOT, PHYSICAL_SLOT, UNLOGGED_CONTENTS, SYSTEM_SETTING])
 def test_an_unattended_switchover_leaves_nothing_behind(kind):
     own = LocalObject(kind, "feed")
     assert isinstance(planned(to(C), own).action, do.BeginHandover)
     assert isinstance(planned(to(C, is_unattended=True), own).action, do.EndRequest)
+
+
+def test_an_unattended_switchover_ignores_what_a_restart_would_discard_too():
+    own = LocalObject(GLOBAL_VARIABLE, "long_query_time")
+    assert isinstance(planned(to(C, is_unattended=True), own).action, do.BeginHandover)
+
+
+@pytest.mark.parametrize(("checksum", "expected"), [(1, do.BeginHandover), (2, do.EndRequest)])
+def test_a_setting_is_left_behind_if_the_target_has_another_value(checksum, expected):
+    own = LocalObject(SYSTEM_SETTING, "work_mem", is_copy=True, checksum=1)
+    other = LocalObject(SYSTEM_SETTING, "work_mem", is_copy=True, checksum=checksum)
+    assert isinstance(planned(to(C, is_unattended=True), own, (other,)).action, expected)
+
+
+def winners(vacant_for_s=0.1, **records):
+    """Return the nodes that claim after the loss of a, if only c has a copy of its slot."""
+    nodes = {A: status(A, local_objects=(ORIGINAL,)), B: status(B)}
+    nodes[C] = status(C, local_objects=(COPY,))
+    views = [vacant(node, **BOTH_SEALED | {"nodes": nodes} | records) for node in (B, C)]
+    views = [replace(it, store=replace(it.store, vacant_for_s=vacant_for_s)) for it in views]
+    return [view.node for view in views if isinstance(plan(view, POLICY).action, do.Claim)]
+
+
+def test_a_failover_prefers_an_equally_advanced_replica_that_has_the_slot():
+    assert winners() == winners(POLICY.tie_wait_s + 0.1) == [C]
+    assert winners(3 * POLICY.lease_ttl_s) == [B, C]
+
+
+def test_a_slot_never_outranks_a_longer_log_or_sound_data():
+    assert winners(seals={B: seal(B, received=AHEAD), C: seal(C)}) == [B]
+    mark = SuspectRecord(node=C, incarnation=INC[C], cause="damaged", detail="")
+    assert winners(suspects={C: mark}) == [B]

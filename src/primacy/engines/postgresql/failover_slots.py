@@ -1,0 +1,241 @@
+"""Carries users' logical slots through a change of primary, on version 17 and later.
+
+The server synchronises the slots that are marked for failover. The primary marks them and keeps
+their consumers behind the standbys, and each standby helps its copies to become ready. Nothing here
+advances a user's slot or creates a missing one, because its consumer would skip changes.
+"""
+
+import math
+import re
+import signal
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+from primacy.engines.postgresql import backends, slots
+from primacy.engines.postgresql.config_file import copies_slots, standby_name
+from primacy.engines.postgresql.connection import AgentPool, Pool, peer_pool, socket_login
+from primacy.engines.postgresql.notices import listed
+from primacy.engines.postgresql.sample import Sample
+from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.settings import NODE_PREFIX, PostgresSettings, node_role
+from primacy.engines.postgresql.slots import Slot
+from primacy.errors import Unavailable
+from primacy.model import Finding
+
+MARK_S = 2.0
+DISCONNECT_EVERY_S = 60.0
+"""A consumer is disconnected again only after this time, if its slot could not be marked."""
+STALE_AFTER_S = 60.0
+
+_TABLE_COPY = re.compile(r"pg_\d+_sync_\d+_\d+")
+"""The slot with which a subscription copies one table. It is dropped when the copy is complete."""
+_DISCONNECT = (
+    "SELECT count(pg_terminate_backend(active_pid)) FROM pg_get_replication_slots()"
+    " WHERE slot_name = '{name}' AND active_pid = {pid}"
+)
+_HOLD = (
+    "SELECT pg_copy_logical_replication_slot(%s::name,"
+    f" ('{NODE_PREFIX}_' || md5(%s::text))::name, false)"
+)
+"""Its name is that of a slot which no node needs, so it is dropped after a minute."""
+
+
+def awaited_slots(
+    settings: PostgresSettings, sample: Sample, present: Mapping[str, Slot]
+) -> frozenset[str]:
+    """Choose the physical slots that must have a change before a consumer receives it.
+
+    The standbys that acknowledge are in the sync set. If they are as many as a commit needs, every
+    successor has what they all have, and no other node can hold the consumers up. Otherwise commits
+    are waiting, and a failover could remove them, so the consumers wait for every candidate.
+    """
+    role = sample.role
+    direct = frozenset(map(node_role, settings.direct_standbys))
+    nodes = {node_role(node): node for node in settings.others}
+    senders = {each.pid: each for each in sample.senders}
+    in_use = {
+        name: senders[slot.pid]
+        for name, slot in present.items()
+        if name in nodes and slot.pid in senders
+    }
+    if not role.acks:
+        return direct.intersection(name for name, sender in in_use.items() if sender.is_caught_up)
+    acknowledging = frozenset(
+        name
+        for name, sender in in_use.items()
+        if sender.name.lower() == standby_name(nodes[name], role.epoch)
+        and nodes[name] not in role.excluded
+    )
+    if len(acknowledging) >= role.acks:
+        return acknowledging
+    # Some minor versions reject the whole list if one of its slots does not exist.
+    candidates = direct | role.slots | acknowledging
+    existing = candidates.intersection(present)
+    return existing if len(existing) >= role.acks else candidates
+
+
+async def read_awaited_slots(server: Server) -> frozenset[str]:
+    if not server.synchronises_slots:
+        return frozenset()
+    present = await slots.read_slots(server.sql)
+    return awaited_slots(server.settings, await server.sample(), present)
+
+
+class FailoverSlots:
+    """The periodic steps of one server."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._sql = server.sql
+        self._disconnected_s: dict[str, float] = {}
+        self._maintained_s = server.clock.now_s()
+        """When the copies were last known to be absent or in the care of the server."""
+
+    @property
+    def marks_all(self) -> bool:
+        return self._server.settings.marks_all_slots and self._server.synchronises_slots
+
+    async def mark(self) -> list[Finding]:
+        """On the primary, turn on the failover option of each logical slot that lacks it.
+
+        That needs the slot for a moment, so a consumer that streams from it is disconnected. A slot
+        that is being created or read with SQL is left for a later round.
+        """
+        if not self.marks_all or not self._server.role.is_open:
+            return []
+        now_s = self._server.clock.now_s()
+        unmarked = {
+            name: slot
+            for name, slot in (await slots.read_slots(self._sql)).items()
+            if _is_usable(name, slot) and not slot.is_failover
+        }
+        self._disconnected_s = {n: s for n, s in self._disconnected_s.items() if n in unmarked}
+        for name, slot in unmarked.items():
+            if not slot.is_active:
+                await self._mark(name)
+            elif await self._may_disconnect(name, slot):
+                self._disconnected_s[name] = now_s
+                await self._mark(name, consumer_pid=slot.pid)
+        return []
+
+    async def _may_disconnect(self, name: str, slot: Slot) -> bool:
+        since_s = self._server.clock.now_s() - self._disconnected_s.get(name, -math.inf)
+        if _TABLE_COPY.fullmatch(name) or since_s < DISCONNECT_EVERY_S:
+            return False
+        return any(each.pid == slot.pid for each in (await self._server.sample()).senders)
+
+    async def _mark(self, name: str, *, consumer_pid: int = 0) -> None:
+        """The server allows only lower-case letters, digits and underscores in `name`."""
+        with _replication_pool(self._server) as sql:
+            own_pid = await sql.value("SELECT pg_backend_pid()")
+            if consumer_pid:
+                await sql.value(_DISCONNECT.format(name=name, pid=consumer_pid))
+            try:
+                await sql.value(f'ALTER_REPLICATION_SLOT "{name}" (FAILOVER true)', within_s=MARK_S)
+            except Unavailable:  # If a consumer came first, the command would wait for ever.
+                self._server.signal(signal.SIGTERM, child=own_pid)
+                raise
+
+    async def drop_superseded(self, own: dict[str, Slot]) -> list[Finding]:
+        """On a standby, drop from the server and from `own` the originals that block their copies.
+
+        A slot that the upstream lacks blocks nothing, and is the last copy. One that was never
+        marked is not the ancestor of the upstream's, so only its owner may drop it.
+        """
+        server = self._server
+        originals = [n for n, slot in own.items() if _is_users(n, slot) and not slot.is_synced]
+        if not originals or server.role.upstream is None or not server.synchronises_slots:
+            return []
+        with peer_pool(server.settings, server.role.upstream) as upstream:
+            theirs = await slots.read_slots(upstream)
+        blocking = [name for name in originals if name in theirs and theirs[name].is_failover]
+        for name in [name for name in blocking if own[name].is_failover]:
+            # While a slot retains the same WAL and rows, the new copy is ready at once. Otherwise
+            # it has to wait until the consumer advances.
+            with suppress(Unavailable):
+                await self._sql.value(_HOLD, name, name)
+            await slots.drop_slots(self._sql, "slot_name = %s AND pg_is_in_recovery()", name)
+            del own[name]
+        if not (names := [name for name in blocking if name in own]):
+            return []
+        node = server.settings.node
+        return [
+            Finding(
+                "database",
+                "warning",
+                "no slot can be synchronised to it, because it has its own slots with the same"
+                f" names as the primary's: {listed(names)}",
+                "They may hold changes that their consumers have missed. Read those on"
+                f" {node} with pg_logical_slot_get_changes, and then run there:"
+                f" SELECT pg_drop_replication_slot('{names[0]}')",
+            )
+        ]
+
+    async def discard_stale_copies(self) -> None:
+        """Remove the copies of a standby that has become cascading or delayed.
+
+        They would retain WAL and hold back vacuum in the whole cluster for good. The server refuses
+        to drop a synchronised slot during recovery, so they go with a restart.
+        """
+        server = self._server
+        now_s = server.clock.now_s()
+        role = server.role
+        if role.upstream is None or role.is_repairing or copies_slots(server.settings, role):
+            self._maintained_s = now_s
+        if not server.synchronises_slots or now_s - self._maintained_s < STALE_AFTER_S:
+            return
+        own = await slots.read_slots(self._sql)
+        self._maintained_s = now_s
+        names = [name for name, slot in own.items() if slot.is_synced]
+        if names and server.role is role:
+            server.notices.add(
+                f"its server was restarted to remove its outdated copies of {listed(names)}",
+                "Nothing is needed. Cascading and delayed replicas keep no copies of slots.",
+            )
+            server.unwanted_slots = names
+            await server.stop()
+
+    async def hasten_copies(self, upstream: Pool, theirs: Mapping[str, Slot]) -> None:
+        """On a standby, shorten the time until its copies are ready and current.
+
+        The server's worker sleeps for up to 30 s. A new copy also waits until the consumer has
+        passed a snapshot record, and the primary writes one only every 15 s.
+        """
+        server = self._server
+        if not server.synchronises_slots or not copies_slots(server.settings, server.role):
+            return
+        own = await slots.read_slots(self._sql)
+        wanted = {n: slot for n, slot in theirs.items() if _is_usable(n, slot) and slot.is_failover}
+        ready = {n: slot for n, slot in own.items() if slot.is_synced and not slot.is_temporary}
+        if any(slot.is_active and name not in ready for name, slot in wanted.items()):
+            await upstream.value("SELECT pg_log_standby_snapshot()")
+        is_current = wanted.keys() == ready.keys() and all(
+            ready[name].confirmed >= slot.confirmed for name, slot in wanted.items()
+        )
+        if not is_current and (worker := backends.child_titled(server.pid, b"slotsync worker")):
+            server.signal(signal.SIGHUP, child=worker)
+
+
+def _is_users(name: str, slot: Slot) -> bool:
+    return slot.is_logical and not slot.is_temporary and not slots.is_node_slot(name)
+
+
+def _is_usable(name: str, slot: Slot) -> bool:
+    """Whether it is a user's permanent logical slot that is complete and valid."""
+    return _is_users(name, slot) and slot.confirmed > 0 and not slot.is_lost
+
+
+@contextmanager
+def _replication_pool(server: Server) -> Iterator[Pool]:
+    """Yield a pool for replication commands. Its statements cannot have parameters."""
+
+    @contextmanager
+    def login() -> Iterator[dict[str, str]]:
+        with socket_login(server.settings) as parameters:
+            yield parameters | {"replication": "database"}
+
+    pool = AgentPool(login, (server.sql.user,), lambda: server.version)
+    try:
+        yield pool
+    finally:
+        pool.close()
