@@ -56,6 +56,7 @@ nav:
       - guides/adopting.md
       - guides/clients.md
       - guides/haproxy.md
+      - guides/tools.md
       - guides/purpose-replicas.md
   - Engines:
       - engines/sqlite.md
