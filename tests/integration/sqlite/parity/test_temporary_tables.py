@@ -76,12 +76,20 @@ def test_lost_name_never_reaches_a_permanent_table(tmp_path):
             server.start()
             db.execute("ROLLBACK" if db.in_transaction else "")
             db.executescript("BEGIN; DROP TABLE t; ROLLBACK")
+            for name in ("main.other", "temp.other"):
+                db.executescript(
+                    f"""CREATE TABLE {name} (a, b); ALTER TABLE other DROP b;
+                    ALTER TABLE other RENAME TO renamed; BEGIN"""
+                )
+                assert "no other columns" in outcome(db, "ALTER TABLE renamed DROP a")
+                db.executescript("DROP TABLE renamed; COMMIT")
             for sql in (
                 "SELECT * FROM t",
                 "SELECT count(*) FROM main.t AS m JOIN 't' USING (v)",
                 "SELECT * FROM pragma_table_info('t')",
                 "INSERT INTO t VALUES (1)",
                 "DELETE FROM t",
+                "ALTER TABLE t RENAME TO u",
                 "SELECT * FROM [a b]",
             ):
                 assert "was lost" in outcome(db, sql), sql

@@ -6,7 +6,8 @@ here. The client can drop the table or create it again.
 """
 
 import re
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 
 import apsw
 
@@ -18,6 +19,7 @@ from primacy.sqlwire.keywords import code_tokens, first_word, name_of
 
 _MISSING = f"{OWN}lost_"
 _ERROR = re.compile(rf"no such table: (?:\w+\.)?{_MISSING}((?:[0-9a-f]{{2}})*)$")
+_NOT_A_TABLE = re.compile(r"view (.*) may not be altered$", re.S)
 _HEAD = re.compile(
     r"drop (?:table|view) (?:if exists )?(?:temp \. )?"
     r"|create temp(?:orary)? (?:table|view) (?:if not exists )?(?:temp \. )?"
@@ -39,15 +41,34 @@ def image_of_lost(names: tuple[str, ...]) -> Image:
 
 def explain_loss(error: apsw.Error, temporary: TemporaryDatabase) -> None:
     """Raise a clear error if this one comes from the use of a lost table."""
-    if temporary.is_in_use and (missing := _ERROR.search(str(error))):
+    if missing := _ERROR.search(str(error)):
         name = bytes.fromhex(missing[1]).decode(errors="replace")
-        if _is_lost(name, temporary):
-            temporary.image.reported_losses.add(name)
-            raise Rejected(
-                f"the temporary table or view {name} was lost when the connection was reopened,"
-                " for example after a change of primary",
-                hint="Create it again, or drop it.",
-            ) from error
+    elif altered := _NOT_A_TABLE.search(str(error)):
+        name = altered[1]
+    else:
+        return
+    if temporary.is_in_use and _is_lost(name, temporary):
+        temporary.image.reported_losses.add(name)
+        raise Rejected(
+            f"the temporary table or view {name} was lost when the connection was reopened,"
+            " for example after a change of primary",
+            hint="Create it again, or drop it.",
+        ) from error
+
+
+@contextmanager
+def valid_placeholders(
+    sql: str, connection: apsw.Connection, temporary: TemporaryDatabase
+) -> Iterator[None]:
+    """ALTER TABLE fails if any view is invalid. After an error, the caller must roll back."""
+    is_needed = temporary.is_in_use and first_word(sql) == "ALTER"
+    lost = [name for name in temporary.entries if _is_lost(name, temporary)] if is_needed else []
+    for name in map(quoted, lost):
+        connection.execute(f"DROP VIEW temp.{name}; CREATE TEMP VIEW {name} AS SELECT NULL")
+    yield
+    for name in lost:
+        definition = _placeholder(name).replace("CREATE", "CREATE TEMP", 1)
+        connection.execute(f"DROP VIEW temp.{quoted(name)}; {definition}")
 
 
 def replaced_placeholder(sql: str, temporary: TemporaryDatabase) -> str | None:

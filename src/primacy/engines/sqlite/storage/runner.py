@@ -22,7 +22,11 @@ from primacy.engines.sqlite.storage.images import (
     Value,
     quoted,
 )
-from primacy.engines.sqlite.storage.lost_tables import explain_loss, replaced_placeholder
+from primacy.engines.sqlite.storage.lost_tables import (
+    explain_loss,
+    replaced_placeholder,
+    valid_placeholders,
+)
 from primacy.engines.sqlite.storage.pragmas import PER_CLIENT, Reply
 from primacy.engines.sqlite.storage.prepare import check_program, is_bounded, prepare
 from primacy.engines.sqlite.storage.private_plans import check_definition, restricted
@@ -246,7 +250,8 @@ class Runner:
                 return
             plan = self._new_plan(sql, params)
         self._freeze(plan)
-        all_rows(self._connection, sql, params, ROWS_MAX)
+        with valid_placeholders(sql, self._connection, temporary):
+            all_rows(self._connection, sql, params, ROWS_MAX)
         temporary.refresh()
 
     def carry_out_own(self, sql: str, params: Params) -> Result:
@@ -427,7 +432,8 @@ class Runner:
         rows: list[tuple[Value, ...]] = []
 
         def run() -> None:
-            rows.extend(all_rows(self._connection, sql, params, ROWS_MAX))
+            with valid_placeholders(sql, self._connection, self.client.temporary):
+                rows.extend(all_rows(self._connection, sql, params, ROWS_MAX))
             if self._recording.schema.virtual:
                 for each in _FLUSH:  # Capture what triggers wrote to virtual tables.
                     self._cursor.execute(each)
