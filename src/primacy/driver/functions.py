@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Literal
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 from primacy.driver.callbacks import ClientFunction
 from primacy.driver.channel import Clock
 from primacy.driver.core import Core, RunRequest
+from primacy.driver.dump import quoted_name
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import DataError, NotSupportedError, StatementRefused
 from primacy.sqlwire.function_calls import FunctionCall, calls_in, uses_function
@@ -146,20 +148,25 @@ class ClientFunctions:
             request = replace(request, statements=statements)
         if self._registered:
             request = self._with_functions(request, self._shadowing)
-        for statement in request.statements if self._shadowing else ():
-            yield from self._check(statement, request.functions, self._shadowing)
+        if shadowing := self._shadowing:
+            for statement in request.statements:
+                yield from self._check(statement, request.functions, shadowing)
+            request = yield from self._with_column_names(request)
         try:
             done = yield from self._send(request)
         except StatementRefused as error:
-            if missing := _MISSING.search(error.what):
-                name = (missing[1] or "function", folded(missing[2]).removeprefix(ALIAS_PREFIX))
-                for each in self._registered.values():
-                    if (each.kind, each.name) == name:
-                        raise each.refusal(self._core) from error
+            self._explain_missing(error)
             raise
         if request.functions and done.columns:
             return replace(done, columns=[each.replace(ALIAS_PREFIX, "") for each in done.columns])
         return done
+
+    def _explain_missing(self, error: StatementRefused) -> None:
+        if missing := _MISSING.search(error.what):
+            name = (missing[1] or "function", folded(missing[2]).removeprefix(ALIAS_PREFIX))
+            for each in self._registered.values():
+                if (each.kind, each.name) == name:
+                    raise each.refusal(self._core) from error
 
     def _with_functions(self, request: RunRequest, shadowing: list[_Registration]) -> RunRequest:
         """Declare the functions that the statements may call, also through a temporary view."""
@@ -183,6 +190,32 @@ class ClientFunctions:
                 f"a request can use at most {FUNCTIONS_MAX} functions", hint="Register fewer."
             )
         return replace(request, statements=statements, functions=tuple(functions))
+
+    def _with_column_names(self, request: RunRequest) -> Steps[RunRequest]:
+        """CREATE TABLE ... AS names a column after its expression, which has to be the original."""
+        statements = list(request.statements)
+        for index, statement in enumerate(statements):
+            sql = statement.sql
+            if ALIAS_PREFIX not in sql or not _creates_from_query(sql):
+                continue
+            tokens = [each for each in code_tokens(sql) if each.text != ";"]
+            start = next(each.end for each in tokens if each.keyword == "AS")
+            query = sql[start : tokens[-1].end]
+            described = yield from self._send(
+                RunRequest(
+                    [Statement(f"SELECT * FROM ({query})", [])],
+                    is_read=True,
+                    describe=True,
+                    is_internal=True,
+                    functions=request.functions,
+                )
+            )
+            columns = described.description.columns if described.description else []
+            if any(ALIAS_PREFIX in each for each in columns):
+                names = ", ".join(quoted_name(each.replace(ALIAS_PREFIX, "")) for each in columns)
+                named = f"WITH {ALIAS_PREFIX}({names}) AS ({query}) SELECT * FROM {ALIAS_PREFIX}"
+                statements[index] = Statement(f"{sql[:start]} {named}", statement.rows)
+        return replace(request, statements=statements)
 
     def _find_shadowing(self) -> Steps[list[_Registration]]:
         listing = yield from self._listing()
@@ -270,16 +303,34 @@ def _is_named(own: _Registration, sql: str) -> bool:
     return any(each.kind != "string" and name_of(each) == own.name for each in code_tokens(sql))
 
 
+def _creates_from_query(sql: str) -> bool:
+    words = [each.keyword for each in code_tokens(sql)]
+    return words[:1] == ["CREATE"] and "TABLE" in words[:3] and {"AS", "SELECT"} <= set(words)
+
+
 def _with_alias(sql: str, own: _Registration) -> str:
     """Rename the calls of a function, unless the statement's text would be stored."""
-    if first_word(sql) not in {*READS, *CHANGES_ROWS, "WITH"}:
-        words = [each.keyword for each in code_tokens(sql)]
-        if not ("TABLE" in words[:3] and "SELECT" in words):
-            return sql
-    names = [call.token for call in calls_in(sql) if own.matches(call)]
+    if first_word(sql) not in {*READS, *CHANGES_ROWS, "WITH"} and not _creates_from_query(sql):
+        return sql
+    calls = [call for call in calls_in(sql) if own.matches(call)]
+    _check_no_reference(sql, calls)
+    names = [call.token for call in calls]
     for start in sorted((each.start + (each.kind == "quoted") for each in names), reverse=True):
         sql = sql[:start] + ALIAS_PREFIX + sql[start:]
     return sql
+
+
+def _check_no_reference(sql: str, calls: list[FunctionCall]) -> None:
+    """A column that is named after a renamed call would no longer be found under that name."""
+    tokens = code_tokens(sql)
+    quoted = {name_of(each) for each in tokens if each.kind == "quoted"}
+    quoted -= {name_of(each) for before, each in pairwise(tokens) if before.keyword == "AS"}
+    for text in (folded(sql[call.token.start : call.end]) for call in calls):
+        if any(text in name for name in quoted):
+            raise StatementRefused(
+                f"{text} calls this program's own function, so it cannot be a column's name too",
+                hint="Name the column with AS.",
+            )
 
 
 def _is_in_plan(own: _Registration, plan: list[Row]) -> bool:

@@ -65,10 +65,22 @@ def test_functions_give_the_results_of_a_file(connect, begin):
             "SELECT same(id) FROM box",
             "CREATE TABLE copy AS SELECT lower('É') AS e, total(i) AS t FROM n WHERE 'É' LIKE 'é'",
             "SELECT * FROM copy",
+            "CREATE TABLE named AS SELECT lower('É'), lower('É'), n.i + 1, CAST(i AS TEXT) FROM n;",
+            "SELECT name, type FROM pragma_table_info('named')",
+            "CREATE TEMP TABLE nested AS SELECT * FROM (SELECT 1 + total(i) FROM n) -- ;",
+            "SELECT * FROM nested",
+            """SELECT "lower(i)" FROM (SELECT lower(i) AS "lower(i)" FROM n LIMIT 1)""",
         )
         return [outcome(db, sql) for sql in statements]
 
     assert results(connect()) == results(connect("plain.db"))
+
+
+def test_column_that_is_named_after_a_replaced_function_is_not_taken_for_a_string(connect):
+    db = connect()
+    db.create_function("lower", 1, str.lower)
+    with pytest.raises(sqlite3.OperationalError, match="with AS"):
+        db.execute("""SELECT "lower('A')" FROM (SELECT lower('A'))""")
 
 
 def test_unfinished_cursor_does_not_call_back(connect):
