@@ -1,7 +1,7 @@
 """Remembers the queries of a transaction, so that it can find out whether their results hold."""
 
-import hashlib
 import re
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -10,8 +10,9 @@ from primacy.driver.callbacks import ClientFunction
 from primacy.driver.core import Core, RunRequest
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import DataError, StatementRefused
+from primacy.driver.received_rows import ReceivedRows
 from primacy.sqlwire.keywords import first_word, is_repeatable_pragma
-from primacy.sqlwire.protocol import DEFER, QUERY_FLAGS, ConnectionState, Done, Row, Statement
+from primacy.sqlwire.protocol import DEFER, QUERY_FLAGS, ConnectionState, Done, Statement
 
 QUERIES_MAX = 10_000
 QUERY_BYTES_MAX = 16 << 20
@@ -49,30 +50,15 @@ class _Query(NamedTuple):
     flags: tuple[int, ...]
 
 
-class _Result:
-    """The part of a query's result that has been received, however it was divided into pages."""
-
-    def __init__(self, heading: list[str] | str | None) -> None:
-        """`heading` has the names of the columns, or the message of an error."""
-        self.hash = hashlib.sha256(_encode(heading))
-        self.row_count = 0
-        self.is_complete = True
-
-    def add(self, rows: list[Row], *, is_last: bool) -> None:
-        self.hash.update(b"".join(map(_encode, rows)))
-        self.row_count += len(rows)
-        self.is_complete = is_last
-
-
 class ReadSet:
     """The queries of one transaction and the digests of their results."""
 
     def __init__(self) -> None:
         self.is_over_limit = False
-        self._results: list[tuple[_Query, _Result]] = []
-        self._latest: dict[_Query, _Result] = {}
+        self._results: list[tuple[_Query, ReceivedRows]] = []
+        self._latest: dict[_Query, ReceivedRows] = {}
         self._size_bytes = 0
-        self._fetching: _Result | None = None
+        self._fetching: ReceivedRows | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -96,10 +82,10 @@ class ReadSet:
             self._results, self._latest = [], {}
             return
         if isinstance(outcome, Done):
-            result = self._fetching = _Result(outcome.columns)
+            result = self._fetching = ReceivedRows(outcome.columns)
             self.add_page(outcome)
         else:
-            result = _Result(outcome.what)
+            result = ReceivedRows(outcome.what)
         self._results.append((query, result))
         self._latest[query] = result
 
@@ -114,13 +100,10 @@ class ReadSet:
             flags = _flags_of(core.state)
             _set_flags(core, query.flags)
             try:
-                current = yield from _repeat(core, query, known)
-            except (StatementRefused, DataError) as error:
-                current = _Result(error.what)
+                if not (yield from _holds(core, query, known)):
+                    return False
             finally:
                 _set_flags(core, flags)
-            if current.hash.digest() != known.hash.digest():
-                return False
         return not self.is_over_limit
 
 
@@ -133,17 +116,17 @@ def _set_flags(core: Core, flags: tuple[int, ...]) -> None:
         core.set_pragmas(dict(zip(QUERY_FLAGS, flags, strict=True)))
 
 
-def _repeat(core: Core, query: _Query, known: _Result) -> Steps[_Result]:
-    """Read as many rows as before, and one more if those were all."""
-    wanted_count = known.row_count + known.is_complete
+def _holds(core: Core, query: _Query, known: ReceivedRows) -> Steps[bool]:
+    """Whether the result begins with the same rows, and has no more if those were all."""
     statement = msgspec.msgpack.decode(query.statement, type=Statement)
     request = RunRequest(
         [statement], is_read=True, is_deferred=True, is_internal=True, functions=query.functions
     )
-    page = yield from core.run(request)
-    result = _Result(page.columns)
-    while True:
-        result.add(page.rows[: wanted_count - result.row_count], is_last=not page.cursor)
-        if result.is_complete or result.row_count == wanted_count:
-            return result
-        page = yield from core.fetch(page.cursor, generation=core.generation)
+    fetch = partial(core.fetch, generation=core.generation)
+    try:
+        rest, is_same = yield from known.skip((yield from core.run(request)), fetch)
+        if is_same and known.is_complete and rest.cursor and not rest.rows:
+            rest = yield from fetch(rest.cursor)
+    except (StatementRefused, DataError) as error:
+        return ReceivedRows(error.what).digest == known.digest
+    return is_same and not (known.is_complete and rest.rows)

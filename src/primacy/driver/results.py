@@ -2,7 +2,9 @@
 
 from collections import deque
 
+from primacy.driver.core import RunRequest
 from primacy.driver.exceptions import Error, ProgrammingError
+from primacy.driver.received_rows import ReceivedRows
 from primacy.driver.rows import Described
 from primacy.sqlwire.protocol import Done, Row
 
@@ -20,6 +22,8 @@ class Results:
     generation = 0
     deferred_error: Error | None = None
     """Why the remaining rows will not arrive. Every further fetch raises it."""
+    resumable: tuple[RunRequest, ReceivedRows] | None = None
+    """The query and its rows so far, if it may run again when the server's cursor is lost."""
 
     def __init__(self) -> None:
         self.rows: deque[Row] = deque()
@@ -42,6 +46,7 @@ class Results:
         self.cursor = done.cursor
         self.generation = generation
         self.types = done.types
+        self.resumable = None
         self.rows.extend(done.rows)
 
     def check_open(self) -> None:

@@ -2,6 +2,7 @@
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from primacy.driver.channel import Clock
 from primacy.driver.core import Core, RunRequest, rows_lost
@@ -24,6 +25,7 @@ from primacy.driver.local_reads import LocalReads
 from primacy.driver.parameters import Given, parameters_of
 from primacy.driver.pending_rows import PendingRows
 from primacy.driver.read_set import may_write, reads_data
+from primacy.driver.received_rows import ReceivedRows
 from primacy.driver.results import Results
 from primacy.driver.scope import current_scope
 from primacy.driver.scripts import bound, numbered_statements
@@ -33,6 +35,7 @@ from primacy.errors import Rejected
 from primacy.sqlwire.commands import Control
 from primacy.sqlwire.keywords import CHANGES_ROWS, first_word, is_blank, is_query
 from primacy.sqlwire.protocol import (
+    CURSOR_CLOSED,
     EXECUTIONS_MAX,
     SMALLER_PARTS,
     Access,
@@ -178,10 +181,9 @@ class Session:
         elif word or not is_blank(sql):
             if self._open is not None:
                 yield from self._settle()
-            done = yield from self.send(
-                self._build_request(sql, [parameters], word, key, is_read=is_read)
-            )
-            self.take(results, done)
+            request = self._build_request(sql, [parameters], word, key, is_read=is_read)
+            done = yield from self.send(request)
+            self.take(results, done, request)
             if not is_read and (word in CHANGES_ROWS or word == "WITH"):
                 results.rowcount = done.rows_affected
         else:
@@ -408,18 +410,29 @@ class Session:
         results.deferred_error = None
         results.rows.clear()
 
-    def take(self, results: Results, done: Done) -> None:
-        """Store a response in `results`, and track its server cursor if more rows remain."""
-        results.take(done, generation=self.core.generation)
-        self._open = self._watched(results) if results.cursor else None
+    def take(self, results: Results, done: Done, request: RunRequest | None = None) -> None:
+        """Store a response in `results`, and track its server cursor if more rows remain.
 
-    def _watched(self, results: Results) -> "weakref.ref[Results]":
+        If `request` is given and is a query, it may be sent again to continue the result.
+        """
+        results.take(done, generation=self.core.generation)
+        self._open = None
+        if not done.cursor:
+            return
+        self._open = self._watched(results, done.cursor)
+        survives_loss = self.core.is_deferred or not done.is_in_transaction
+        if request is not None and request.is_read and survives_loss:
+            received = ReceivedRows(done.columns)
+            received.add(done.rows, is_last=False)
+            results.resumable = request, received
+
+    def _watched(self, results: Results, cursor: int) -> "weakref.ref[Results]":
         """Close the server's cursor when `results` is garbage-collected.
 
         Applications often drop a cursor after its first row, and the server has few readers.
         """
         send_nowait = self._send_nowait
-        frame = frame_of(CloseCursor(results.cursor))
+        frame = frame_of(CloseCursor(cursor))
         return weakref.ref(results, lambda _: send_nowait(frame))
 
     def _is_done_with(self, results: Results) -> None:
@@ -430,17 +443,49 @@ class Session:
         cursor, results.cursor = results.cursor, 0  # The server's cursor is gone after an error.
         results.deferred_error = rows_lost("a call that would have fetched them was interrupted")
         try:
-            done = yield from self.core.fetch(cursor, generation=results.generation)
+            done = yield from self._fetch_or_resume(results, cursor)
         except Error as error:
             results.deferred_error = error
             raise
-        if self.deferred is not None:
-            self.deferred.reads.add_page(done)
+        if results.resumable is not None and done.cursor:
+            results.resumable[1].add(done.rows, is_last=False)
         results.cursor = done.cursor
         results.deferred_error = None
         if not done.cursor:
             self._is_done_with(results)
         results.rows.extend(done.rows)
+
+    def _fetch_page(self, results: Results, cursor: int) -> Steps[Done]:
+        done = yield from self.core.fetch(cursor, generation=results.generation)
+        if self.deferred is not None:
+            self.deferred.reads.add_page(done)
+        return done
+
+    def _fetch_or_resume(self, results: Results, cursor: int) -> Steps[Done]:
+        """A query continues on a new snapshot if it begins with the same rows there."""
+        core = self.core
+        try:
+            return (yield from self._fetch_page(results, cursor))
+        except Unavailable as error:
+            is_lost = core.greeting is None or (core.is_deferred and error.hint == CURSOR_CLOSED)
+            # After a reconnection, later statements have run.
+            if results.resumable is None or not is_lost or results.generation != core.generation:
+                raise
+        request, received = results.resumable
+        trace, core.trace = core.trace, None
+        try:
+            first = yield from self.send(request)
+        finally:
+            core.trace = trace
+        results.generation = core.generation
+        rest, is_same = yield from received.skip(first, partial(self._fetch_page, results))
+        self._open = None
+        if is_same:
+            self._open = self._watched(results, rest.cursor)
+            return rest
+        if rest.cursor:
+            yield from core.forget_cursor(rest.cursor, generation=core.generation)
+        raise rows_lost("its snapshot was lost, and the rows that it had read have changed")
 
     def _settle(self) -> Steps[None]:
         """Fetch the remaining rows of an earlier cursor before running another statement.

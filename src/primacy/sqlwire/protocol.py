@@ -38,6 +38,9 @@ EXECUTIONS_MAX = 100_000
 ROLLED_BACK = "the transaction was rolled back"
 """How the message begins when a statement has ended its whole transaction."""
 
+CURSOR_CLOSED = "It was closed by a later query, the end of its transaction or its time limit."
+"""The hint by which a driver recognizes that a cursor has expired."""
+
 LOCK_RELEASED = "the transaction does not hold the write lock"
 """The answer to a write of a deferred transaction that runs on a snapshot."""
 

@@ -571,9 +571,10 @@ def test_lost_cursor_does_not_affect_other_statements(
     server: Served, connection: Connection
 ) -> None:
     cursor = connection.execute(
-        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000) SELECT i FROM n"
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000)"
+        " SELECT i, random() FROM n"
     )
-    assert cursor.fetchone() == (1,)
+    assert cursor.fetchone()[0] == 1
     server.kill()
     server.start()
     assert connection.execute("INSERT INTO t VALUES (1, 'x')").rowcount == 1

@@ -154,6 +154,33 @@ def test_lost_snapshot_is_not_renewed_if_its_reads_have_changed(pair, url, step)
     assert outcome(own, READ) == [(90, 0)]
 
 
+@pytest.mark.parametrize("opening", [*OPENINGS, "SELECT 'no transaction'"])
+def test_cursor_continues_after_a_lost_connection_if_its_rows_hold(pair, hasty, opening):
+    own, other = pair(hasty.url, opening)
+    cursor = own.execute(LONG_READ)
+    rows = cursor.fetchmany(1500)
+    other.execute(UNRELATED)
+    with lost_request():
+        rows += cursor.fetchall()
+    assert rows == other.execute(LONG_READ).fetchall()
+    own.commit()
+    own.execute(opening)
+    cursor.execute(LONG_READ)
+    other.execute("UPDATE log SET n = 0 WHERE n = 5")
+    with lost_request(), pytest.raises(db.Unavailable, match="changed"):
+        cursor.fetchall()
+    own.commit()
+
+
+@pytest.mark.parametrize("count", [999, 1000, 2000])
+def test_row_after_the_end_of_a_result_outdates_it(pair, url, count):
+    own, other = pair(url)
+    other.execute("DELETE FROM log WHERE n > ?", [count])
+    own.execute(LONG_READ).fetchall()
+    other.execute(UNRELATED)
+    assert outcome(own, WITHDRAW) == LOCKED
+
+
 def test_idle_snapshot_is_renewed_after_its_time_limit(pair, tmp_path):
     with Served(tmp_path, limits={"read_idle_s": LIMIT_S}) as server:
         own, other = pair(server.url)
@@ -164,6 +191,9 @@ def test_idle_snapshot_is_renewed_after_its_time_limit(pair, tmp_path):
                 time.sleep(2 * LIMIT_S)
                 own.execute(WITHDRAW)
         assert outcome(other, READ) == [(80, 0)]
+        cursor = own.execute(LONG_READ)
+        time.sleep(2 * LIMIT_S)
+        assert cursor.fetchall() == other.execute(LONG_READ).fetchall()
 
 
 @pytest.mark.parametrize(("change", "expected"), [("", []), (UNRELATED, LOCKED)])

@@ -59,7 +59,11 @@ def test_switchover_keeps_settings_and_functions_and_reports_lost_tables(cluster
         db.executescript(
             "PRAGMA case_sensitive_like = ON; CREATE TABLE t (v); CREATE TEMP TABLE t (v)"
         )
+        rows = db.execute(
+            "WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 1500) SELECT twice(i) FROM n"
+        )
         cluster.switchover()
+        assert rows.fetchall() == [(2 * i,) for i in range(1, 1501)]
         db.execute("INSERT INTO main.t VALUES (twice(2) + ('a' LIKE 'A'))")
         assert "was lost" in outcome(db, "DELETE FROM t")
         assert db.execute("SELECT v FROM main.t").fetchall() == [(4,)]

@@ -8,7 +8,7 @@ from primacy.engines.sqlite.server.execution import pages_of
 from primacy.engines.sqlite.server.readers import Page, Reader, Readers
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.errors import Unavailable
-from primacy.sqlwire.protocol import Fetch, Row
+from primacy.sqlwire.protocol import CURSOR_CLOSED, Fetch, Row
 
 
 class Cursor:
@@ -46,11 +46,7 @@ class Cursor:
 
     async def fetch(self, fetch: Fetch) -> Page:
         if fetch.cursor != self.number or not self.number:
-            raise Unavailable(
-                f"cursor {fetch.cursor} is closed",
-                hint="It was closed by a later query, the end of its transaction or its time"
-                " limit.",
-            )
+            raise Unavailable(f"cursor {fetch.cursor} is closed", hint=CURSOR_CLOSED)
         if (reader := self.reader) is None or self._pages:
             return Page(self._pages.popleft(), is_last=not self._pages)
         return await self._readers.call(
