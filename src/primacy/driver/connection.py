@@ -126,6 +126,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         self._config_options = Options(self._sql_session)
         if file is not None:
             session = self._sql_session
+            session.keeps_earlier_rows = True
             session.send = RedirectedFile(session.core, session.send, file).run
 
     # PEP 249 methods
@@ -405,7 +406,10 @@ class Cursor(CursorAttributes, bases.CursorBase):
         return self
 
     def executemany(self, sql: str, rows: Iterable[Given], *, idempotency_key: str = "") -> Self:
-        """Run a statement once for each row of parameters. If one fails, all are undone."""
+        """Run a statement once for each row of parameters. If one fails, all are undone.
+
+        On a redirected path, the rows before one that breaks a constraint are kept, as on a file.
+        """
         self._run_steps(
             self._sql_session.execute_many(self._sql_results, sql, rows, key=idempotency_key)
         )

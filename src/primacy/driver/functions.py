@@ -77,9 +77,11 @@ class _Registration:
     def matches(self, call: FunctionCall) -> bool:
         return call.name == self.name and self.argument_count in (-1, call.argument_count)
 
-    def refusal(self, core: Core) -> StatementRefused:
+    def refusal(self, core: Core, *, is_built_in: bool = False) -> StatementRefused:
         if self.kind == "collation":
             limitation = "a client's collations are not supported"
+        elif is_built_in:
+            limitation = "it cannot replace the built-in one here or in the schema"
         elif core.has_private_state:
             limitation = "the schema cannot use it"
         else:
@@ -143,6 +145,7 @@ class ClientFunctions:
     def run(self, request: RunRequest) -> Steps[Done]:
         if self._shadowing is None:
             self._shadowing = yield from self._find_shadowing()
+        original = request
         if self._has_integer_floor:
             statements = [Statement(with_integer_floor(s.sql), s.rows) for s in request.statements]
             request = replace(request, statements=statements)
@@ -157,9 +160,10 @@ class ClientFunctions:
         except StatementRefused as error:
             self._explain_missing(error)
             raise
-        if request.functions and done.columns:
-            return replace(done, columns=[each.replace(ALIAS_PREFIX, "") for each in done.columns])
-        return done
+        if not done.columns or request.statements == original.statements:
+            return done
+        sql = original.statements[-1].sql
+        return replace(done, columns=[_as_written(each, sql) for each in done.columns])
 
     def _explain_missing(self, error: StatementRefused) -> None:
         if missing := _MISSING.search(error.what):
@@ -258,13 +262,15 @@ class ClientFunctions:
         plan = None
         # It may need an earlier statement of its batch, or show a BLOB as text that is invalid.
         with suppress(StatementRefused, DataError):
-            plan = yield from self._ask(f"EXPLAIN {statement.sql}", statement.rows[0], functions)
+            if first_word(statement.sql) != "ALTER":  # Its plan has SQLite's own queries.
+                explain = f"EXPLAIN {statement.sql}"
+                plan = yield from self._ask(explain, statement.rows[0], functions)
         for each in shadowing:
             if each.function in functions:
                 continue
             is_named = (plan is None or each.name in _INLINED) and _is_named(each, statement.sql)
             if is_named or _is_in_plan(each, plan or []):
-                raise each.refusal(self._core)
+                raise each.refusal(self._core, is_built_in=True)
 
     def _ask(
         self,
@@ -301,6 +307,16 @@ def _is_named(own: _Registration, sql: str) -> bool:
     if own.kind == "function" and own.name not in ("glob", "match", *OPERATORS):
         return any(own.matches(call) for call in calls_in(sql))
     return any(each.kind != "string" and name_of(each) == own.name for each in code_tokens(sql))
+
+
+def _as_written(column: str, sql: str) -> str:
+    """Undo the driver's changes to the expression after which a column is named."""
+    column = column.replace(ALIAS_PREFIX, "")
+    for call in reversed(list(calls_in(sql))) if "CAST(" in column else ():
+        if call.name == "floor":
+            text = sql[call.token.start : call.end]
+            column = column.replace(with_integer_floor(f"({text})")[1:-1], text)
+    return column
 
 
 def _creates_from_query(sql: str) -> bool:

@@ -12,6 +12,7 @@ from primacy.driver.exceptions import (
     DatabaseError,
     DataError,
     Error,
+    IntegrityError,
     InvalidIsolationLevel,
     NotSupportedError,
     ProgrammingError,
@@ -76,6 +77,8 @@ class Session:
         """As `autocommit = True` in sqlite3: only SQL statements begin and end transactions."""
         self.is_manual = False
         """As `autocommit = False`: all reads and writes until `commit` are one transaction."""
+        self.keeps_earlier_rows = False
+        """As in sqlite3, a row of `execute_many` that breaks a constraint undoes only itself."""
         self._sender = Sender(self.core)
         self._savepoints: list[bytes] = []
         self._is_begun_by_savepoint = False
@@ -266,6 +269,16 @@ class Session:
             yield from self._pending.flush()
 
     def _send_rows(self, sql: str, rows: list[Parameters], word: str, key: str) -> Steps[int]:
+        try:
+            return (yield from self._send_atomically(sql, rows, word, key))
+        except IntegrityError:
+            if not self.keeps_earlier_rows or key or len(rows) < 2 or self.core.is_aborted:
+                raise
+        middle = len(rows) // 2
+        count = yield from self._send_rows(sql, rows[:middle], word, key)
+        return count + (yield from self._send_rows(sql, rows[middle:], word, key))
+
+    def _send_atomically(self, sql: str, rows: list[Parameters], word: str, key: str) -> Steps[int]:
         try:
             return (yield from self._run(sql, rows, word=word, key=key)).rows_affected
         except DataError as error:

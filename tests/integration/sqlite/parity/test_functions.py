@@ -1,5 +1,6 @@
 """The server calls a program's own functions back over its connection."""
 
+import math
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -43,6 +44,8 @@ def test_functions_give_the_results_of_a_file(connect, begin):
         db.create_function("lower", 1, str.lower)
         db.create_function("like", 2, lambda pattern, text: pattern.lower() == text.lower())
         db.create_function("rank", 1, abs)
+        db.create_function("floor", 1, math.floor)
+        db.create_function("length", 1, id)
         db.create_aggregate("total", 1, Sum)
         db.create_aggregate("unmade", 1, lambda: 1 / 0)
         db.create_window_function("moving", 1, Sum)
@@ -64,6 +67,8 @@ def test_functions_give_the_results_of_a_file(connect, begin):
             "INSERT INTO box VALUES (same(1), 2, 3)",
             "SELECT same(id) FROM box",
             "CREATE TABLE copy AS SELECT lower('É') AS e, total(i) AS t FROM n WHERE 'É' LIKE 'é'",
+            "ALTER TABLE copy ADD added",
+            "SELECT floor(1.5), 1 + floor(floor(2.5)), CAST(floor(3.5) AS INTEGER)",
             "SELECT * FROM copy",
             "CREATE TABLE named AS SELECT lower('É'), lower('É'), n.i + 1, CAST(i AS TEXT) FROM n;",
             "SELECT name, type FROM pragma_table_info('named')",

@@ -150,6 +150,24 @@ def test_connection_can_be_opened_by_calling_its_class(connect, tmp_path, name):
             db.execute("SELECT 1")
 
 
+@pytest.mark.parametrize("level", ["", None])
+def test_failed_executemany_keeps_the_earlier_rows_as_on_a_file(connect, level):
+    for name in ("plain.db", "app.db"):
+        db = connect(name, isolation_level=level)
+        db.execute("CREATE TABLE t (v UNIQUE)")
+        with pytest.raises(sqlite3.IntegrityError):
+            db.executemany("INSERT INTO t VALUES (?)", [(v,) for v in (1, 2, 3, 4, 5, 1, 6)])
+        db.commit()
+        assert db.execute("SELECT sum(v) FROM t").fetchall() == [(15,)]
+
+
+def test_obsolete_pragmas_accept_their_defaults(connect):
+    db = connect()
+    for setting in ("legacy_file_format = 0", "short_column_names = 1", "full_column_names = 0"):
+        assert outcome(db, f"PRAGMA {setting}") == ([], None, -1)
+    assert "cannot be turned off" in outcome(db, "PRAGMA short_column_names = 0")
+
+
 def test_backup_into_the_cluster_is_refused_with_the_reason(connect):
     with pytest.raises(sqlite3.NotSupportedError, match="cannot replace the database of a cluster"):
         connect("plain.db").backup(connect())

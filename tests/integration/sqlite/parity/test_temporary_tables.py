@@ -5,9 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
+import sqlalchemy
+from tests.integration.apps.support import lost_request
 from tests.integration.sqlite.parity.private_state import outcome
 from tests.integration.sqlite.serving import Raw, Served
 
+import primacy
 from primacy.sqlwire.protocol import Login, Run, Statement
 
 pytestmark = pytest.mark.integration
@@ -90,6 +93,8 @@ def test_lost_name_never_reaches_a_permanent_table(tmp_path):
                 "INSERT INTO t VALUES (1)",
                 "DELETE FROM t",
                 "ALTER TABLE t RENAME TO u",
+                "ALTER TABLE t ADD w",
+                "CREATE INDEX i ON t (v)",
                 "SELECT * FROM [a b]",
             ):
                 assert "was lost" in outcome(db, sql), sql
@@ -100,6 +105,25 @@ def test_lost_name_never_reaches_a_permanent_table(tmp_path):
             CREATE TEMP VIEW "a b" AS SELECT 2; DROP TABLE IF EXISTS t;"""
         )
         assert db.execute('SELECT * FROM t, kept, "a b"').fetchall() == [("permanent", 1, 2)]
+
+
+def test_table_that_is_created_if_it_is_missing_recovers_after_one_error(url, tmp_path):
+    column = sqlalchemy.Column("a", sqlalchemy.Integer)
+    stage = sqlalchemy.Table("stage", sqlalchemy.MetaData(), column, prefixes=["TEMPORARY"])
+
+    def fill():
+        with engine.begin() as connection:
+            stage.create(connection, checkfirst=True)
+            connection.execute(stage.insert(), [{"a": 1}])
+            return connection.execute(stage.select()).all()
+
+    with primacy.redirect(tmp_path / "app.db", url):
+        engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/app.db")
+        assert [fill(), fill()] == [[(1,)], [(1,), (1,)]]
+        with lost_request(), pytest.raises(sqlalchemy.exc.OperationalError, match="was lost"):
+            fill()
+        assert fill() == [(1,)]
+        engine.dispose()
 
 
 def test_driver_that_would_forget_the_names_gets_no_temporary_table(shared_server):

@@ -197,7 +197,9 @@ def _refused_pragma(name: str, argument: str, *, has_argument: bool) -> Refusal 
             f"PRAGMA {name} = {argument} would change only one server",
             "Remove the pragma.",
         )
+    if name in PER_CLIENT:
+        return Refusal(f"PRAGMA {name} is not allowed inside another statement", "Run it alone.")
     return Refusal(
         f"PRAGMA {name} is not allowed",
-        f"These are: {', '.join(sorted(PRAGMAS_READ | PER_CLIENT))}.",
+        f"The supported pragmas are: {', '.join(sorted(PRAGMAS_READ | PER_CLIENT))}.",
     )

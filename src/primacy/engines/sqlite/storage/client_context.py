@@ -14,6 +14,7 @@ from primacy.engines.sqlite.storage import pragmas
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.connection import StorageSettings, set_flag
 from primacy.engines.sqlite.storage.function_stubs import Callbacks, FunctionStubs
+from primacy.engines.sqlite.storage.lost_tables import asks_for_reported_loss
 from primacy.engines.sqlite.storage.pragmas import Reply
 from primacy.engines.sqlite.storage.temporary import TemporaryDatabase
 from primacy.sqlwire.commands import pragma_of
@@ -101,7 +102,7 @@ class ClientContext:
         name, argument = pragma_of(sql) or ("", None)
         if name not in pragmas.PER_CLIENT:
             self.prepare_for(sql)
-            return None
+            return Reply() if asks_for_reported_loss(sql, self.temporary) else None
         if name in pragmas.NO_EFFECT:
             return pragmas.NO_EFFECT[name]
         if name == "data_version":

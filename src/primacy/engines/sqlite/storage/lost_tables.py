@@ -19,7 +19,8 @@ from primacy.sqlwire.keywords import code_tokens, first_word, name_of
 
 _MISSING = f"{OWN}lost_"
 _ERROR = re.compile(rf"no such table: (?:\w+\.)?{_MISSING}((?:[0-9a-f]{{2}})*)$")
-_NOT_A_TABLE = re.compile(r"view (.*) may not be altered$", re.S)
+_NOT_A_TABLE = re.compile(r"may not be (?:altered|indexed)$|to a view$|(?:of|from) view ")
+_COLUMN_LIST = re.compile(r"pragma (?:temp \. )?table_x?info [(=] ")
 _HEAD = re.compile(
     r"drop (?:table|view) (?:if exists )?(?:temp \. )?"
     r"|create temp(?:orary)? (?:table|view) (?:if not exists )?(?:temp \. )?"
@@ -39,12 +40,13 @@ def image_of_lost(names: tuple[str, ...]) -> Image:
         ) from error
 
 
-def explain_loss(error: apsw.Error, temporary: TemporaryDatabase) -> None:
+def explain_loss(error: apsw.Error, temporary: TemporaryDatabase, sql: str = "") -> None:
     """Raise a clear error if this one comes from the use of a lost table."""
     if missing := _ERROR.search(str(error)):
         name = bytes.fromhex(missing[1]).decode(errors="replace")
-    elif altered := _NOT_A_TABLE.search(str(error)):
-        name = altered[1]
+    elif _NOT_A_TABLE.search(str(error)):
+        names = map(name_of, code_tokens(sql))
+        name = next((each for each in names if _is_lost(each, temporary)), "")
     else:
         return
     if temporary.is_in_use and _is_lost(name, temporary):
@@ -54,6 +56,19 @@ def explain_loss(error: apsw.Error, temporary: TemporaryDatabase) -> None:
             " for example after a change of primary",
             hint="Create it again, or drop it.",
         ) from error
+
+
+def asks_for_reported_loss(sql: str, temporary: TemporaryDatabase) -> bool:
+    """Whether a pragma lists the columns of a table that its client knows to be lost.
+
+    Libraries test in this way whether a table exists, before they create it.
+    """
+    if not temporary.image.reported_losses or first_word(sql) != "PRAGMA":
+        return False
+    words = [name_of(each) for each in code_tokens(sql)]
+    head = _COLUMN_LIST.match(" ".join(word.replace(" ", "_") for word in words))
+    name = words[head[0].count(" ")] if head else ""
+    return name in temporary.image.reported_losses and _is_lost(name, temporary)
 
 
 @contextmanager

@@ -42,8 +42,11 @@ FIXED = frozenset(
 
 ALWAYS_OFF = frozenset(
     {"count_changes", "ignore_check_constraints", "secure_delete", "reverse_unordered_selects"}
+    | {"empty_result_callbacks", "full_column_names"}
 )
 """A client that turns one of these on relies on it, so that is refused rather than ignored."""
+
+ALWAYS_ON = frozenset({"short_column_names"})
 
 
 class Reply(NamedTuple):
@@ -54,7 +57,9 @@ class Reply(NamedTuple):
 
 
 NO_EFFECT = {
+    "default_cache_size": Reply(),
     "incremental_vacuum": Reply(),
+    "legacy_file_format": Reply(),
     "optimize": Reply(),
     "shrink_memory": Reply(),
     "wal_checkpoint": Reply(("busy", "log", "checkpointed"), ((0, 0, 0),)),
@@ -67,7 +72,7 @@ ECHOED = frozenset(
 """SQLite returns the new value when one of these is set."""
 
 PER_CLIENT = frozenset(
-    {*FLAGS, *TUNING, *FIXED, *ALWAYS_OFF, *NO_EFFECT, "data_version", TIME_LIMIT}
+    {*FLAGS, *TUNING, *FIXED, *ALWAYS_OFF, *ALWAYS_ON, *NO_EFFECT, "data_version", TIME_LIMIT}
 )
 
 
@@ -94,9 +99,10 @@ def parse_value(name: str, argument: str) -> int:
         is_size = name == "mmap_size"  # An in-memory database does not keep this one.
         return _read_back("journal_size_limit" if is_size else name, argument[:100])
     value = _read_back("recursive_triggers", argument[:100])
-    if value and name in ALWAYS_OFF:
+    if name in (ALWAYS_OFF if value else ALWAYS_ON):
+        state = "on" if value else "off"
         raise Rejected(
-            f"PRAGMA {name} cannot be turned on: all nodes must treat the data alike",
+            f"PRAGMA {name} cannot be turned {state}: all nodes must treat the data alike",
             hint="Remove the pragma.",
         )
     return value

@@ -46,6 +46,8 @@ def restricted(plan: Plan, facts: Facts, schema: Schema, client: ClientContext) 
             raise _refusal(name, f"table {min(tables)} or one of its indexes is defined with it")
         if name in called:
             reason = f"it uses this connection's own {name}()"
+            if name == "like" and client.stubs.like.is_case_sensitive:
+                reason = "it uses LIKE while PRAGMA case_sensitive_like is on"
     if client.temporary.is_named_in(facts.sql):
         reason = "it uses a temporary table"
         has_effect = any(each.code in _MAINTAINING for each in facts.actions)

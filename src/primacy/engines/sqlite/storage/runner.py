@@ -23,6 +23,7 @@ from primacy.engines.sqlite.storage.images import (
     quoted,
 )
 from primacy.engines.sqlite.storage.lost_tables import (
+    asks_for_reported_loss,
     explain_loss,
     replaced_placeholder,
     valid_placeholders,
@@ -104,7 +105,8 @@ class Runner:
         is_read = plan.form in (Form.READ, Form.PRAGMA, Form.SAVEPOINT)
         if "query_only" in self.client.overrides and not is_read:
             raise Rejected(
-                "attempt to write a readonly database", hint="Run PRAGMA query_only = OFF first."
+                "attempt to write a readonly database",
+                hint="Turn PRAGMA query_only off, and open the database without mode=ro.",
             )
         self.rebuilds.note_copies(plan.copies)
         if len(sql) <= PLAN_CHARS_MAX:
@@ -117,11 +119,12 @@ class Runner:
         return plan
 
     def _new_plan(self, sql: str, params: Params) -> Plan:
-        if (pragma := pragma_of(sql)) is not None and pragma[0] in PER_CLIENT:
+        temporary = self.client.temporary
+        pragma = pragma_of(sql)
+        if pragma and (pragma[0] in PER_CLIENT or asks_for_reported_loss(sql, temporary)):
             return Plan(form=Form.PRAGMA)
         if "writable_schema" in self.client.overrides and loads_schema(sql):
             return Plan(form=Form.LOAD_SCHEMA)
-        temporary = self.client.temporary
         if temporary.is_in_use and replaced_placeholder(sql, temporary) is not None:
             return Plan(form=Form.DEFINE_TEMPORARY, writes_temporary=True)
         self.client.prepare_for(sql)
@@ -129,7 +132,7 @@ class Runner:
         try:
             plan = self._plan_of(prepare(self._connection, self._rules, sql, params))
         except apsw.SQLError as error:
-            explain_loss(error, temporary)
+            explain_loss(error, temporary, sql)
             if "writable_schema" in self.client.overrides:
                 refuse_schema_edit(error)
             raise
