@@ -257,6 +257,18 @@ def test_a_write_that_waits_for_a_key_change_finds_the_row(site, session, old, n
         assert update.result().rowcount == 1
 
 
+def test_saves_that_repeat_the_key_do_not_wait_for_each_other(session):
+    first, second = session(), session()
+    for each, number in ((first, 7), (second, 8)):
+        each.execute("BEGIN; SET LOCAL lock_timeout = '10s'")
+        each.execute("SELECT n FROM docs WHERE id = %s FOR UPDATE", [number])
+    for each, row in ((first, (1, 7)), (second, (200, 8))):
+        assert each.execute("UPDATE docs SET tenant = %s, n = 5 WHERE id = %s", row).rowcount == 1
+    for each in (first, second):
+        each.execute("COMMIT")
+    assert value(first, "SELECT sum(n) FROM docs") == 10
+
+
 def test_a_locked_page_skips_no_row_after_a_wait(site, session):
     first, second = session(), session()
     first.execute("UPDATE docs SET n = tenant; INSERT INTO docs VALUES (2, 9, 2), (3, 9, 3)")

@@ -18,6 +18,8 @@ TABLES = [
     Table(name="tokens", scheme="reference"),
     Table(name="readings", scheme="hash", key="value", keyspace="hash"),
     Table(name="samples", scheme="hash", key="id", keyspace="hash"),
+    Table(name="projects", scheme="range", key="org", keyspace="range"),
+    Table(name="tasks", scheme="range", key="org", keyspace="range"),
 ]
 KEYSPACES = {
     "hash": even_keyspace(SHARDS),
@@ -85,6 +87,9 @@ def schema(engine):
         f"secret varchar(40) DEFAULT ({random}), seen varchar(40), day date)",
         *["CREATE TABLE readings (value real)"] * (engine == "sqlite"),
         f"CREATE TABLE samples (id int PRIMARY KEY, {samples})",
+        "CREATE TABLE projects (org int, id int, name varchar(9), PRIMARY KEY (org, id))",
+        "CREATE TABLE tasks (org int, project int,"
+        " FOREIGN KEY (org, project) REFERENCES projects (org, id))",
         "CREATE TABLE _primacy_shard_hidden (k int PRIMARY KEY)",
         "CREATE VIEW customer_names AS SELECT id, name FROM customers",
         "CREATE VIEW spending AS SELECT c.id, c.name, sum(o.amount) AS total "

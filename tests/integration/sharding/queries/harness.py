@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import ExitStack, contextmanager, nullcontext
-from itertools import zip_longest
+from itertools import count, zip_longest
 
 import apsw
 
@@ -10,6 +10,7 @@ from primacy.clock import SystemClock
 from primacy.coordination.memory import MemoryStore
 from primacy.driver.exceptions import Error, StatementRefused
 from primacy.engines.sqlite.functions import register_functions
+from primacy.errors import Rejected
 from primacy.sharding.map.model import Shard, ShardMap
 from primacy.sharding.map.tables import with_schema
 from primacy.sharding.query.api import Request, Result
@@ -62,6 +63,7 @@ class Pair:
         self.observers = {}
         """A second session for each database, on the engines that lock rows."""
         self._transaction = None
+        self._numbers = count()
         self._store = MemoryStore(SystemClock())
 
     def create(self, statements, tables, keyspaces):
@@ -111,7 +113,24 @@ class Pair:
                 stack.callback(setattr, self, "_transaction", None)
                 for session in self.sessions.values():
                     stack.enter_context(session.transaction())
+            else:
+                stack.enter_context(self._savepoint())
             yield
+
+    @contextmanager
+    def _savepoint(self):
+        def on_all(sql):
+            for session in self.sessions.values():
+                session.execute(f"{sql} SAVEPOINT {name}")
+
+        name = f"nested_{next(self._numbers)}"
+        on_all("")
+        try:
+            yield
+        except Rejected:
+            on_all("ROLLBACK TO")
+            raise
+        on_all("RELEASE")
 
     def with_store(self, action):
         return asyncio.run(action(self._store))

@@ -21,6 +21,7 @@ from primacy.sharding.query.sql.lexer import find, identifier, top_level, withou
 from primacy.sharding.query.sql.parameters import marker
 from primacy.sharding.query.sql.syntax import Editor, Unparsable
 from primacy.sharding.query.writes.insert_syntax import conflict_assignments, parse_insert
+from primacy.sharding.query.writes.kept_key import assigned_value, is_column, is_own_key
 from primacy.sqlwire.lexer import Token
 
 _KEY = marker("key")
@@ -157,8 +158,11 @@ def _is_statement_confined(context: Context, text: str) -> bool:
     keys = {each.table.key.lower() for each in names.sources if each.table}
     if isinstance(names.tree, exp.Update):
         targets = (c for each in names.tree.expressions for c in each.this.find_all(exp.Column))
-        if any(each.name.lower() in keys for each in targets):
-            return False
+        for key in keys & {each.name.lower() for each in targets}:
+            value = assigned_value(names, names.tree, key)
+            target = names.scope(names.tree).sources[0]
+            if not (value and (names.text_of(value) == _KEY or is_own_key(names, value, target))):
+                return False
     placement = Placement(names)
     return bool(placement.tables) and placement.is_pinned_to("key")
 
@@ -182,10 +186,11 @@ def _is_insert_confined(context: Context, text: str) -> bool:
         return False
     columns = insert.columns or [each.name for each in relation.visible_columns]
     index = next((n for n, each in enumerate(columns) if context.column_key(each) == key), None)
-    assigned = (
-        context.column_key(name) for name, _ in conflict_assignments(insert.conflict, engine)
+    changes_key = any(
+        context.column_key(name) == key and value != _KEY and not is_column(context, value, key)
+        for name, value in conflict_assignments(insert.conflict, engine)
     )
-    if index is None or key in assigned:
+    if index is None or changes_key:
         return False
     rows = insert.rows
     if rows is None:

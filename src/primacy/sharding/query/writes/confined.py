@@ -5,6 +5,8 @@ from functools import cached_property
 from sqlglot import exp
 
 from primacy.driver.exceptions import StatementRefused
+from primacy.sharding.map.model import Table
+from primacy.sharding.query.analysis.constants import Constant, constant_of
 from primacy.sharding.query.analysis.names import Names
 from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.api import Result, Row, SideReads
@@ -15,6 +17,7 @@ from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Sql, Values, marker
 from primacy.sharding.query.sql.syntax import Editor, Unparsable, function_name, has_span, span
 from primacy.sharding.query.writes.checks import check_writable
+from primacy.sharding.query.writes.kept_key import assigned_value, is_own_key
 from primacy.sharding.query.writes.modify import ModifyPlan
 from primacy.sqlwire.lexer import tokens
 
@@ -119,7 +122,8 @@ class OneShard(Plan):
 
     def __init__(self, names: Names) -> None:
         self._placement = Placement(names)
-        self.pin = self._placement.pin()
+        self._context = names.context
+        self._new_keys: list[tuple[Table, Constant]] = []
         for node in names.tree.find_all(exp.DML):
             if not isinstance(node, exp.Update | exp.Delete):
                 raise Unparsable("it inserts rows in a WITH clause")
@@ -128,11 +132,24 @@ class OneShard(Plan):
             if not (target.relation and target.table) or target.table.scheme == "reference":
                 raise Unparsable("it writes to a reference table or a view in a WITH clause")
             if any(each.name.lower() == target.table.key.lower() for each in assigned):
-                raise Unparsable("it changes a shard key in a WITH clause")
+                value = assigned_value(names, node, target.table.key)
+                if not is_own_key(names, value, target):
+                    text = names.text_of(value) if value else ""
+                    if (key := constant_of(text, names.engine, target.table.key_type)) is None:
+                        raise Unparsable("it changes a shard key in a WITH clause")
+                    self._new_keys.append((target.table, key))
             check_writable(names.context, target.relation)
+        self.pin = None if self._new_keys else self._placement.pin()
 
     def single_shard(self, values: Values) -> str:
         shard, *others = self._placement.shards(values)
         if others:
             raise refused("a statement that writes in a WITH clause must stay on one shard")
+        for table, key in self._new_keys:
+            value = key.value(values)
+            if value is None or self._context.map.shards_equal(table, value) != (shard,):
+                raise refused(
+                    "a statement that writes in a WITH clause cannot move rows to another shard",
+                    "Send the UPDATE as a statement of its own.",
+                )
         return shard

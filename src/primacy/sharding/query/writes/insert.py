@@ -17,7 +17,7 @@ from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Plan, Run, Step
 from primacy.sharding.query.reads.values import EXPRESSIONS_PER_QUERY, Value, evaluate, fetch_values
 from primacy.sharding.query.refusal import refused
-from primacy.sharding.query.sql.lexer import qualified_name, syntax_error, top_level, words
+from primacy.sharding.query.sql.lexer import syntax_error, words
 from primacy.sharding.query.sql.parameters import MARKER, Values
 from primacy.sharding.query.writes.checks import (
     check_defaults,
@@ -27,6 +27,7 @@ from primacy.sharding.query.writes.checks import (
 from primacy.sharding.query.writes.determinism import Hoisted, clock_reads, is_nondeterministic
 from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.query.writes.insert_syntax import Insert, conflict_assignments
+from primacy.sharding.query.writes.kept_key import is_column
 from primacy.sharding.query.writes.reference import (
     ACTION,
     Write,
@@ -80,6 +81,8 @@ class InsertPlan(Plan):
             context.column_key(name): value
             for name, value in conflict_assignments(insert.conflict, context.engine)
         }
+        self._conflict_key: Constant | None = None
+        """A constant that the upsert assigns to the shard key."""
         self._conflict = self._checked_conflict()
         self._stops_at_failure = bool(re.match(r"(?i)INSERT\s+OR\s+FAIL\b", insert.head))
         self._rows = [self._with_defaults(row) for row in insert.rows or ()]
@@ -96,7 +99,7 @@ class InsertPlan(Plan):
         self._can_pass &= not self._stops_at_failure or len(self._rows) == 1
         if (
             self._can_pass
-            and not (self._autos or self._has_real_key)
+            and not (self._autos or self._has_real_key or self._conflict_key)
             and len(self._keys) == 1
             and self._keys[0]
             and self._keys[0].marker
@@ -206,8 +209,10 @@ class InsertPlan(Plan):
         assigned = self._assigned
         check_defaults(context, self._relation, assigned)
         value = assigned.get(context.column_key(table.key))
-        if value is not None and not _is_column(context, value, table.key):
-            raise refused(f"an upsert cannot change the shard key {table.key}", "Use UPDATE.")
+        if value is not None and not is_column(context, value, table.key):
+            self._conflict_key = self._constant(value)
+            if self._conflict_key is None:
+                raise self._key_refusal()
         if context.is_mysql and self._insert.query and assigned:
             check_reads_only_target(context, self._relation, assigned)
         return Hoisted(conflict, clock_reads(conflict, context.engine))
@@ -223,7 +228,19 @@ class InsertPlan(Plan):
             }
         except DataError:
             return None
+        self._check_conflict_key(shards, values)
         return shards.pop() if len(shards) == 1 else None
+
+    def _check_conflict_key(self, owners: Iterable[str], values: Values) -> None:
+        """An updated row is on the shard of the row that conflicts with it, and must stay there."""
+        if self._conflict_key and {*owners} != {self._shard_of(self._conflict_key, values)}:
+            raise self._key_refusal()
+
+    def _key_refusal(self) -> Exception:
+        key = self._table.key
+        return refused(
+            f"an upsert cannot change the shard key {key}", "Leave it out, or use UPDATE."
+        )
 
     def _shard_of(self, key: Constant | None, values: Values) -> str:
         value = key and key.value(values)
@@ -404,6 +421,7 @@ class InsertPlan(Plan):
 
     def _send(self, run: Run, head: str, rows: list[list[Cell]]) -> Result:
         owners = self._owners(run, rows)
+        self._check_conflict_key(owners, run.values)
         cells = [[_sql(run, each) for each in row] for row in rows]
         by_shard: dict[str, list[str]] = {each: [] for each in sorted(set(owners))}
         for owner, row in zip(owners, cells, strict=True):
@@ -450,19 +468,9 @@ class InsertPlan(Plan):
             steps.append(Step("generate ids"))
         elif self._keys and all(self._keys):
             shards = sorted({self._shard_of(each, run.values) for each in self._keys})
+            self._check_conflict_key(shards, run.values)
         action = ACTION if self._is_reference else "insert each row on its shard"
         return [*steps, Step(action, shards, self._insert.head)]
-
-
-def _is_column(context: Context, value: str, column: str) -> bool:
-    """Whether a value in an upsert is that column of the old or of the new row."""
-    parts = top_level(value, context.engine)
-    if len(parts) == 2 and parts[0].keyword in ("VALUE", "VALUES") and parts[1].kind == "group":
-        parts = top_level(parts[1].text[1:-1], context.engine)
-    if not parts or parts[-1].kind not in ("word", "quoted"):
-        return False
-    _, name, end = qualified_name(parts, 0, context.engine)
-    return end == len(parts) and context.column_key(name) == context.column_key(column)
 
 
 def _sql(run: Run, cell: Cell) -> str:

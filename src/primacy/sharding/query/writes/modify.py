@@ -4,6 +4,7 @@ from functools import cached_property, partial
 
 from sqlglot import exp
 
+from primacy.errors import Rejected
 from primacy.sharding.map.model import Table
 from primacy.sharding.query.analysis.constants import constant_of
 from primacy.sharding.query.analysis.expansion import source_span
@@ -19,7 +20,7 @@ from primacy.sharding.query.reads.inputs import Input
 from primacy.sharding.query.reads.preparation import check_distributable
 from primacy.sharding.query.reads.values import on_one_snapshot
 from primacy.sharding.query.refusal import refused
-from primacy.sharding.query.sql.parameters import Values
+from primacy.sharding.query.sql.parameters import Sql, Values, marker
 from primacy.sharding.query.sql.syntax import (
     Editor,
     clauses,
@@ -27,11 +28,13 @@ from primacy.sharding.query.sql.syntax import (
     is_within,
     subqueries,
 )
+from primacy.sharding.query.writes import kept_key
 from primacy.sharding.query.writes.checks import check_defaults, check_writable
 from primacy.sharding.query.writes.determinism import (
     Hoisted,
     calls_where,
     clock_reads,
+    is_nondeterministic,
     is_repeatable,
 )
 from primacy.sharding.query.writes.dispatch import total
@@ -40,6 +43,8 @@ from primacy.sharding.query.writes.key_change import KeyChange
 from primacy.sharding.query.writes.key_locks import key_locks, lock_keys
 from primacy.sharding.query.writes.reference import ACTION, Write, may_replace, write_reference
 from primacy.sharding.query.writes.sequences import make_durable, sequence_refusal, uses_sequence
+
+_NEW_KEY = "new_key"
 
 
 class ModifyPlan(Plan):
@@ -62,6 +67,11 @@ class ModifyPlan(Plan):
         }
         self._check_rowid()
         self._new_key = self._assigned.get(self._context.column_key(table.key))
+        self._key_value = None
+        if self._new_key is not None:
+            self._key_value = kept_key.assigned_value(names, self._tree, table.key)
+        if kept_key.is_own_key(names, self._key_value, self._target):
+            self._new_key = None
         self._is_reference = table.scheme == "reference"
         self._draws = table.is_sharded and uses_sequence(self._context, names.text)
         if self._target.relation:
@@ -99,20 +109,28 @@ class ModifyPlan(Plan):
             return list(self._context.map.shards)
         return self._placement.shards(values, [self._target])
 
-    def _moves_rows(self, values: Values) -> bool:
-        if self._new_key is None:
-            return False
-        constant = constant_of(self._new_key, self._names.engine, self._table.key_type)
+    def _destination(self, values: Values) -> str | None:
+        """The shard of the assigned key, if that is a constant."""
+        constant = constant_of(self._new_key or "", self._names.engine, self._table.key_type)
         if constant is None or constant.value(values) is None:
-            return True
-        after = self._context.map.shards_equal(self._table, constant.value(values))
-        return len({*after, *self._shards(values)}) > 1
+            return None
+        shards = self._context.map.shards_equal(self._table, constant.value(values))
+        return shards[0] if len(shards) == 1 else None
+
+    def _may_move_rows(self, values: Values) -> bool:
+        return self._new_key is not None and self._shards(values) != [self._destination(values)]
+
+    def _may_keep_rows(self, values: Values) -> bool:
+        """Whether it is worth trying in place. A random key must not be drawn a second time."""
+        if self._key_value is None or is_nondeterministic(self._context, self._new_key or ""):
+            return False
+        return self._destination(values) in (None, *self._shards(values))
 
     def single_shard(self, values: Values) -> str | None:
         if self._draws:
             return None
         shards = {*self._placement.shards(values), *self._shards(values)}
-        return shards.pop() if len(shards) == 1 and not self._moves_rows(values) else None
+        return shards.pop() if len(shards) == 1 and not self._may_move_rows(values) else None
 
     @cached_property
     def _key_change(self) -> KeyChange:
@@ -133,32 +151,60 @@ class ModifyPlan(Plan):
         return side_reads_among(self._names, set(self._names.sources) - {self._target, *sources})
 
     def execute(self, run: Run) -> Result:
-        if self._moves_rows(run.values):
-            return self._key_change.execute(run, self._execute_in_place)
-        return self._execute_in_place(run)
+        if not self._may_move_rows(run.values):
+            return self._execute_in_place(run)
+        if self._may_keep_rows(run.values):
+            try:
+                return self._execute_in_place(run.attempt(), keeps_rows=True)
+            except Rejected as error:
+                if not kept_key.has_met_changed_key(error):
+                    raise
+        return self._key_change.execute(run, self._execute_in_place)
 
     @cached_property
     def _key_locks(self) -> list[int]:
         return key_locks(self._context, [self._target.relation])
 
-    def _execute_in_place(self, run: Run) -> Result:
+    def _execute_in_place(self, run: Run, *, keeps_rows: bool = False) -> Result:
+        """With `keeps_rows`, it fails if a row might belong on another shard afterwards."""
         with run.shards.atomic():
             lock_keys(run, self._key_locks, self._shards(run.values))
-            hoisted = self._gather(run)
+            hoisted = self._gather(run, keeps_rows=keeps_rows)
             hoisted.bind(run)
             if self._draws:
                 make_durable(run)
             if self._is_reference and (relation := self._target.relation):
                 return write_reference(run, self._as_write(relation, hoisted.text))
-            requests = ShardStatement(hoisted.text).requests(run, self._shards(run.values))
+            statement = ShardStatement(hoisted.text)
+            destination = self._destination(run.values) if keeps_rows else None
+            requests = []
+            for shard in self._shards(run.values):
+                if destination:
+                    key = self._new_key if shard == destination else self._failing_key
+                    run.values[_NEW_KEY] = Sql(key)
+                requests += statement.requests(run, [shard])
             return total(run.shards.write(requests))
 
-    def _gather(self, run: Run) -> Hoisted:
+    @cached_property
+    def _key(self) -> str:
+        return self._names.sql_of((self._target, self._table.key))
+
+    @cached_property
+    def _failing_key(self) -> str:
+        return kept_key.failing(self._key, self._names.engine)
+
+    def _guard_key(self, run: Run, editor: Editor) -> None:
+        """A constant is assigned as it is on its own shard, and fails on the others."""
+        if value := self._key_value:
+            guarded = kept_key.unchanged_or_failing(self._key, editor.of(value), self._names.engine)
+            editor.replace(value, marker(_NEW_KEY) if self._destination(run.values) else guarded)
+
+    def _gather(self, run: Run, *, keeps_rows: bool) -> Hoisted:
         """Read the rows of other tables that have to be sent along."""
         attempts: list[Hoisted] = []
 
         def gather(attempt: Run) -> Result:
-            inputs, hoisted = self._prepare(attempt)
+            inputs, hoisted = self._prepare(attempt, keeps_rows=keeps_rows)
             for each in inputs:
                 each.inline(attempt)
             attempts.append(hoisted)
@@ -190,16 +236,18 @@ class ModifyPlan(Plan):
         return Write(relation, text, assigned, deletes, replaces, source)
 
     def explain(self, run: Run) -> list[Step]:
-        if self._moves_rows(run.values):
+        may_move_rows = self._may_move_rows(run.values)
+        if may_move_rows and not self._may_keep_rows(run.values):
             return self._key_change.explain(run)
         inputs, hoisted = self._prepare(run)
         once = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
         action = ACTION if self._is_reference else "write atomically"
+        action += ", unless a row has to change its shard" * may_move_rows
         return once + explain_inputs(
             run, inputs, [Step(action, self._shards(run.values), hoisted.text)]
         )
 
-    def _prepare(self, run: Run) -> tuple[list[Input], Hoisted]:
+    def _prepare(self, run: Run, *, keeps_rows: bool = False) -> tuple[list[Input], Hoisted]:
         context = self._context
         tree = self._tree
         is_copy_only = not any(each.is_partial for each in self._placement.tables)
@@ -212,6 +260,8 @@ class ModifyPlan(Plan):
             )
         editor = Editor(self._names.text)
         inputs = self._gather_other_tables(run, editor)
+        if keeps_rows:
+            self._guard_key(run, editor)
         text = str(editor)
         places = clock_reads(text, context.engine)
         if self._draws:
