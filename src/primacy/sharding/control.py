@@ -16,6 +16,8 @@ from primacy.coordination.api import Compare, Store
 from primacy.driver import exceptions
 from primacy.errors import Compacted, Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import Revision
+from primacy.runtime.features import Level
+from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map import storage
 from primacy.sharding.map.model import Shard, ShardMap
 from primacy.sharding.map.url import ShardedUrl
@@ -27,6 +29,8 @@ T = TypeVar("T")
 LOCK_WAIT_S = 0.5
 EVICT_AFTER_S = 5.0
 """How long open transactions may hold up an operation before their clients are disconnected."""
+BRIEF_WAIT_S = 0.02
+"""How long a schema change may hold up new statements in an attempt to raise the fence."""
 RETRY_FOR_S = 90.0
 RETRY_PAUSE_S = 0.25
 
@@ -79,6 +83,19 @@ class Control:
         self.map = self.call(storage.update_map(self.store, change, *self.conditions))
         for name in shards:
             self.retry(partial(self.raise_fence, name, self.map.version))
+
+    def publish_schema_change(self, change: Callable[[ShardMap], ShardMap]) -> None:
+        """Change the map in a way that moves no rows, so that open transactions can go on."""
+        is_supported = self.call(storage.level_of_store(self.store)) >= Level.V6
+        if DIALECTS[self.map.engine].locks_whole_shard or not is_supported:
+            self.publish(change, self.map.shards)
+            return
+        self.publish(change)
+        for name in self.map.shards:
+            self.retry(partial(self.session(name).raise_schema_fence, self.map.version))
+        for name in self.map.shards:  # Drivers of release 0.4.0 check only this fence.
+            with suppress(Unavailable, OutcomeUnknown):
+                self.session(name).raise_fence(self.map.version, wait_s=BRIEF_WAIT_S)
 
     def switch(
         self,

@@ -11,7 +11,7 @@ from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.catalog.model import Relation, UniqueKey
 from primacy.sharding.query.constraints import check_relation
 from primacy.sharding.query.sql.parameters import template_of
-from primacy.sharding.sessions.postgresql import with_fence
+from primacy.sharding.sessions.postgresql_fence import Fences, with_fence
 
 
 def planned(sql, engine="postgresql"):
@@ -42,7 +42,7 @@ def test_an_invalid_unicode_escape_is_a_syntax_error(name):
 
 
 def test_the_fence_is_added_after_a_comment_that_ends_with_a_carriage_return():
-    fenced = with_fence("-- x\rWITH q AS (\nSELECT 1) TABLE q", 1, 1)
+    fenced = with_fence("-- x\rWITH q AS (\nSELECT 1) TABLE q", Fences(1, 1), 1)
     assert fenced.count("WITH") == 1
 
 

@@ -86,6 +86,8 @@ CONFINED = [
     "FOR r IN SELECT * FROM a JOIN b USING (id) WHERE a.id = NEW.id LOOP NULL; END LOOP",
     "INSERT INTO b (n, id) VALUES (1, NEW.id) ON CONFLICT (id) DO UPDATE SET n = b.n + 1",
     "INSERT INTO b SELECT id, n FROM a WHERE id = NEW.id",
+    "UPDATE b SET id = NEW.id, n = 1 WHERE id = NEW.id",
+    "INSERT INTO b VALUES (NEW.id, 1) ON CONFLICT (id) DO UPDATE SET id = excluded.id",
     "PERFORM 1 FROM b WHERE id = NEW.id FOR UPDATE",
     "CALL bump(NEW.n); CALL log(NEW.id)",
     "UPDATE b SET n = (SELECT count(*) FROM a WHERE id = NEW.id) WHERE id = NEW.id",

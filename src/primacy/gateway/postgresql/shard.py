@@ -28,7 +28,8 @@ from primacy.sharding.sessions.errors import (
     TransactionConflict,
     rejection,
 )
-from primacy.sharding.sessions.postgresql import FENCE_VIEW, PostgresSession, with_fence
+from primacy.sharding.sessions.postgresql import PostgresSession
+from primacy.sharding.sessions.postgresql_fence import is_stale, with_fence
 from primacy.sharding.sessions.results import CopyInput, Parameters, Result, Row, copy_input
 
 PREPARED_MAX = 200
@@ -177,8 +178,8 @@ class WireSession(PostgresSession):
         if not isinstance(error, psycopg.Error) or (fields := given_fields(error)) is None:
             return error
         state, text = fields[b"C"], str(error)
-        if state == b"42P01" and FENCE_VIEW in text:
-            self._fence = -1
+        if is_stale(state.decode(), text):
+            self._fences_read_for = 0
             return StaleMap()
         if state == b"25006" and self.parameters.get(b"in_hot_standby") == b"on":
             return Disconnected(text, may_have_run=False)
@@ -246,9 +247,9 @@ class WireSession(PostgresSession):
         If `relay` is then given the same read, it uses that answer. Returns b"" if the session
         needs more than one request for it.
         """
-        if not self.is_configured or self._stream is not None or not 0 <= self._fence <= version:
+        if not self.is_configured or self._stream is not None or version != self._fences_read_for:
             return b""
-        sql = with_fence(request.sql, self._fence, version)
+        sql = with_fence(request.sql, self._fences, version)
         if not sql or (
             request.bind and (sql, request.types, request.prepare_as) not in self._prepared
         ):

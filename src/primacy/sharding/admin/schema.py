@@ -13,19 +13,24 @@ from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.query.ddl.journal import read_pending
 
 
-async def publish_schema(store: Store, url: ShardedUrl) -> ShardMap:
+async def publish_schema(store: Store, url: ShardedUrl, *, is_in_doubt: bool = False) -> ShardMap:
     """Read the first shard's tables into the map, and make every router load that map."""
-    return await operate(store, url, record_schema)
+    return await operate(store, url, partial(record_schema, is_in_doubt=is_in_doubt))
 
 
-def record_schema(control: Control) -> ShardMap:
-    """The caller holds the schema lock, unless there is only one shard."""
+def record_schema(control: Control, *, is_in_doubt: bool = False) -> ShardMap:
+    """The caller holds the schema lock, unless there is only one shard.
+
+    With `is_in_doubt`, a transaction that has changed the schema may still commit. Raising the
+    fences waits until it has ended on every shard.
+    """
+    if is_in_doubt:
+        control.retry(partial(control.switch, control.map.shards, lambda old: old))
     catalog = control.catalog(control.map.first_shard)
     tables = catalog.map_tables()
     update_guards(control, catalog, with_schema(control.map, tables))
-    control.publish(
-        lambda old: replace(with_schema(old, tables), schema_version=old.schema_version + 1),
-        control.map.shards,
+    control.publish_schema_change(
+        lambda old: replace(with_schema(old, tables), schema_version=old.schema_version + 1)
     )
     return control.map
 
@@ -35,9 +40,7 @@ def protect(control: Control) -> None:
     with schema_locked(control) as journal:
         pending = control.call(read_pending(control.store))
         if pending is not None and pending.is_transaction:
-            # Raising the fences waits until the transaction has ended on every shard.
-            control.retry(partial(control.switch, control.map.shards, lambda old: old))
-            record_schema(control)
+            record_schema(control, is_in_doubt=True)
             control.call(journal.clear(control.store))
         elif pending is None and not control.map.job:
             catalog = control.catalog(control.map.first_shard)

@@ -111,7 +111,9 @@ def _change_map(
         return after
 
     if not needs_move():
-        control.switch(before.shards, change)
+        # No transaction can be using a table that does not exist.
+        switch = partial(control.switch, before.shards)
+        (switch if old.columns else control.publish_schema_change)(change)
         return table.name, None
     if old.scheme != "unsharded":
         raise Rejected(

@@ -29,7 +29,7 @@ from primacy.sharding.sessions import Result, ShardSession, StaleMap
 from primacy.sharding.sessions.errors import Deadlock, NotSchemaOwner, PartlyApplied, explain
 from primacy.sharding.sessions.group import SessionGroup, name_shard
 from primacy.sharding.sessions.results import Parameters, Row
-from primacy.sharding.transactions.coordinator import Coordinator
+from primacy.sharding.transactions.coordinator import Coordinator, Participant
 
 if TYPE_CHECKING:
     from primacy.sharding.sessions.postgresql import PostgresSession
@@ -52,6 +52,8 @@ class Executor:
         self._maps = maps
         self._is_planning = False
         self._context: object = None
+        self._catalog_reader: Participant | None = None
+        """The transaction whose snapshot, which may be old, has given the router its catalog."""
         self._changed_sessions: set[str] = set()
         self._effects = WeakKeyDictionary[Statement, Effects | None]()
         self._schema_version = maps.current.schema_version
@@ -103,11 +105,10 @@ class Executor:
             self.batches = outer
 
     def explain_eviction(self, error: BaseException) -> None:
-        job = self._maps.current.job
-        if job and isinstance(error, errors.Unavailable) and "administrator command" in error.what:
-            reason = (
-                f"Job {job} moves rows, and ends transactions that delay it by {EVICT_AFTER_S:g} s."
-            )
+        if isinstance(error, errors.Unavailable) and "administrator command" in error.what:
+            job = self._maps.current.job
+            cause = f"Job {job} moves rows, and" if job else "A `primacy shard` command"
+            reason = f"{cause} ends transactions that delay it by {EVICT_AFTER_S:g} s."
             explain(error, f"{reason} Run the transaction again.")
 
     def _adopt_map(self) -> None:
@@ -197,7 +198,20 @@ class Executor:
         return result
 
     def plan(self, sql: str, parameters: Parameters) -> Statement:
+        plan = self._plan(sql, parameters)
+        if plan.plan.names_unknown_table and self.transaction.participants:
+            # An open transaction has passed the schema fence, and the table may be newer.
+            self._maps.refresh(self.sessions.timeout_s)
+            self._adopt_map()
+            return self._plan(sql, parameters)
+        return plan
+
+    def _plan(self, sql: str, parameters: Parameters) -> Statement:
         """Planning may read the catalog, which must not add a shard to the transaction."""
+        reader = self._catalog_reader
+        if reader and reader is not self._first_participant():
+            self._catalog_reader = None
+            self.router.forget()
         shard_map = self.sessions.map
         self._is_planning = True
         try:
@@ -210,7 +224,12 @@ class Executor:
         if plan.context is not self._context:  # Also after SET ROLE, or DDL in this transaction.
             self._context = plan.context
             plan.context.ids.sequences.clear()
+            if self._first_participant() and not self._sees_latest_rows():
+                self._catalog_reader = self._first_participant()
         return plan
+
+    def _first_participant(self) -> Participant | None:
+        return self.transaction.participants.get(self.sessions.map.first_shard)
 
     def _effects_of(self, plan: Statement) -> Effects | None:
         try:
@@ -366,10 +385,10 @@ class Executor:
         self.with_store(lambda store: distribute(store, self.sessions.url, table))
         self.sessions.adopt(self._maps.refresh(self.sessions.timeout_s))
 
-    def schema_changed(self) -> None:
+    def schema_changed(self, *, is_in_doubt: bool = False) -> None:
         from primacy.sharding.admin.schema import publish_schema
 
-        self.with_store(lambda store: publish_schema(store, self.sessions.url))
+        self.with_store(partial(publish_schema, url=self.sessions.url, is_in_doubt=is_in_doubt))
         self.sessions.adopt(self._maps.refresh(self.sessions.timeout_s))
 
     def with_store(self, action: Callable[[Any], Awaitable[T]]) -> T:
@@ -381,9 +400,12 @@ def can_follow(ours: ShardMap, latest: ShardMap, joined: Collection[str]) -> boo
 
     A snapshot may lack rows that have moved in since, and still hold those that have moved out.
     """
-    tables = [(old, latest.tables.get(name, old)) for name, old in ours.tables.items()]
+    existing = [each for each in ours.tables.values() if each.columns]
+    tables = [(old, latest.tables.get(old.name, old)) for old in existing]
+    keyspaces = {each.keyspace for each in existing if each.is_sharded}
     return (
-        (ours.keyspaces, ours.shards) == (latest.keyspaces, latest.shards)
+        ours.shards == latest.shards
+        and all(ours.keyspaces[name] == latest.keyspaces.get(name) for name in keyspaces)
         and all((old.scheme, old.keyspace) == (new.scheme, new.keyspace) for old, new in tables)
         and all(ours.hidden.get(name) in (None, latest.hidden.get(name)) for name in joined)
     )

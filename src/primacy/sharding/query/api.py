@@ -90,8 +90,11 @@ class Shards(Protocol):
     def user(self) -> str:
         """The user in the URL. It is empty if the registered users log in."""
 
-    def schema_changed(self) -> None:
-        """Record the schema in the map, and raise its version and the fences."""
+    def schema_changed(self, *, is_in_doubt: bool = False) -> None:
+        """Record the schema in the map, and make the shards refuse older maps.
+
+        With `is_in_doubt`, first wait for all transactions, since one may be changing the schema.
+        """
 
     def schema_transaction(self, *, begins: bool) -> SchemaChanges | None:
         """The open transaction's schema changes. With `begins`, any explicit one can have them."""

@@ -58,6 +58,8 @@ class Plan(ABC):
     writes = False
     pin: tuple[Table, str] | None = None
     """A table and the marker of its key, if that value alone decides the shard."""
+    names_unknown_table = False
+    """Whether it uses a table that the catalog lacks, other than a system table."""
     is_checked = False
     """Whether a server first judges the statement as it was sent. See `checked_by_server`."""
     views: Sequence[Relation] = ()

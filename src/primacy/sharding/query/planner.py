@@ -198,6 +198,7 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
     plan, names = _route(context, text, found, verb, uses)
     if keyed:
         plan = KeyedCalls(context, text, plan, names, keyed)
+    plan.names_unknown_table |= any(_may_be_new(context, *each) for each in _missing_tables(names))
     if not plan.writes and (keyed or uses.calls & catalog.routines.keys()):
         reached = reach(catalog, text)
         plan.writes = bool(reached.writes or reached.unknown)
@@ -247,6 +248,23 @@ def _route(
         raise refused(f"the statement cannot be routed: {reason}", hint) from None
 
 
+def _missing_tables(names: Names | None) -> list[tuple[str, str]]:
+    """The schemas and names of the tables that the catalog lacks."""
+    if names is None:
+        return []
+    nodes = (each.node for each in names.sources if each.table and not each.relation)
+    return [(names.name(each.args.get("db")), names.name(each.this)) for each in nodes]
+
+
+def _may_be_new(context: Context, schema: str, name: str) -> bool:
+    """Whether a schema change of which this router has not heard can have created the table."""
+    if context.is_mysql:
+        return schema in ("", context.catalog.database) and name.lower() != "dual"
+    is_system = schema in ("pg_catalog", "information_schema") or name.startswith("pg_")
+    is_other_kind = f"relation {name}" in context.catalog.definitions
+    return context.engine == "postgresql" and not (is_system or is_other_kind)
+
+
 def _check_is_known(context: Context, schema: str, name: str) -> None:
     """The map announces a declared table just before the catalog has it."""
     table = context.map.table(f"{schema}.{name}") or context.map.table(name)
@@ -265,7 +283,9 @@ def _plan_insert(context: Context, text: str, found: list[Token]) -> Plan:
     relation = context.catalog.find(insert.schema, insert.table)
     if relation is None:
         _check_is_known(context, insert.schema, insert.table)
-        return FirstShard(context, writes=True)  # It reports the missing table.
+        missing = FirstShard(context, writes=True)  # It reports the missing table.
+        missing.names_unknown_table = _may_be_new(context, insert.schema, insert.table)
+        return missing
     if relation.view or words(insert.ctes, context.engine) & {"insert", "update", "delete"}:
         raise Unparsable("it writes to a view or in a WITH clause")
     plan = InsertPlan(context, insert, relation)
@@ -277,10 +297,8 @@ def _plan_insert(context: Context, text: str, found: list[Token]) -> Plan:
 
 
 def _plan_parsed(names: Names) -> Plan:
-    for source in names.sources:
-        if source.table and not source.relation:
-            schema = names.name(source.node.args.get("db"))
-            _check_is_known(names.context, schema, names.name(source.node.this))
+    for schema, name in _missing_tables(names):
+        _check_is_known(names.context, schema, name)
     for node in names.tree.walk():
         if isinstance(node, exp.Into):
             raise Unparsable("it writes in an INTO clause")

@@ -5,6 +5,9 @@ A session reconnects after a failover, and repeats a statement only if it cannot
 The fence is the lowest map version that a shard serves. A statement carries the version with which
 it was routed, and the shard checks it in the same round trip. A transaction that has passed the
 check keeps the fence from being raised until it ends, also while it is prepared.
+
+The schema fence is checked in the same way, but only when a transaction starts to use the shard.
+Raising it therefore waits for nothing.
 """
 
 import select
@@ -386,7 +389,12 @@ class ShardSession(ABC):
     # The fence and two-phase commit.
 
     def fence(self) -> int:
+        """The lowest map version with which a transaction can start: that of the higher fence."""
         return int(self.query(f"SELECT version FROM {self._fence_table}")[0][0])
+
+    def raise_schema_fence(self, version: int) -> None:
+        """Refuse maps older than `version` from now on, except in transactions that have begun."""
+        raise NotImplementedError
 
     def raise_fence(self, version: int, *, wait_s: float = 1.0, evict: bool = False) -> None:
         """Refuse maps older than `version`, once all transactions that use one have ended.

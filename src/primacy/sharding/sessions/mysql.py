@@ -3,6 +3,7 @@
 The fence is a row. Its check is a statement that overflows if the map is outdated. It travels in
 the same packet as the client's statement, and the server stops at the first error. A write checks
 first and keeps a shared lock on the row. A query checks afterwards and needs no lock.
+The schema fence is a second row, which is read without a lock and before the transaction begins.
 """
 
 import math
@@ -198,15 +199,17 @@ class MySqlSession(ShardSession):
             names.add(f"'{_ROUTER_LOCK}{self._branch.coordinator}_{self._format}'")
         statements += [f"DO GET_LOCK({name}, 0)" for name in names - self._locks]
         self._locks |= names
+        if version:  # Inside the transaction, a read without a lock would fix its snapshot.
+            statements.append(self._check(version))
         if self._modes:
             statements.append(f"SET TRANSACTION {self._modes}")
         statements.append(f"XA START {self._xid(self._branch)}" if self._branch else "BEGIN")
         if version:
-            statements.append(f"{self._check(version)} LOCK IN SHARE MODE")
+            statements.append(f"{self._check(version, 'version')} WHERE id=1 LOCK IN SHARE MODE")
         return statements
 
-    def _check(self, version: int) -> str:
-        return f"SELECT ~0+(version>{version:d}) INTO @_primacy FROM {self._fence_table} WHERE id=1"
+    def _check(self, version: int, fence: str = "MAX(version)") -> str:
+        return f"SELECT ~0+({fence}>{version:d}) INTO @_primacy FROM {self._fence_table}"
 
     def _send(self, cursor: Any, before: list[str], text: str) -> None:
         """Send everything in one packet, and advance to the result of `text`."""
@@ -217,9 +220,11 @@ class MySqlSession(ShardSession):
         try:
             cursor.execute(";".join([*before, text]))
             self._skip(cursor, len(before) - 1)
-        except pymysql.Error:
+        except pymysql.Error as error:
             if not had_begun:  # The transaction must not continue without its fence check.
                 self._undo()
+            if _code(error) == _OVERFLOW:
+                raise StaleMap from None
             raise
         cursor.nextset()
 
@@ -265,6 +270,15 @@ class MySqlSession(ShardSession):
         with suppress(pymysql.OperationalError):  # A deadlock has ended it already.
             self._run(f"XA END {self._xid(self._branch)}")
         self._run(f"XA ROLLBACK {self._xid(self._branch)}")
+
+    def fence(self) -> int:
+        return int(self.query(f"SELECT MAX(version) FROM {self._fence_table}")[0][0])
+
+    def raise_schema_fence(self, version: int) -> None:
+        self.query(
+            f"INSERT INTO {self._fence_table} VALUES (2, {version:d})"
+            f" ON DUPLICATE KEY UPDATE version = GREATEST(version, {version:d})"
+        )
 
     def _raise_fence(self, version: int) -> None:
         limit_s = self.lock_timeout_s

@@ -1,16 +1,11 @@
-"""A shard session on PostgreSQL, through psycopg.
-
-The fence is an empty view whose name contains its version. A statement names the view in a WITH
-query that it never uses, which costs nothing to execute but locks the view until the transaction
-ends. Raising the fence renames the view: that waits for those locks, and the old name then fails.
-"""
+"""A shard session on PostgreSQL, through psycopg. `postgresql_fence.py` has its fences."""
 
 import math
 import re
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -20,9 +15,9 @@ from psycopg.pq import TransactionStatus
 
 from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError
 from primacy.errors import Rejected
+from primacy.sharding.sessions import postgresql_fence as fence_sql
 from primacy.sharding.sessions.base import (
     CONNECT_TIMEOUT_S,
-    EVICT_AFTER_S,
     ID_PATTERN,
     Branch,
     ShardSession,
@@ -37,6 +32,8 @@ from primacy.sharding.sessions.errors import (
     rejection,
 )
 from primacy.sharding.sessions.lock_watch import LockWatch
+from primacy.sharding.sessions.postgresql_fence import SCHEMA as SCHEMA
+from primacy.sharding.sessions.postgresql_fence import Fences, with_fence, with_fence_cached
 from primacy.sharding.sessions.qualified import qualified
 from primacy.sharding.sessions.results import (
     BATCH_ROWS,
@@ -47,12 +44,10 @@ from primacy.sharding.sessions.results import (
     Row,
     copy_input,
 )
-from primacy.sqlwire.lexer import REMEMBERED_CHARS_MAX, syntax
+from primacy.sqlwire.lexer import REMEMBERED_CHARS_MAX
 
 T = TypeVar("T")
 
-SCHEMA = "primacy_shard"
-FENCE_VIEW = f"{SCHEMA}.fence_"
 _DEFAULTS = {
     "connect_timeout": CONNECT_TIMEOUT_S,
     "keepalives_idle": 5,
@@ -60,50 +55,7 @@ _DEFAULTS = {
     "keepalives_count": 3,
     "tcp_user_timeout": 15_000,
 }
-_SYNTAX = syntax("postgresql")
-_SPACE = f"(?:{_SYNTAX.space}|{_SYNTAX.comment})*+"
-_START = re.compile(
-    rf"{_SPACE}(?:(WITH\b{_SPACE}(?:RECURSIVE\b|(?=[\w\"])))|(?:SELECT|INSERT|UPDATE|DELETE)\b)",
-    re.IGNORECASE | re.DOTALL,
-)
 _LOGIN_REFUSED = re.compile("authentication failed|no password|does not exist|certificate|pg_hba")
-_INSTALL = f"""
-DO $$ BEGIN
-PERFORM pg_advisory_xact_lock(hashtext('{SCHEMA}'));
-IF to_regclass('{SCHEMA}.fence') IS NULL THEN
-    CREATE SCHEMA IF NOT EXISTS {SCHEMA};
-    CREATE TABLE {SCHEMA}.fence (version bigint PRIMARY KEY);
-    INSERT INTO {SCHEMA}.fence VALUES (0);
-    CREATE VIEW {FENCE_VIEW}0 AS SELECT;
-    CREATE TABLE {SCHEMA}.decisions (
-        id text COLLATE "C" PRIMARY KEY, committed smallint NOT NULL, decided_s bigint NOT NULL);
-    GRANT USAGE ON SCHEMA {SCHEMA} TO PUBLIC;
-    GRANT SELECT ON {SCHEMA}.fence, {FENCE_VIEW}0 TO PUBLIC;
-END IF;
-END $$
-"""
-_RAISE = f"""
-DO $$ DECLARE old bigint; BEGIN
-SET LOCAL lock_timeout = {{1:d}};
-SET LOCAL search_path = pg_catalog, pg_temp;
-SELECT version INTO old FROM {SCHEMA}.fence FOR UPDATE;
-UPDATE {SCHEMA}.fence SET version = greatest(old, {{0:d}});
-IF old < {{0:d}} THEN
-    EXECUTE 'ALTER VIEW {FENCE_VIEW}' || old || ' RENAME TO fence_{{0:d}}';
-END IF;
-END $$
-"""
-_EVICT = f"""
-SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
-WHERE relation = (SELECT to_regclass('{FENCE_VIEW}' || version) FROM {SCHEMA}.fence)
-AND datname = current_database() AND pid <> pg_backend_pid()
-AND xact_start < clock_timestamp() - interval '{EVICT_AFTER_S} s'
-AND wait_event IS DISTINCT FROM 'SyncRep'
-"""
-_MAY_RAISE = qualified(
-    "SELECT pg_has_role(SESSION_USER, relowner, 'USAGE') FROM pg_class"
-    f" WHERE oid = '{SCHEMA}.fence'::regclass::oid"
-)
 _WAITED = qualified("""
 SELECT count(*), coalesce(extract(epoch FROM max(clock_timestamp() - waitstart)), 0)::float8
 FROM pg_locks WHERE pid = {:d}""")
@@ -111,7 +63,6 @@ FROM pg_locks WHERE pid = {:d}""")
 
 class PostgresSession(ShardSession):
     engine = "postgresql"
-    _fence_table = f"{SCHEMA}.fence"
     decisions_table = f"{SCHEMA}.decisions"
     _reset = "RESET ROLE; RESET search_path"
     _now = qualified("floor(extract(epoch FROM clock_timestamp()))")
@@ -128,8 +79,9 @@ class PostgresSession(ShardSession):
         self._watched_s = 0.0
         self._pid = 0
         """The server process, or 0 if it has to be asked. A router may report another at login."""
-        self._fence = -1
-        """The fence as last read, or -1 if it has to be read again."""
+        self._fences = Fences(0, None)
+        self._fences_read_for = 0
+        """The map version that has passed `_fences`, or 0 if they have to be read again."""
         self._lock_timeout_set_s = 0.0
         self._arriving: Iterator[Row] | None = None
         self._was_unreplicated = False
@@ -179,8 +131,8 @@ class PostgresSession(ShardSession):
         message = error.diag.message_primary or str(error)
         if not self._is_connected or self._connection.closed:
             return Disconnected(message.partition("\n")[0], may_have_run=self._is_connected)
-        if state == "42P01" and FENCE_VIEW in message:
-            self._fence = -1
+        if fence_sql.is_stale(state, message):
+            self._fences_read_for = 0
             return StaleMap()
         if state in ("40P01", "55P03"):
             is_ours = state == "40P01" or self.lock_timeout_s
@@ -246,9 +198,10 @@ class PostgresSession(ShardSession):
             if self._lock_timeout_set_s and sql[:8].upper() == "ROLLBACK":  # It may undo SET LOCAL.
                 self._lock_timeout_set_s = -1.0
         elif version:
-            fence = self._fence if 0 <= self._fence <= version else self._read_fence(version)
-            rewrite = _with_fence_cached if len(sql) < REMEMBERED_CHARS_MAX else with_fence
-            if not (fenced := rewrite(sql, fence, version)):
+            if version != self._fences_read_for:
+                self._read_fences(version)
+            rewrite = with_fence_cached if len(sql) < REMEMBERED_CHARS_MAX else with_fence
+            if not (fenced := rewrite(sql, self._fences, version)):
                 with self.transaction():
                     whole = partial(self._fenced, sql, version, lambda text, _: send(text, True))  # noqa: FBT003 - as above.
                     return self._call(whole, commits=False)
@@ -310,26 +263,28 @@ class PostgresSession(ShardSession):
         self._cursor.executemany(sql, rows)
         return Result(iter(()), rowcount=self._cursor.rowcount)
 
-    def _read_fence(self, version: int) -> int:
-        ((self._fence,),) = self._run(f"SELECT version FROM {self._fence_table}").rows
-        if self._fence > version:
+    def _read_fences(self, version: int) -> None:
+        self._fences_read_for = 0
+        self._fences = Fences(*next(self._run(fence_sql.READ).rows))
+        if self._fences.version > version:
             raise StaleMap
-        return self._fence
+        self._fences_read_for = version
 
     def _enter(self, version: int) -> None:
         """Send BEGIN with the fence check, and any change of the lock timeout."""
         statements = []
         if not self.has_begun:
             self._ask_for_pid()
-            statements.append(f"BEGIN {self._modes}")
+            if version and version != self._fences_read_for:
+                self._read_fences(version)
+            begin = f"BEGIN {self._modes}"
+            statements = self._fences.around(begin) if version else [begin]
             self._lock_timeout_set_s = 0.0
         if self.lock_timeout_s != self._lock_timeout_set_s and not self.is_failed:
             self._lock_timeout_set_s = self.lock_timeout_s
             limit = int(self.lock_timeout_s * 1000) or "DEFAULT"
-            statements.append(f"SET LOCAL lock_timeout = {limit}")
-        if version and not self.has_begun:
-            fence = self._fence if 0 <= self._fence <= version else self._read_fence(version)
-            statements.append(f"LOCK TABLE {FENCE_VIEW}{fence} IN ACCESS SHARE MODE")
+            is_checked = version and not self.has_begun  # It also limits the wait for the fence.
+            statements.insert(-1 if is_checked else 1, f"SET LOCAL lock_timeout = {limit}")
         self.has_begun = True
         if statements:
             self._run("; ".join(statements))
@@ -364,20 +319,26 @@ class PostgresSession(ShardSession):
         self._connection.rollback()
 
     def may_raise_fence(self) -> bool:
-        return bool(self.query(_MAY_RAISE)[0][0])
+        return bool(self.query(fence_sql.MAY_RAISE)[0][0])
 
     def identity(self) -> tuple[str, str]:
         [(user, role)] = self.query(qualified("SELECT SESSION_USER::text, CURRENT_USER::text"))
         return user, role
 
+    def fence(self) -> int:
+        return Fences(*self.query(fence_sql.READ)[0]).version
+
+    def raise_schema_fence(self, version: int) -> None:
+        self.query(fence_sql.RAISE_SCHEMA_FENCE.format(version))
+
     def _raise_fence(self, version: int) -> None:
-        self.query(_RAISE.format(version, int(self.lock_timeout_s * 1000)))
+        self.query(fence_sql.RAISE.format(version, int(self.lock_timeout_s * 1000)))
 
     def _evict(self) -> None:
-        self.query(_EVICT)
+        self.query(fence_sql.EVICT)
 
     def install(self) -> None:
-        self.query(_INSTALL)
+        self.query(fence_sql.INSTALL)
 
     def is_synchronous(self) -> bool:
         return bool(self.query("SHOW synchronous_standby_names")[0][0])
@@ -431,21 +392,6 @@ _DURABLY = qualified(
     " WHERE current_setting('synchronous_commit') <> 'remote_apply'"
 )
 """Overrides a client's weaker setting, under which a failover could break atomicity."""
-
-
-def with_fence(sql: str, fence: int, version: int) -> str:
-    """Add the fence check to a statement. Returns "" if it cannot have a WITH clause.
-
-    The map version is part of the text, so that no prepared statement outlives a schema change.
-    """
-    start = _START.match(sql)
-    if start is None:
-        return ""
-    check = f"_primacy_map_{version} AS (SELECT FROM {FENCE_VIEW}{fence})"
-    return f"{start[0]} {check}, {sql[start.end() :]}" if start[1] else f"WITH {check} {sql}"
-
-
-_with_fence_cached = lru_cache(maxsize=2000)(with_fence)
 
 
 def _description(connection: psycopg.Connection[Row], result: Any) -> Description | None:

@@ -263,10 +263,10 @@ class Coordinator:
 
     def commit(self) -> None:
         self.check_not_aborted()
-        is_committed = False
+        is_in_doubt = True
         try:
             late = self._commit()
-            is_committed = True
+            is_in_doubt = False
             for step in self._steps:
                 if step.on_commit is not None:
                     step.on_commit()
@@ -276,8 +276,11 @@ class Coordinator:
                 for old in list(_in_doubt)[:-IN_DOUBT_KEPT]:
                     _in_doubt.pop(old, None)
             raise
+        except Error as error:
+            is_in_doubt = isinstance(error, OutcomeUnknown)
+            raise
         finally:
-            self.rollback(is_committed=is_committed)
+            self.rollback(is_in_doubt=is_in_doubt)
         if late:
             with suppress(Error):  # The commit stands, and a failover ends all listening anyway.
                 self._sessions[self._sessions.map.first_shard].execute(late)
@@ -368,7 +371,7 @@ class Coordinator:
         self.rollback()
         self.is_aborted = True
 
-    def rollback(self, *, is_committed: bool = False) -> None:
+    def rollback(self, *, is_in_doubt: bool = False) -> None:
         self.restart()
         self.is_open = self.is_aborted = self.is_snapshot = self.needs_tickets = False
         self.modes = self._receipt = ""
@@ -376,7 +379,7 @@ class Coordinator:
         self.is_explicit = False
         changes, self.schema_changes = self.schema_changes, None
         if changes:
-            changes.end(is_committed=is_committed)
+            changes.end(is_in_doubt=is_in_doubt)
 
 
 def _end_reader(session: ShardSession) -> None:

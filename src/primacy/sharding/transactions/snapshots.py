@@ -227,7 +227,7 @@ class Snapshots:
 
         def take(name: str) -> None:
             with transaction.using(name, write=False) as session:
-                sql = f"SELECT version FROM {self.gate.fence_table}"
+                sql = self.gate.fence_query
                 session.execute(sql, version=sessions.map.version, write=False)
 
         def attempt(barrier: Barrier) -> None:

@@ -1,7 +1,11 @@
-"""Reads a SQLite schema by recreating it in an empty database in memory."""
+"""Reads a SQLite schema by recreating each table in an empty database in memory.
+
+The result depends only on the statements that create the table, so a process does that only once.
+"""
 
 import re
 from contextlib import closing, suppress
+from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
@@ -21,6 +25,11 @@ from primacy.sharding.query.catalog.model import (
 )
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import find, top_level
+
+REMEMBERED_TABLES_MAX = 50_000
+
+_remembered: dict[tuple[str, ...], Relation] = {}
+"""By the statements that create them. They are shared by all catalogs, and must not change."""
 
 _OBJECTS = (
     "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
@@ -42,18 +51,43 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
     if any(row[1] == ROUTINES_TABLE for row in everything):
         catalog.declare(fetch(f"SELECT * FROM {ROUTINES_TABLE}"))
     _add_functions(catalog, fetch)
-    with closing(empty_copy(catalog)) as database:
+    statements: dict[str, list[str]] = {}
+    for kind, _, table, sql in objects:
+        if kind in ("table", "index"):
+            statements.setdefault(table, []).append(sql)
+    with closing(open_embedded(catalog)) as database:
         for kind, name, _, sql in objects:
             if kind == "table":
-                catalog.add(relation := _table(database, name), name, "", "main")
-                if content := _EXTERNAL_CONTENT.match(sql):
-                    relation.policies["content"] = f"EXISTS (SELECT 1 FROM {content[1]})"
+                catalog.add(_described(database, name, statements), name, "", "main")
             elif kind == "view":
                 catalog.add(Relation(name, view=_view_query(sql)), name, "", "main")
     for kind, name, table, sql in objects:
         if kind == "trigger" and (owner := catalog.find("", table)):
             found = top_level(sql, "sqlite")
-            owner.triggers[name] = sql[found[find(found, "WHEN", "BEGIN")].start :]
+            triggers = owner.triggers | {name: sql[found[find(found, "WHEN", "BEGIN")].start :]}
+            catalog.add(replace(owner, triggers=triggers), owner.name, "", "main")
+
+
+def _described(database: apsw.Connection, name: str, statements: dict[str, list[str]]) -> Relation:
+    """`statements` has those of every table and its indexes. `database` is left empty."""
+    own = statements[name]
+    if content := _EXTERNAL_CONTENT.match(own[0]):  # FTS4 may take its columns from that table.
+        source = content[1].strip("'\"").lower()
+        own = [each[0] for other, each in statements.items() if other.lower() == source] + own
+    if (relation := _remembered.get(key := tuple(own))) is None:
+        database.execute("BEGIN")
+        for sql in own:
+            with suppress(apsw.SQLError):  # Only the servers may have its module.
+                database.execute(sql)
+        relation = _table(database, name)
+        database.execute("ROLLBACK")
+        if content:
+            relation.policies["content"] = f"EXISTS (SELECT 1 FROM {content[1]})"
+        if len(_remembered) >= REMEMBERED_TABLES_MAX:
+            _remembered.clear()
+        if relation.columns:
+            _remembered[key] = relation
+    return relation
 
 
 def _add_functions(catalog: Catalog, fetch: Fetch) -> None:

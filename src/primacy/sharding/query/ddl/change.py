@@ -101,8 +101,7 @@ class SchemaChanger:
         if (pending := self._shards.with_store(read_pending)) is None:
             return None
         if pending.is_transaction:
-            self._shards.schema_changed()  # This waits for it to end, and `publish` sees how.
-            self.publish()
+            self.publish(is_in_doubt=True)
             return pending.sql
         with self._as_recorded(replace(pending, role="", timestamp="")):
             catalogs = self._on_each(self._sessions, self._catalog)
@@ -116,9 +115,9 @@ class SchemaChanger:
             self._finish(pending, lacking)
         return pending.given or pending.sql
 
-    def publish(self) -> None:
+    def publish(self, *, is_in_doubt: bool = False) -> None:
         """Make all routers read the schema again, and end the change."""
-        self._shards.schema_changed()
+        self._shards.schema_changed(is_in_doubt=is_in_doubt)
         self._shards.with_store(self._journal.clear)
 
     def _finish(self, pending: Pending, lacking: dict[str, Catalog]) -> None:

@@ -56,8 +56,7 @@ class SchemaTransaction:
                 "an earlier schema change has not finished",
                 hint="Run `primacy shard schema --resume`, and try again.",
             )
-        self._shards.schema_changed()  # This waits for it to end, and the next sees its result.
-        self._shards.schema_changed()
+        self._shards.schema_changed(is_in_doubt=True)
 
     def map(self, base: ShardMap) -> ShardMap:
         """The map with the tables as this transaction sees them."""
@@ -130,15 +129,13 @@ class SchemaTransaction:
         self._shards.with_store(self._journal.confirm)
         self._shards.with_store(partial(announce, tables))
 
-    def end(self, *, is_committed: bool) -> None:
+    def end(self, *, is_in_doubt: bool) -> None:
         """Called when the transaction is over. An agent does what is left undone here."""
         self._forget()
         try:
             with suppress(PrimacyError):
-                if self._is_committing and not is_committed:
-                    self._shards.schema_changed()  # This waits until its outcome is settled.
                 if self._is_committing:
-                    self._shards.schema_changed()
+                    self._shards.schema_changed(is_in_doubt=is_in_doubt)
                 self._shards.with_store(self._journal.clear)
         finally:
             self._shards.with_store(self._journal.release)

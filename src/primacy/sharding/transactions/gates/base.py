@@ -30,7 +30,8 @@ class Reading(NamedTuple):
 class Gate(ABC):
     """It has no state. `lock` and `unlock` need a session that is used for nothing else."""
 
-    fence_table = FENCE_TABLE
+    fence_query = f"SELECT version FROM {FENCE_TABLE} WHERE id = 1"
+    """It fixes a transaction's snapshot, and never locks the schema fence."""
     clock = ""
     """SQL for the Unix time, with its fraction."""
     writes_take_snapshot = True

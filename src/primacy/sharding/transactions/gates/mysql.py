@@ -22,7 +22,7 @@ _LOCK = (  # Each server reads one of the two comments. One second is the shorte
     f" SELECT /*+ MAX_EXECUTION_TIME({GATE_WAIT_S * 1000:.0f}) */ id {_ROW} FOR UPDATE"
 )
 _UNLOCK = (
-    f"SELECT version FROM {FENCE_TABLE} WHERE id = 1 AND EXISTS (SELECT 1 {_ROW});"
+    f"SELECT (SELECT MAX(version) FROM {FENCE_TABLE}) {_ROW};"
     " COMMIT; SET SESSION wait_timeout = DEFAULT"
 )
 _EVICTABLE = "DO GET_LOCK(CONCAT('primacy_router_', CONNECTION_ID()), 0)"

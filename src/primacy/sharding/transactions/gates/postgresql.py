@@ -6,7 +6,7 @@ The stamp is the time of the last passage. It is kept in a sequence, which is no
 
 from primacy.driver.exceptions import Unavailable
 from primacy.sharding.sessions import Branch, ShardSession
-from primacy.sharding.sessions.postgresql import SCHEMA
+from primacy.sharding.sessions.postgresql_fence import FENCE_VIEW, SCHEMA, SCHEMA_FENCE
 from primacy.sharding.sessions.qualified import qualified
 from primacy.sharding.transactions.gates.base import MARKER, Gate, Reading, branches_named
 from primacy.sqlwire.gate import GATE_HOLD_S, GATE_WAIT_S
@@ -40,8 +40,10 @@ _LOCK = (
     f" SET LOCAL idle_in_transaction_session_timeout = {GATE_HOLD_S * 1000:.0f};"
     f" LOCK TABLE {SCHEMA}.gate IN SHARE MODE"
 )
-_PEEK = f"SELECT version, last_value FROM {SCHEMA}.fence, {SCHEMA}.gate_stamp"
-_UNLOCK = qualified(f"{_PEEK} WHERE now() < statement_timestamp(); COMMIT")
+_FENCE = f"SELECT version FROM {SCHEMA}.fence"
+_PEEK = f"""SELECT greatest(version, {SCHEMA_FENCE}), last_value
+FROM {SCHEMA}.fence, {SCHEMA}.gate_stamp"""
+_UNLOCK = _PEEK + qualified(" WHERE now() < statement_timestamp(); COMMIT")
 """It has no result unless the transaction began with an earlier request."""
 _PREPARED = "SELECT gid FROM pg_catalog.pg_prepared_xact(); BEGIN; COMMIT"
 """A transaction of its own, because the list must be older than the snapshot."""
@@ -54,7 +56,7 @@ _REWRITTEN = qualified(
 
 
 class PostgresGate(Gate):
-    fence_table = f"{SCHEMA}.fence"
+    fence_query = _FENCE
     clock = qualified("extract(epoch FROM clock_timestamp())")
     has_stamps = True
     shows_rewrites = True
@@ -79,7 +81,8 @@ class PostgresGate(Gate):
     def open_snapshot(self, session: ShardSession, *, is_block: bool, pin: bool) -> list[Branch]:
         statements = [_PREPARED, f"BEGIN ISOLATION LEVEL REPEATABLE READ{' READ ONLY' * is_block}"]
         if pin:
-            statements.append(f"LOCK TABLE {SCHEMA}.fence_{session.fence()} IN ACCESS SHARE MODE")
+            [(version,)] = session.query(_FENCE)
+            statements.append(f"LOCK TABLE {FENCE_VIEW}{version} IN ACCESS SHARE MODE")
         rows = session.begin_snapshot(
             "; ".join([*statements, "SELECT"]), is_disposable=not is_block
         )
