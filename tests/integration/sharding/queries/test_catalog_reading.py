@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.only_on("sqlite", "postgresql
 CHANGES = """
 CREATE TABLE one (id int PRIMARY KEY, a text);
 CREATE TABLE two (id int REFERENCES one (id), b int DEFAULT 1);
-CREATE VIEW joined AS SELECT one.a, b FROM one JOIN two USING (id);
+CREATE VIEW joined AS SELECT one.a, b FROM one JOIN two ON one.id = two.id;
 CREATE UNIQUE INDEX by_a ON one (a);
 ALTER TABLE two ADD c int;
 ALTER TABLE one RENAME COLUMN id TO k;
@@ -51,6 +51,11 @@ DROP TABLE first;
 """
 
 
+def contents(catalog):
+    """Relations leave some of their fields out of comparisons."""
+    return catalog, [vars(each) for each in catalog.relations.values()]
+
+
 def test_remembered_relations_follow_every_change(pair, monkeypatch):
     module = sqlite if pair.engine == "sqlite" else postgresql_relations
     before = load_catalog(pair.engine, pair.whole.query)
@@ -59,8 +64,8 @@ def test_remembered_relations_follow_every_change(pair, monkeypatch):
         after = load_catalog(pair.engine, pair.whole.query)
         with monkeypatch.context() as patch:
             patch.setattr(module, "_remembered", {})
-            assert after == load_catalog(pair.engine, pair.whole.query), sql
-        assert after != before, sql
+            assert contents(after) == contents(load_catalog(pair.engine, pair.whole.query)), sql
+        assert contents(after) != contents(before), sql
         if "RENAME" not in sql:
             assert after.relations["orders"] is before.relations["orders"], sql
         before = after
