@@ -17,10 +17,10 @@ from primacy.daemon.systemd_units import (
     NEEDRESTART_RULE,
     UnitPaths,
     agent_unit,
-    app_router_unit,
     guard_unit,
     is_ours,
     masked_by,
+    single_unit,
 )
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
@@ -91,9 +91,25 @@ def plan_app_router(file: Path, unit_dir: Path) -> Plan:
 
     router = load_file(file)
     unit = unit_dir / f"primacy-{router.cluster}-app-router.{router.name}.service"
+    return _plan_single(unit, "router for the applications on this host", "app-router run", file)
+
+
+def plan_gateway(file: Path, unit_dir: Path) -> Plan:
+    """Plan the one unit of a gateway to shards. Raises `Conflict` as `plan_install` does."""
+    from primacy.gateway.postgresql.service_file import load_file
+
+    unit = unit_dir / f"primacy-{load_file(file).cluster}-shards.gateway.service"
+    return _plan_single(unit, "gateway to PostgreSQL shards", "shard serve --file", file)
+
+
+def _plan_single(unit: Path, description: str, command: str, file: Path) -> Plan:
     _read_own(unit)
-    text = app_router_unit(
-        file.absolute(), owner=file.stat().st_uid, python=Path(sys.executable), sources=SOURCES
+    text = single_unit(
+        description,
+        [*command.split(), file.absolute()],
+        owner=file.stat().st_uid,
+        python=Path(sys.executable),
+        sources=SOURCES,
     )
     return Plan({unit: text}, {})
 

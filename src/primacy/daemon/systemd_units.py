@@ -1,4 +1,4 @@
-"""Generates the two systemd units of a node, and that of a router on an application's host.
+"""Generates the two systemd units of a node, and those of application routers and gateways.
 
 `primacy-CLUSTER-NODE.service` runs the agent and can be restarted alone.
 `primacy-CLUSTER-NODE-guard.service` runs the launcher with the guard, database and router; stopping
@@ -155,11 +155,13 @@ WantedBy=multi-user.target
 """
 
 
-def app_router_unit(file: Path, *, owner: int, python: Path, sources: Path) -> str:
-    """Return the unit of a router on an application's host, which runs as its file's owner."""
+def single_unit(
+    description: str, arguments: Iterable[object], *, owner: int, python: Path, sources: Path
+) -> str:
+    """Return the unit of a command that needs only one file, and runs as that file's owner."""
     return f"""{MARK}
 [Unit]
-Description=primacy: router for the applications on this host
+Description=primacy: {description}
 Wants=network-online.target
 After=network-online.target
 StartLimitIntervalSec=0
@@ -167,7 +169,7 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 User={owner}
-ExecStart={_command(python, ["-P", "-m", "primacy.cli.main", "app-router", "run", file])}
+ExecStart={_command(python, ["-P", "-m", "primacy.cli.main", *arguments])}
 Environment={_quoted(f"PYTHONPATH={sources}")}
 Restart=always
 RestartSec=500ms

@@ -55,8 +55,8 @@ def member_options(_name: str, options: ClusterOptions) -> ClusterOptions:
 
 
 def created(group: Group, name: str) -> None:
-    """A client of the gateway needs one password for all shards."""
-    if group.first.config.cluster.engine == gateway.ENGINE:
+    """A client that logs in itself needs one password for all shards."""
+    if not group.first.config.engine.is_builtin:
         share_password(group.first.config, group.members[name].config)
 
 

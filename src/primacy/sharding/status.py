@@ -46,6 +46,8 @@ class Observations(msgspec.Struct):
     drift: list[str] = []
     copies: list[CopyDifference] = []
     notes: list[str] = []
+    other_passwords: list[str] = []
+    """The shards on which the registered user has another password than on the first."""
 
 
 class TableState(msgspec.Struct, frozen=True):
@@ -133,6 +135,13 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
         name: seen.shards.get(name) or ShardState(url=shard.url.partition("?")[0])
         for name, shard in current.shards.items()
     }
+    passwords = [
+        f"the registered user has another password on {name} than on {current.first_shard}, so"
+        " a client that logs in itself cannot use both; change it at the shard's own URL, and"
+        f" record it with `primacy shard add {name} URL`"
+        for name in seen.other_passwords
+    ]
+    has_gateway = current.engine == "postgresql"
     return ShardingStatus(
         engine=current.engine,
         version=current.version,
@@ -149,6 +158,7 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
         problems=[
             *(f"shard {name}: {each.error}" for name, each in shards.items() if each.error),
             *(f"job {job.id} failed: {job.detail}" for job in jobs if job.state == "failed"),
+            *passwords * has_gateway,
             *(f"schema drift: {each}" for each in seen.drift),
             *(
                 f"the copy of {each.table} on {each.shard} differs from {current.first_shard} in"
@@ -157,6 +167,7 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
             ),
         ],
         notes=seen.notes
+        + passwords * (not has_gateway)
         + ["`primacy shard repair --catalog` shows how to remove the drift"] * bool(seen.drift)
         + [
             f"the agents, which resolve transactions, last failed to reach {name}: {each.error}"

@@ -18,6 +18,7 @@ from primacy.daemon.systemd_install import (
     Plan,
     installed_files,
     plan_app_router,
+    plan_gateway,
     plan_install,
     refuse_while_running,
     systemctl_of,
@@ -37,6 +38,9 @@ AppRouterOption = Annotated[
     Path | None,
     typer.Option(help="Instead of a node, the router.toml of a router on an application's host."),
 ]
+GatewayOption = Annotated[
+    Path | None, typer.Option(help="Instead of a node, the gateway.toml of a gateway to shards.")
+]
 UnitDirOption = Annotated[
     Path,
     typer.Option(
@@ -54,6 +58,7 @@ def install(
     *,
     node: NodeOption = "",
     app_router: AppRouterOption = None,
+    gateway: GatewayOption = None,
     unit_dir: UnitDirOption = UNIT_DIR,
     is_dry: DryRunOption = False,
     config: ConfigOption = None,
@@ -66,9 +71,8 @@ def install(
     AppArmor profile, the node's directory is added to the profile's local file. A file in
     /etc/needrestart/conf.d keeps needrestart from restarting the units.
     """
-    _check_choice(node, app_router)
-    if app_router is not None:
-        _install_app_router(plan_app_router(app_router, unit_dir), is_dry=is_dry, is_json=is_json)
+    if single := _plan_single(node, app_router, gateway, unit_dir):
+        _install_single(single, is_dry=is_dry, is_json=is_json)
         return
     found = loaded(config)
     paths = unit_paths(found, node, path_of(config))
@@ -108,6 +112,7 @@ def uninstall(
     *,
     node: NodeOption = "",
     app_router: AppRouterOption = None,
+    gateway: GatewayOption = None,
     unit_dir: UnitDirOption = UNIT_DIR,
     is_dry: DryRunOption = False,
     config: ConfigOption = None,
@@ -117,10 +122,9 @@ def uninstall(
 
     Stop the units first. Stopping the guard's unit also stops the database.
     """
-    _check_choice(node, app_router)
-    if app_router is not None:
-        (unit,) = plan_app_router(app_router, unit_dir).files
-        _remove_app_router(unit, is_dry=is_dry, is_json=is_json)
+    if single := _plan_single(node, app_router, gateway, unit_dir):
+        (unit,) = single.files
+        _remove_single(unit, is_dry=is_dry, is_json=is_json)
         return
     found = loaded(config)
     paths = unit_paths(found, node, path_of(config))
@@ -153,15 +157,21 @@ def uninstall(
         echo(f"{unit_dir} has no unit for {node} from `primacy service install`")
 
 
-def _check_choice(node: str, app_router: Path | None) -> None:
-    if bool(node) == (app_router is not None):
+def _plan_single(
+    node: str, app_router: Path | None, gateway: Path | None, unit_dir: Path
+) -> Plan | None:
+    """The plan for the one unit that a file describes, or None for a node."""
+    if sum(map(bool, (node, app_router, gateway))) != 1:
         raise Rejected(
-            "exactly one of --node and --app-router is required",
+            "exactly one of --node, --app-router and --gateway is required",
             hint="Use --node NAME on a node's host, or --app-router FILE on an application's.",
         )
+    if app_router:
+        return plan_app_router(app_router, unit_dir)
+    return plan_gateway(gateway, unit_dir) if gateway else None
 
 
-def _install_app_router(plan: Plan, *, is_dry: bool, is_json: bool) -> None:
+def _install_single(plan: Plan, *, is_dry: bool, is_json: bool) -> None:
     if is_dry:
         _show(plan, is_json=is_json)
         return
@@ -178,7 +188,7 @@ def _install_app_router(plan: Plan, *, is_dry: bool, is_json: bool) -> None:
         echo(f"Start it with: systemctl start {unit.name}")
 
 
-def _remove_app_router(unit: Path, *, is_dry: bool, is_json: bool) -> None:
+def _remove_single(unit: Path, *, is_dry: bool, is_json: bool) -> None:
     systemctl, exists = systemctl_of(unit.parent), unit.exists()
     if exists and not is_dry:
         if systemctl(["is-active", "--quiet", unit.name]) == 0:

@@ -7,6 +7,9 @@ from primacy.net.tls import Tls
 from primacy.telemetry import Sink
 
 SESSIONS_MAX = 500
+SESSIONS_LIMIT = 20_000
+"""The highest value that `sessions_max` can be given."""
+WORKERS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

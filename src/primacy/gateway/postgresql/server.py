@@ -15,13 +15,11 @@ from contextlib import suppress
 from typing import NoReturn
 
 from primacy.errors import PrimacyError
-from primacy.gateway.postgresql.place import SESSIONS_MAX as SESSIONS_MAX
 from primacy.gateway.postgresql.place import Place
 from primacy.gateway.postgresql.place import Settings as Settings
 from primacy.runtime.descriptors import allow_open_files
 from primacy.telemetry import Event, Sink
 
-WORKERS_MAX = 64
 OPEN_FILES = 65_536
 RESTART_AFTER_S = 1.0
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, cast
 import psycopg
 
 from primacy.errors import Corrupt
-from primacy.gateway.postgresql.connect import Server, connect
+from primacy.gateway.postgresql.connect import AUTHORITY, Server, connect
 from primacy.gateway.postgresql.errors import Fields, SqlError, given_fields, move_position
 from primacy.gateway.postgresql.values import Parameter, loader, text_of, type_of
 from primacy.routing.pgwire import messages, queries
@@ -92,9 +92,11 @@ class WireSession(PostgresSession):
         timeout_s: float,
         startup: Mapping[bytes, bytes],
         on_message: Callable[["WireSession", int, bytes], None],
+        authority: str = "",
     ) -> None:
         """`on_message` receives notices, changed parameters and the tags of planned statements."""
         super().__init__(url, timeout_s)
+        self._options[AUTHORITY] = authority
         self.name = name
         self._startup = startup
         self._on_message = on_message
@@ -122,13 +124,17 @@ class WireSession(PostgresSession):
         return self.has_begun and self._status == b"E"
 
     def _sibling(self) -> "WireSession":
-        return WireSession(self.name, self._url, 0, {}, lambda *_: None)
+        return WireSession(self.name, self._url, 0, {}, lambda *_: None, self._options[AUTHORITY])
 
     def _database(self) -> bytes:
         return str(self._options.get("dbname", self._options["user"])).encode()
 
     def _connect(self) -> None:
-        self._server = connect(self._options, self._startup)
+        try:
+            self._server = connect(self._options, self._startup)
+        except SqlError as error:
+            error.fields.setdefault(b"D", f"Shard {self.name} has refused the login.".encode())
+            raise
         self._was_unreplicated = self._is_waiting = False
         self._status = b"I"
         self._prepared = {}

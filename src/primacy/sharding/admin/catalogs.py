@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 import msgspec
 
 from primacy.errors import Conflict, Rejected
+from primacy.sharding.admin.admission import differing_passwords
 from primacy.sharding.admin.schema import record_schema
 from primacy.sharding.control import Control
 from primacy.sharding.dumps import (
@@ -63,7 +64,10 @@ def compare_catalogs(control: Control, names: list[str]) -> tuple[list[str], lis
 
 def plan_repair(control: Control) -> CatalogRepair:
     with dumped(control.url, control.map.shards.values()) as dumps:
-        return _plan(dumps, differences(dumps))
+        plan = _plan(dumps, differences(dumps))
+    if names := ", ".join(differing_passwords(control.url, control.map)):
+        plan.notes.append(f"the password on {names} differs too; see `primacy shard status`")
+    return plan
 
 
 def repair_catalogs(

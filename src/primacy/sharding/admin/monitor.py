@@ -11,6 +11,7 @@ from primacy.coordination.api import Put, Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock import Claim
 from primacy.errors import PrimacyError
+from primacy.sharding.admin.admission import differing_passwords
 from primacy.sharding.admin.catalogs import compare_catalogs
 from primacy.sharding.admin.schema import protect
 from primacy.sharding.control import Control, operate
@@ -65,6 +66,8 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
         states = dict(zip(current.shards, pool.map(one, current.shards.values()), strict=True))
     oldest = sorted(in_doubt, key=lambda each: (each.id, each.shard))[:IN_DOUBT_SHOWN_MAX]
     seen = Observations(states, oldest)
+    if not any(each.error for each in states.values()):
+        seen.other_passwords = differing_passwords(control.url, current)
     if drift:
         reached = [name for name, each in states.items() if not each.error]
         try:

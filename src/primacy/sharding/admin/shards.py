@@ -14,9 +14,11 @@ from primacy.errors import Conflict, NotFound, Rejected, Unavailable
 from primacy.model import Revision
 from primacy.replication.records import EPOCH_KEY
 from primacy.runtime.features import Level
+from primacy.sharding.admin.admission import check_login, check_privileges
 from primacy.sharding.admin.schema import protect, publish_schema
 from primacy.sharding.control import Control, operate, require_idle
 from primacy.sharding.engines import DIALECTS
+from primacy.sharding.map.authorities import store_authority
 from primacy.sharding.map.model import Shard, ShardMap
 from primacy.sharding.map.storage import read_map, swap_map
 from primacy.sharding.map.url import ShardedUrl
@@ -48,7 +50,7 @@ async def add_shard(
     elif shard.name in current.shards:
         await operate(store, url, partial(_update, shard))
     else:
-        await operate(store, url, partial(_install, shard), current)
+        await operate(store, url, partial(_install, shard, report), current)
         if current.shards:
             await jobs.run(await jobs.create(title, [Addition(current.first_shard, shard)]), report)
         elif not await swap_map(store, replace(current, shards={shard.name: shard}), Revision(0)):
@@ -59,7 +61,7 @@ async def add_shard(
     return current if current.schema_version else await publish_schema(store, url)
 
 
-def _install(shard: Shard, control: Control) -> None:
+def _install(shard: Shard, report: Report, control: Control) -> None:
     require_idle(control.map)
     if len(control.map.shards) >= SHARDS_MAX:
         raise Rejected(f"a database can have {SHARDS_MAX} shards", hint="Remove one first.")
@@ -68,6 +70,9 @@ def _install(shard: Shard, control: Control) -> None:
         engine = "mariadb" if "MariaDB" in session.query("SELECT version()")[0][0] else "mysql"
         if engine != control.map.engine:
             raise Rejected(f"that cluster runs {engine}", hint="All shards run the same engine.")
+    if control.map.shards:
+        check_login(control, shard, CONNECT_WITHIN_S)
+        check_privileges(control, shard, report)
     session.install()
     if session.fence():
         raise Rejected("that database is or was a shard already", hint="Add a new, empty one.")
@@ -78,6 +83,7 @@ def _install(shard: Shard, control: Control) -> None:
     with session.transaction():
         session.execute(f"DELETE FROM {table}")
         session.execute(f"INSERT INTO {table} VALUES ('{control.map.id}/{shard.name}')")
+    control.call(store_authority(control.store, shard))
 
 
 def _update(shard: Shard, control: Control) -> None:
@@ -90,6 +96,7 @@ def _update(shard: Shard, control: Control) -> None:
         found = []
     if found != [(f"{control.map.id}/{shard.name}",)]:
         raise Rejected(f"another database is the shard {shard.name}", hint="Choose another name.")
+    control.call(store_authority(control.store, shard))
     control.publish(lambda old: replace(old, shards=old.shards | {shard.name: shard}), [shard.name])
 
 

@@ -74,6 +74,10 @@ class ShardedUrl:
         options |= {k: v for k, v in self.options.items() if k not in _CONNECTION_OPTIONS}
         return _join(scheme, user, password, place, options)
 
+    def login(self, shard: Shard) -> tuple[str, str]:
+        """The user and password in `shard_url`."""
+        return _split(self.shard_url(shard))[1:3]
+
     def new_shard(self, name: str, url: str, password: str | None = None) -> Shard:
         """Describe the cluster at `url` for the map, with its password encrypted."""
         scheme, user, given, place, options = _split(url)

@@ -18,6 +18,7 @@ from primacy.sharding.admin.schema import record_schema
 from primacy.sharding.control import Control, operate
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.guards import schema_locked
+from primacy.sharding.map.authorities import AUTHORITIES_PREFIX, store_authority
 from primacy.sharding.map.encoding import decode_map, encode_map
 from primacy.sharding.map.model import Shard, ShardMap, Table
 from primacy.sharding.map.storage import MAP_KEY, PREFIX
@@ -42,6 +43,7 @@ async def attach_shard(store: Store, url: ShardedUrl, shard: Shard, report: Repo
         (await store.range(RESTORED + NOTES_KEY)).items[0].value, type=Notes
     )
     await operate(store, url, partial(_check_identity, shard, notes), restored)
+    await store_authority(store, shard)
     if missing := [name for name, each in restored.shards.items() if not each.url]:
         put = Put(RESTORED + MAP_KEY, encode_map(restored))
         if not (
@@ -98,7 +100,8 @@ async def _activate(
     if restored.job:
         await operate(store, url, partial(_end_move, notes.declaring, report), restored)
     for key, value in values.items():
-        await store.txn(Txn((absent(MAP_KEY),), (Put(key, value),)))
+        if not key.startswith(AUTHORITIES_PREFIX):  # Those are of the former clusters.
+            await store.txn(Txn((absent(MAP_KEY),), (Put(key, value),)))
     current = replace(restored, version=restored.version + 1, hidden={}, job="", cutovers=0)
     swap = (Put(MAP_KEY, encode_map(current)), Delete(RESTORED + PREFIX, is_prefix=True))
     await store.txn(Txn((absent(MAP_KEY),), swap))

@@ -417,6 +417,10 @@ class ShardSession(ABC):
         """Whether the user has the privileges for `raise_fence`, as far as the engine tells."""
         return True
 
+    def obstacle_to_gateway(self) -> str:
+        """Why the gateway, which passes on only a password, could not log in as this session has."""
+        return ""
+
     def identity(self) -> tuple[str, str]:
         """The user that has logged in, and on PostgreSQL the role with which statements run."""
         return "", ""

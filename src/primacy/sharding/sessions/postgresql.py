@@ -321,6 +321,12 @@ class PostgresSession(ShardSession):
     def may_raise_fence(self) -> bool:
         return bool(self.query(fence_sql.MAY_RAISE)[0][0])
 
+    def obstacle_to_gateway(self) -> str:
+        self.query("SELECT")
+        if not self._connection.pgconn.used_password:
+            return "it does not ask for a password"
+        return "its URL has a client certificate" if "sslcert" in self._options else ""
+
     def identity(self) -> tuple[str, str]:
         [(user, role)] = self.query(qualified("SELECT SESSION_USER::text, CURRENT_USER::text"))
         return user, role

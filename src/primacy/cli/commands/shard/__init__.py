@@ -4,6 +4,7 @@ import typer
 
 from primacy.cli.commands.shard import (
     attach,
+    gateway,
     layout,
     moves,
     queries,
@@ -23,6 +24,7 @@ app.command()(layout.table)
 app.command()(routines.function)
 app.command("url")(layout.print_url)
 app.command()(serve.serve)
+app.command()(gateway.gateway)
 app.command()(status.status)
 app.command()(repair.repair)
 app.command()(queries.explain)

@@ -15,9 +15,12 @@ from primacy.clock import SystemClock
 from primacy.daemon.event_log import event_sink
 from primacy.errors import Rejected
 from primacy.gateway.postgresql import server
+from primacy.gateway.postgresql.place import SESSIONS_LIMIT, SESSIONS_MAX, WORKERS_MAX
+from primacy.gateway.postgresql.service_file import PORT, GatewayFile, load_file
 from primacy.model import NodeId
 from primacy.net.network import BACKLOG
 from primacy.net.tls import Tls
+from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.storage import read_map
 
 WORKERS_DEFAULT_MAX = 8
@@ -26,21 +29,23 @@ WORKERS_DEFAULT_MAX = 8
 def serve(
     *,
     host: Annotated[str, typer.Option(help="The address to listen on.")] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="0 chooses a free port.")] = 6432,
+    port: Annotated[int, typer.Option(min=0, max=65_535, help="0 chooses a free port.")] = PORT,
     workers: Annotated[
         int | None,
-        typer.Option(
-            min=1, max=server.WORKERS_MAX, help="Processes. By default one per core, up to 8."
-        ),
+        typer.Option(min=1, max=WORKERS_MAX, help="Processes. By default one per core, up to 8."),
     ] = None,
     max_sessions: Annotated[
-        int, typer.Option(min=1, max=20_000, help="Client sessions of all workers together.")
-    ] = server.SESSIONS_MAX,
+        int,
+        typer.Option(min=1, max=SESSIONS_LIMIT, help="Client sessions of all workers together."),
+    ] = SESSIONS_MAX,
     tls_cert: Annotated[
         Path | None, typer.Option(help="The server certificate. Clients on other hosts need TLS.")
     ] = None,
     tls_key: Annotated[
         Path | None, typer.Option(help="Its private key, if that is in another file.")
+    ] = None,
+    file: Annotated[
+        Path | None, typer.Option(help="A gateway.toml from `shard gateway`, with all the options.")
     ] = None,
     url: UrlOption = None,
     config: ConfigOption = None,
@@ -49,31 +54,50 @@ def serve(
     """Serve the PostgreSQL protocol in front of PostgreSQL shards, in the foreground."""
     from primacy.sharding.client.options import options_of
 
-    database = dataclasses.replace(database_url(url, config), user="", secret="")
-    if (engine := with_store(database, read_map).engine) != "postgresql":
-        raise Rejected(
-            f"the gateway serves only PostgreSQL shards, and these run {engine}",
-            hint="Use the Python driver with the URL that `primacy shard url` prints.",
-        )
+    given = GatewayFile(
+        cluster="",
+        url=url or "",
+        host=host,
+        port=port,
+        workers=workers or 0,
+        max_sessions=max_sessions,
+        tls_cert=str(tls_cert or ""),
+        tls_key=str(tls_key or ""),
+    )
+    if file is not None:
+        if config is not None or given != GatewayFile(cluster="", url=""):
+            raise Rejected("--file replaces the other options", hint="Set them in the file.")
+        given = load_file(file)
+        os.chdir(file.absolute().parent)
+    database = dataclasses.replace(database_url(given.url or None, config), user="", secret="")
+    check_engine(shard_map := with_store(database, read_map))
     options_of(database.render(), {})
     settings = server.Settings(
-        url=dataclasses.replace(database, engine=engine).render(),
-        workers=workers or min(os.cpu_count() or 1, WORKERS_DEFAULT_MAX),
-        sessions_max=max_sessions,
-        tls=_tls(tls_cert, tls_key),
+        url=dataclasses.replace(database, engine=shard_map.engine).render(),
+        workers=given.workers or min(os.cpu_count() or 1, WORKERS_DEFAULT_MAX),
+        sessions_max=given.max_sessions,
+        tls=_tls(given.tls_cert, given.tls_key),
     )
-    with _listen(host, port, has_tls=settings.tls is not None) as listener:
+    with _listen(given.host, given.port, has_tls=settings.tls is not None) as listener:
         server.serve(
             settings, listener, event_sink(SystemClock(), NodeId("gateway"), is_json=as_json)
         )
 
 
-def _tls(certificate: Path | None, key: Path | None) -> Tls | None:
-    if certificate is None:
-        if key is not None:
+def check_engine(shard_map: ShardMap) -> None:
+    if shard_map.engine != "postgresql":
+        raise Rejected(
+            f"the gateway serves only PostgreSQL shards, and these run {shard_map.engine}",
+            hint="Use the Python driver with the URL that `primacy shard url` prints.",
+        )
+
+
+def _tls(certificate: str, key: str) -> Tls | None:
+    if not certificate:
+        if key:
             raise Rejected("--tls-key needs --tls-cert", hint="Give both.")
         return None
-    tls = Tls(str(certificate), str(certificate), str(key or ""))
+    tls = Tls(certificate, certificate, key)
     tls.context(is_server=True)
     return tls
 
@@ -86,7 +110,8 @@ def _listen(host: str, port: int, *, has_tls: bool) -> socket.socket:
                 f"clients of {host} would send their passwords without encryption",
                 hint="Add --tls-cert and --tls-key, or listen on 127.0.0.1.",
             )
-        return socket.create_server(address, family=family, backlog=BACKLOG)
+        is_dual = host == "::" and socket.has_dualstack_ipv6()
+        return socket.create_server(address, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
     except (OSError, UnicodeError) as error:
         hint = "Choose another --host or --port."
         raise Rejected(f"cannot listen on {host}:{port}: {error}", hint=hint) from None

@@ -177,6 +177,10 @@ class ShardRows(ABC):
         lookup = f"SELECT 1 FROM {name} AS h WHERE h.k = t.{self.quote(table.key)} LIMIT 1"
         return f"(({lookup}) IS NOT NULL)"
 
+    def missing_privileges(self, catalog: Catalog, tables: Sequence[Table]) -> list[str]:  # noqa: ARG002 - SQLite needs none.
+        """What an administrator has to do before this user can move the tables."""
+        return []
+
     @abstractmethod
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
         """Keep foreign keys and triggers from acting on our writes, or raise `Rejected`."""

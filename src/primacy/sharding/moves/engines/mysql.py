@@ -31,6 +31,10 @@ AND LOCATE('@primacy_move', action_statement) = 0"""
 _VERSIONED = """
 SELECT table_name FROM information_schema.tables
 WHERE table_schema = database() AND table_type = 'SYSTEM VERSIONED'"""
+_MAY_CREATE_TRIGGERS = """
+SELECT @@log_bin_trust_function_creators OR NOT @@log_bin OR EXISTS (
+  SELECT 1 FROM information_schema.user_privileges WHERE privilege_type = 'SUPER'
+  AND replace(grantee, char(39), '') = current_user())"""
 _CASCADES = """
 SELECT table_name, referenced_table_name FROM information_schema.referential_constraints
 WHERE constraint_schema = database() AND concat(update_rule, delete_rule) REGEXP 'CASCADE|SET'"""
@@ -70,6 +74,11 @@ class MySqlRows(TriggerRows):
             return f"{name} > %s", last
         rest, values = self._after(columns[1:], last[1:])
         return f"({name} > %s OR {name} = %s AND {rest})", (last[0], last[0], *values)
+
+    def missing_privileges(self, catalog: Catalog, tables: Sequence[Table]) -> list[str]:
+        if not tables or self.session.query(_MAY_CREATE_TRIGGERS)[0][0]:
+            return []
+        return [f"set log_bin_trust_function_creators = 1 under [{catalog.engine}.settings]"]
 
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:  # noqa: ARG002 - it lacks the triggers' events.
         for (table,) in self.session.query(_VERSIONED):

@@ -19,6 +19,13 @@ from primacy.sharding.query.sql.lexer import postgresql_literal
 from primacy.sharding.sessions.qualified import qualified
 
 _AS_REPLICA = "SET session_replication_role = replica"
+_TRY_AS_REPLICA = "SELECT pg_catalog.set_config('session_replication_role', 'replica', true)"
+_OWN_ROLE = """
+SELECT rolname, rolsuper OR rolbypassrls, current_setting('server_version_num')::int
+FROM pg_roles WHERE rolname = current_user"""
+_FORCED = """
+SELECT nspname || '.' || relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relrowsecurity AND relforcerowsecurity"""
 _PRIVATE = "ENABLE ROW LEVEL SECURITY"
 """Default privileges and `pg_read_all_data` would otherwise let other users in."""
 _INHERITANCE = """
@@ -77,18 +84,28 @@ class PostgresRows(TriggerRows):
         sql = f"SELECT {casts} FROM unnest({arrays}) AS u ({', '.join(names)})"
         return sql, [list(each) for each in zip(*rows, strict=True)]
 
+    def missing_privileges(self, catalog: Catalog, tables: Sequence[Table]) -> list[str]:
+        [(user, bypasses, version)] = self.session.query(qualified(_OWN_ROLE))
+        remedies = []
+        forced = {name.removeprefix("public.") for (name,) in self.session.query(_FORCED)}
+        if not bypasses and any(each.name in forced for each in tables):
+            remedies.append(f"ALTER ROLE {self.quote(user)} BYPASSRLS;")
+        try:
+            if _with_checks(catalog, tables):
+                self.session.query(_TRY_AS_REPLICA)
+        except Rejected:
+            grant = "GRANT SET ON PARAMETER session_replication_role TO {};"
+            remedy = grant if version >= 150_000 else "ALTER ROLE {} SUPERUSER;"
+            remedies.append(remedy.format(self.quote(user)))
+        return remedies
+
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
         names = {each.name for each in tables}
         for (full_name,) in self.session.query(_INHERITANCE):
             if (name := full_name.removeprefix("public.")) in names:
                 hint = "Use declarative partitioning, or ALTER TABLE ... NO INHERIT."
                 raise unmovable(name, "it takes part in table inheritance", hint)
-        affected = [
-            each.name
-            for each in catalog.relations.values()
-            if ((each.parent or each.name) in names and (each.triggers or each.foreign_keys))
-            or any(key.parent in names for key in each.foreign_keys)
-        ]
+        affected = _with_checks(catalog, tables)
         try:
             self.session.query(_AS_REPLICA)
         except Rejected as error:
@@ -174,3 +191,14 @@ def _carrier(declared: str) -> str:
 
 def _cast(value: str, column: Column) -> str:
     return f"{value}::{column.type.replace('%', '%%')}"
+
+
+def _with_checks(catalog: Catalog, tables: Sequence[Table]) -> list[str]:
+    """The relations whose triggers or foreign keys would act on a move of these tables."""
+    names = {each.name for each in tables}
+    return [
+        each.name
+        for each in catalog.relations.values()
+        if ((each.parent or each.name) in names and (each.triggers or each.foreign_keys))
+        or any(key.parent in names for key in each.foreign_keys)
+    ]

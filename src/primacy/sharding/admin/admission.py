@@ -1,0 +1,73 @@
+"""Proves that clients can log in to a new shard and that rows can move, before anything is changed."""
+
+from dataclasses import replace
+
+from primacy.coordination.jobs import Report
+from primacy.driver.exceptions import InterfaceError
+from primacy.errors import Rejected
+from primacy.sharding.control import Control
+from primacy.sharding.map.model import Shard, ShardMap
+from primacy.sharding.map.url import ShardedUrl
+from primacy.sharding.moves.engines import rows_of
+from primacy.sharding.sessions import open_session
+
+SAME_PASSWORD = (
+    "Copy the first cluster's NAME.password into this cluster's directory, and run `primacy deploy"
+    " --reset-password` there. Without `primacy deploy`, also change the password in the database."
+)
+
+
+def check_login(control: Control, shard: Shard, timeout_s: float) -> None:
+    """A client of the gateway, or of a URL with a user, has one password for all shards."""
+    first = control.map.shards[control.map.first_shard]
+    user, password = control.url.login(first)
+    has_gateway = control.map.engine == "postgresql"
+    if not password or not (has_gateway or control.url.login(shard)[0] == user):
+        return
+    client = replace(control.url, user=user, secret=password)
+    try:
+        with open_session(client.shard_url(shard), timeout_s=timeout_s) as session:
+            session.query("SELECT 1")
+            obstacle = session.obstacle_to_gateway()
+    except (InterfaceError, Rejected) as error:
+        raise Rejected(
+            f"{user} cannot log in to {shard.name} with its password for {first.name}, as clients"
+            " of the sharded database will; nothing was changed",
+            hint=f"{SAME_PASSWORD.replace('NAME', user)} Then repeat the command.",
+        ) from error
+    if obstacle and not control.session(first.name).obstacle_to_gateway():
+        raise Rejected(
+            f"the gateway could not use {shard.name}, because {obstacle}; nothing was changed",
+            hint=f"Let it authenticate {user} as {first.name} does, and repeat the command.",
+        )
+
+
+def check_privileges(control: Control, shard: Shard, report: Report) -> None:
+    """Refuse if the declared tables could not be moved, and warn if other tables could not."""
+    catalog = control.catalog(control.map.first_shard)
+    tables = [each for each in control.map.tables.values() if each.columns]
+    declared = [each for each in tables if each.scheme != "unsharded"]
+    for wanted in (declared, tables):
+        remedies = [
+            f"on {name}: {remedy}"
+            for name in (*control.map.shards, shard.name)
+            for remedy in rows_of(control.session(name)).missing_privileges(catalog, wanted)
+        ]
+        if remedies and wanted is declared:
+            raise Rejected(
+                f"rows could not be moved to {shard.name}; nothing was changed",
+                hint="Do this as an administrator, and repeat the command:\n" + "\n".join(remedies),
+            )
+        for remedy in remedies:
+            report(f"Note: before you declare further tables, do this {remedy}")
+
+
+def differing_passwords(url: ShardedUrl, current: ShardMap) -> list[str]:
+    """The shards that were registered with the first shard's user, but another password."""
+    first, *others = current.shards.values()
+    user, password = url.login(first)
+    return [
+        each.name
+        for each in others
+        if password and (login := url.login(each))[0] == user and login[1] != password
+    ]
