@@ -89,6 +89,7 @@ nav:
   - Sharding:
       - guides/sharding.md
       - guides/gateway.md
+      - guides/django-shards.md
       - guides/sharded-queries.md
       - guides/sharded-routines.md
       - guides/sharded-transactions.md

@@ -54,7 +54,7 @@ DryRunOption = Annotated[
 
 
 @app.command()
-def install(
+def install(  # noqa: PLR0913 - one parameter per option.
     *,
     node: NodeOption = "",
     app_router: AppRouterOption = None,
@@ -108,7 +108,7 @@ def install(
 
 
 @app.command()
-def uninstall(
+def uninstall(  # noqa: PLR0913 - one parameter per option.
     *,
     node: NodeOption = "",
     app_router: AppRouterOption = None,

@@ -126,14 +126,12 @@ class Database:
     # Prepared statements.
 
     def _prepare(self, statement: Statement, found: list[Token], _bind: Bind | None) -> Output:
-        index = find(found, "AS")
-        if index not in (2, 3) or index + 1 == len(found):
-            raise refused("only PREPARE name AS statement is supported", "Use COMMIT.")
-        names = split_list(found[2].text[1:-1], ENGINE) if index == 3 else []
+        text = prepared_text(statement, found)
+        names = split_list(found[2].text[1:-1], ENGINE) if found[2].kind == "group" else []
         sql = qualified("SELECT n::regtype::oid FROM unnest(%s::text[]) n")
         first = self.executor.sessions.map.first_shard
         types = [oid for (oid,) in self.executor.ask(first, sql, [names]).rows] if names else []
-        inner = Statement(statement.sql[found[index + 1].start :], tuple(types), is_named=True)
+        inner = Statement(text, tuple(types), is_named=True)
         if inner.verb not in (*QUERY_WORDS, "INSERT", "UPDATE", "DELETE", "MERGE"):
             raise syntax_error(f"{inner.verb} cannot be prepared")
         self.describe(inner)
@@ -180,13 +178,8 @@ class Database:
     # Cursors.
 
     def _declare(self, statement: Statement, found: list[Token], bind: Bind | None) -> Output:
-        query = _query_of(statement, found)
-        options = outline(found[2 : find(found, "FOR")])
-        if re.search("(?<!NO )SCROLL|BINARY", options):
-            raise refused(
-                "a cursor cannot be SCROLL or BINARY on a sharded database", "Remove that."
-            )
-        is_held = "WITH HOLD" in options
+        query = cursor_query(statement, found)
+        is_held = "WITH HOLD" in outline(found[2 : find(found, "FOR")])
         if not (is_held or self.blocks.is_open):
             raise SqlError("25P01", "DECLARE CURSOR can only be used in transaction blocks")
         self.portals.check_room(name := _name(found, 1), len(query.sql))
@@ -201,14 +194,10 @@ class Database:
 
     def _fetch(self, statement: Statement, found: list[Token], bind: Bind | None) -> Output:
         portal = self.portals.find(_name(found, -1))
-        direction = _FETCH.fullmatch(outline(found[:-1]))
-        if direction is None or not (direction[1] or "1").strip("0"):
-            raise refused(
-                "a cursor can only move forward on a sharded database", "Use NEXT or a count."
-            )
+        count = fetched_count(found)
         if portal.output is None or portal.bind is None or any(portal.bind.result_formats):
             raise refused("only a cursor from DECLARE can be fetched", "Send an Execute message.")
-        chunks = portal.take(ALL_ROWS if direction[1] == "ALL" else int((direction[1] or "1")[:19]))
+        chunks = portal.take(count)
         if statement.verb == "MOVE":
             sum(map(len, chunks))
             return Output(b"MOVE %d" % portal.count)
@@ -228,11 +217,7 @@ class Database:
         return Output(b"CLOSE CURSOR")
 
     def _discard(self, statement: Statement, found: list[Token], _bind: Bind | None) -> Output:
-        what = outline(found[1:]).strip()
-        if what not in ("ALL", "PLANS", "TEMP", "TEMPORARY"):
-            raise refused(
-                f"DISCARD {what} is not supported on a sharded database", "Use DISCARD ALL."
-            )
+        what = discarded(found)
         if what == "ALL":
             if self.blocks.is_open:
                 raise SqlError("25001", "DISCARD ALL cannot run inside a transaction block")
@@ -258,3 +243,33 @@ def _query_of(statement: Statement, found: list[Token]) -> Statement:
     if query.verb not in QUERY_WORDS:
         raise syntax_error("a cursor needs a query")
     return query
+
+
+def cursor_query(statement: Statement, found: list[Token]) -> Statement:
+    query = _query_of(statement, found)
+    if re.search("(?<!NO )SCROLL|BINARY", outline(found[2 : find(found, "FOR")])):
+        raise refused("a cursor cannot be SCROLL or BINARY on a sharded database", "Remove that.")
+    return query
+
+
+def prepared_text(statement: Statement, found: list[Token]) -> str:
+    index = find(found, "AS")
+    if index not in (2, 3) or index + 1 >= len(found):
+        raise refused("only PREPARE name AS statement is supported", "Use COMMIT.")
+    return statement.sql[found[index + 1].start :]
+
+
+def fetched_count(found: list[Token]) -> int:
+    direction = _FETCH.fullmatch(outline(found[:-1]))
+    if direction is None or not (direction[1] or "1").strip("0"):
+        raise refused(
+            "a cursor can only move forward on a sharded database", "Use NEXT or a count."
+        )
+    return ALL_ROWS if direction[1] == "ALL" else int((direction[1] or "1")[:19])
+
+
+def discarded(found: list[Token]) -> str:
+    what = outline(found[1:]).strip()
+    if what not in ("ALL", "PLANS", "TEMP", "TEMPORARY"):
+        raise refused(f"DISCARD {what} is not supported on a sharded database", "Use DISCARD ALL.")
+    return what

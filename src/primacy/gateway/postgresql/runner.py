@@ -259,7 +259,8 @@ def parameter_value(statement: Statement, bind: Bind | None, number: str) -> obj
     return value_of(statement.signature.types[index], data, code)
 
 
-def _explanation(statement: Statement, result: Result) -> Output:
+def check_explain_options(statement: Statement) -> None:
+    """For a statement that needs several shards."""
     options = top_level(statement.source, "postgresql")[1].text.upper()
     if options.startswith(("(", "ANALY")) and any(
         w in options for w in ("ANALY", "JSON", "XML", "YAML")
@@ -267,6 +268,10 @@ def _explanation(statement: Statement, result: Result) -> Output:
         raise refused(
             "only a plain EXPLAIN can show a plan for several shards", "Remove the options."
         )
+
+
+def _explanation(statement: Statement, result: Result) -> Output:
+    check_explain_options(statement)
     lines = (
         f"{action}{shards and f' on {shards}'}{sql and f': {sql}'}"
         for action, shards, sql in result.rows

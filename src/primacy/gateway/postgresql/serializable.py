@@ -7,6 +7,7 @@ the same rows. It is then as if everything had been read there.
 
 from collections.abc import Callable
 
+from primacy.driver.exceptions import NotSupportedError
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.reads.copies_read import copies_read
 from primacy.sharding.query.refusal import refused
@@ -43,10 +44,7 @@ class OneShardRule:
         elif self._home in ("", shard):
             self._home = shard
         else:
-            raise refused(
-                "a SERIALIZABLE transaction cannot use more than one shard",
-                "Use REPEATABLE READ, or keep the transaction to one value of the shard key.",
-            )
+            raise too_many_shards()
         for table in sorted(self._read - self._compared) if self._home not in ("", first) else ():
             query = _CHECKSUM.format(table)
             if self._query(first, query) != self._query(self._home, query):
@@ -54,3 +52,10 @@ class OneShardRule:
                     f"could not serialize access: {table} has changed since the transaction read it"
                 )
             self._compared.add(table)
+
+
+def too_many_shards() -> NotSupportedError:
+    return refused(
+        "a SERIALIZABLE transaction cannot use more than one shard",
+        "Use REPEATABLE READ, or keep the transaction to one value of the shard key.",
+    )

@@ -1,4 +1,4 @@
-"""Proves that clients can log in to a new shard and that rows can move, before anything is changed."""
+"""Proves that clients can log in to a new shard and that rows can move, and changes nothing."""
 
 from dataclasses import replace
 

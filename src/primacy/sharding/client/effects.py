@@ -90,12 +90,7 @@ def _run(
     if effects.restarted:
         return _restarting_counters(executor, statement, run, effects.restarted)
     shard = statement.context.plan(template.text).single_shard(run.values)
-    if shard is None and effects.needs_one_shard:
-        raise refused(
-            "a statement that runs on several shards cannot change settings, variables or locks",
-            "Change them in a statement of its own.",
-        )
-    state.check(effects, run.values)
+    check_effects(state, effects, run, shard)
     for relation, column in effects.columns:
         adopt_sequence(run, relation, column)
     writes = statement.writes or effects.writes
@@ -112,6 +107,16 @@ def _run(
         if effects.uses_sequence:
             make_durable(run)
     return result
+
+
+def check_effects(state: SessionState, effects: Effects, run: Run, shard: str | None) -> None:
+    """`shard` is the one that can run the whole statement, if there is one."""
+    if shard is None and effects.needs_one_shard:
+        raise refused(
+            "a statement that runs on several shards cannot change settings, variables or locks",
+            "Change them in a statement of its own.",
+        )
+    state.check(effects, run.values)
 
 
 def _set_sequence(executor: Connection, run: Run, query: str, name: str) -> Result:

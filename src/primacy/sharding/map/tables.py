@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from primacy.errors import Rejected
 from primacy.sharding.engines import DIALECTS
-from primacy.sharding.map.keys import key_type
+from primacy.sharding.map.keys import InvalidKey, key_type
 from primacy.sharding.map.model import ORDERED_SCHEMES, Keyspace, ShardMap, Table
 from primacy.sharding.map.ranges import Span, assign, single_key
 
@@ -68,8 +68,20 @@ def _with_key_type(engine: str, table: Table) -> Table:
     return replace(table, key=column.name, key_type=key_type(engine, column.type, column.collation))
 
 
+def _position(table: Table, key: str) -> bytes:
+    try:
+        return table.position(key)
+    except InvalidKey:
+        raise Rejected(
+            f"{key[:100]!r} is not a value of {table.name}.{table.key}, but --place or --bounds has"
+            f" given it for the tables that share the keyspace {table.keyspace}",
+            hint="Use a key column of another type, or withdraw the declaration that gave it with"
+            " `primacy shard table NAME --unsharded`.",
+        ) from None
+
+
 def _placed(keyspace: Keyspace, table: Table, keys: Sequence[tuple[str, str]]) -> Keyspace:
-    for position, shard, key in sorted((table.position(key), shard, key) for key, shard in keys):
+    for position, shard, key in sorted((_position(table, key), shard, key) for key, shard in keys):
         if table.scheme in ORDERED_SCHEMES:
             keyspace = assign(keyspace, Span(position, None, shard, key))
         else:

@@ -237,7 +237,11 @@ class Run:
     def explain(self, text: str) -> list[Step]:
         plan = self.context.plan(text)
         shard = plan.single_shard(self.values)
-        return [Step("pass through", [shard], text)] if shard else plan.explain(self)
+        if shard:
+            return [Step("pass through", [shard], text)]
+        if plan.secured_views:
+            self._check_owner(plan.secured_views)
+        return plan.explain(self)
 
     def collect(self, results: list[Result]) -> Iterator[Row]:
         """Yield all rows, and charge them to the memory budget."""

@@ -26,7 +26,7 @@ from primacy.sharding.query.writes.confined import LockThenWrite, OneShard, lock
 from primacy.sharding.query.writes.insert import InsertPlan
 from primacy.sharding.query.writes.insert_syntax import parse_insert
 from primacy.sharding.query.writes.modify import ModifyPlan
-from primacy.sqlwire.lexer import Token
+from primacy.sqlwire.lexer import Token, without_data
 
 PARSED_CHARS_MAX = 1_000_000
 
@@ -54,6 +54,8 @@ _INSTEAD = {
     "it inserts rows": "Send the INSERT as a statement of its own, with RETURNING.",
     "it writes": "Send each write as a statement of its own, to a table.",
     "it changes a shard key": "Send the UPDATE as a statement of its own.",
+    "WHERE CURRENT OF": "Select the row's primary key with the cursor, and name that instead.",
+    "ORDER BY ... USING": "Use ASC or DESC.",
 }
 """What to do about a valid statement, by the beginning of the reason for refusing it."""
 _SESSION_FUNCTIONS = {
@@ -202,7 +204,7 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
     if not plan.writes and (keyed or uses.calls & catalog.routines.keys()):
         reached = reach(catalog, text)
         plan.writes = bool(reached.writes or reached.unknown)
-    is_copying = isinstance(plan, InsertPlan) and plan.has_query
+    is_copying = isinstance(plan, InsertPlan) and bool(plan.query)
     plan.is_checked = is_copying and context.engine == "postgresql"
     if views := [each for each in uses.reads.values() if each.view]:
         plan.views = views
@@ -244,8 +246,18 @@ def _route(
             return FirstShard(context, writes=not is_query or found[0].keyword == "WITH"), None
         is_deep = isinstance(error, RecursionError)
         reason = "it is nested too deeply" if is_deep else displayed(str(error))
+        reason = _unknown_clause(text, context.engine) or reason
         hint = next((h for start, h in _INSTEAD.items() if reason.startswith(start)), _SIMPLIFY)
         raise refused(f"the statement cannot be routed: {reason}", hint) from None
+
+
+def _unknown_clause(text: str, engine: str) -> str:
+    """The reason for refusing a valid statement that sqlglot cannot parse, if it is a known one."""
+    code = without_data(text, engine)
+    if re.search(r"(?i)\bWHERE\s+CURRENT\s+OF\b", code):
+        return "WHERE CURRENT OF is not supported"
+    is_sorted = re.search(r"(?i)\bUSING\s*(?:[<>~]|OPERATOR\b)", code)
+    return "ORDER BY ... USING is not supported" if is_sorted else ""
 
 
 def _missing_tables(names: Names | None) -> list[tuple[str, str]]:
@@ -261,8 +273,9 @@ def _may_be_new(context: Context, schema: str, name: str) -> bool:
     if context.is_mysql:
         return schema in ("", context.catalog.database) and name.lower() != "dual"
     is_system = schema in ("pg_catalog", "information_schema") or name.startswith("pg_")
-    is_other_kind = f"relation {name}" in context.catalog.definitions
-    return context.engine == "postgresql" and not (is_system or is_other_kind)
+    if context.engine == "sqlite":
+        is_system = name.lower().startswith(("sqlite_", "pragma_", "json", "dbstat", "_primacy"))
+    return not is_system and f"relation {name}" not in context.catalog.definitions
 
 
 def _check_is_known(context: Context, schema: str, name: str) -> None:

@@ -2,8 +2,8 @@
 
 from primacy.driver.exceptions import NotSupportedError
 
+ONE_KEY = "Restrict the statement to one value of the shard key."
 
-def refused(
-    reason: str, hint: str = "Restrict the statement to one value of the shard key."
-) -> NotSupportedError:
+
+def refused(reason: str, hint: str = ONE_KEY) -> NotSupportedError:
     return NotSupportedError(reason, hint=hint)

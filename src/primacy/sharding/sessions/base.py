@@ -418,7 +418,7 @@ class ShardSession(ABC):
         return True
 
     def obstacle_to_gateway(self) -> str:
-        """Why the gateway, which passes on only a password, could not log in as this session has."""
+        """Why the gateway, which passes on only a password, could not log in in this way."""
         return ""
 
     def identity(self) -> tuple[str, str]:

@@ -48,7 +48,7 @@ def batch(group):
 
 
 @pytest.fixture
-def deaf(group, db, batch, monkeypatch):  # noqa: ARG001 - those keep their working watch.
+def deaf(group, db, batch, monkeypatch):
     """A connection whose watch of the map reports nothing."""
 
     async def silent(_store):

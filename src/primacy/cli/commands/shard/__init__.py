@@ -4,6 +4,7 @@ import typer
 
 from primacy.cli.commands.shard import (
     attach,
+    check,
     gateway,
     layout,
     moves,
@@ -28,6 +29,7 @@ app.command()(gateway.gateway)
 app.command()(status.status)
 app.command()(repair.repair)
 app.command()(queries.explain)
+app.command()(check.check)
 app.command()(queries.schema)
 app.command()(transactions.transactions)
 

@@ -16,6 +16,7 @@ from primacy.sharding.map.model import Table
 from primacy.sharding.query.analysis.names import Names, Reference, Scope, Source
 from primacy.sharding.query.analysis.pruning import Equal, KeyConditions, Restriction, matching
 from primacy.sharding.query.analysis.usage import is_only_counted
+from primacy.sharding.query.refusal import ONE_KEY
 from primacy.sharding.query.sql.parameters import Values
 from primacy.sharding.query.sql.syntax import (
     Node,
@@ -55,6 +56,24 @@ class Placement:
             elif source.table and source.is_partial:
                 found.update(shard_map.shards_of(source.table))
         return sorted(found) or [shard_map.first_shard]
+
+    def unrestricted(self, values: Values) -> list[Table]:
+        """The sharded tables whose rows are needed from all their shards."""
+        shard_map = self.names.context.map
+        return [
+            each.table
+            for each in self.tables
+            if each.table and each.table.is_sharded
+            if len(self.shards(values, [each])) == len(shard_map.shards_of(each.table))
+        ]
+
+    def key_hint(self, values: Values) -> str:
+        """How to confine the statement to one shard."""
+        tables = self.unrestricted(values)
+        if not 0 < len(tables) < len(self.tables):
+            return ONE_KEY
+        keys = " and ".join(sorted({f"{each.name}.{each.key}" for each in tables}))
+        return f"Add {keys} to the join's condition, or compare it with the same value."
 
     def pin(self) -> tuple[Table, str] | None:
         """A parameter to which the keys of all tables must be equal."""

@@ -99,6 +99,21 @@ def check_text(context: Context, sql: str, *, is_transactional: bool) -> None:
         raise refused("CREATE SCHEMA cannot contain other statements", "Send them one by one.")
 
 
+def check_without_running(context: Context, sql: str) -> None:
+    """Refuse a statement for what its text shows, including the constraints of a new table."""
+    check_text(context, sql, is_transactional=False)
+    sql = forms.executed_text(sql, context.engine)
+    if forms.kind_of(sql, context.engine) == ("CREATE", "TABLE"):
+        found = forms.significant(sql, context.engine)
+        table, rest = _declared(context, found, forms.table_position(found))
+        if table and rest and rest[0].kind == "group":
+            for item in split_list(rest[0].text[1:-1], context.engine):
+                added = forms.significant(f"ADD {item}", context.engine)
+                if len(added) > 1:
+                    relation = _constraints(table, added, context.engine)
+                    check_relation(context.catalog, context.map, relation)
+
+
 def _check_creation(context: Context, table: Table | None, rest: list[Token]) -> None:
     is_query = (
         first_word(e.text.lstrip("( "), context.engine) in ("SELECT", "WITH")

@@ -124,5 +124,7 @@ class CopyLocks(Plan):
                 table.lock_rows(shard, new, clause)
 
     def explain(self, run: Run) -> list[Step]:
+        if self._has_keys and (query := ReadPlan(self._names)).single_shard(run.values) is None:
+            query.explain(run)  # It may be refused.
         action = "run the query, and lock its rows of reference tables on every copy"
         return [Step(action, sorted(run.context.map.shards), self._names.text)]

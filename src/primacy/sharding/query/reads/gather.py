@@ -82,7 +82,7 @@ class Rewriter:
         for lock, source in self._locked:
             is_replaced = self._is_gathered(source) and is_within(source.node, node)
             if is_replaced and lock.parent and is_within(node, lock.parent):
-                raise refused(GATHERED_LOCK)
+                raise refused(GATHERED_LOCK, self._placement.key_hint(self._run.values))
         self._replace_tables(node, editor)
         is_unlimited = isinstance(node, exp.Select) and not node.args.get("limit")
         if names.engine == "mysql" and is_unlimited and usage.is_member_list(node):
@@ -259,6 +259,7 @@ def explain_inputs(
 ) -> list[Step]:
     steps = []
     for number, each in enumerate(inputs, 1):
+        each.check_transport(run)
         steps.append(each.explain(run, f"gather {label}{number}"))
         later = [
             replace(s, sql=s.sql.replace(f"({each.placeholder})", f"{label}{number}"))

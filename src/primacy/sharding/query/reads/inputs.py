@@ -152,6 +152,12 @@ class Input:
         )
         run.values[self.marker] = Sql(transport_of(run.context.engine).inline(run, gathered))
 
+    def check_transport(self, run: Run) -> None:
+        """Refuse the types that could not be gathered and sent on."""
+        transport_of(run.context.engine).exported(self.text, self.types)
+        if run.context.is_mysql:
+            self.inline(run.attempt(), is_dry_run=True)
+
     def explain(self, run: Run, action: str) -> Step:
         limit = str(self.page.bind(run)[1])
         return Step(action, self.shards(run), self.text.replace(marker(self.page.marker), limit))

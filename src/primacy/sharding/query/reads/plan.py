@@ -119,7 +119,7 @@ class ReadPlan(Plan):
             with suppress(CannotSplit):
                 return SubqueriesFirst(run, placement)
         if self.writes:
-            raise refused(GATHERED_LOCK)
+            raise refused(GATHERED_LOCK, placement.key_hint(run.values))
         return Gather(run, placement)
 
 

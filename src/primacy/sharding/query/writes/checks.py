@@ -17,9 +17,10 @@ from primacy.sharding.query.writes.sequences import (
 
 def check_writable(context: Context, relation: Relation) -> None:
     table = context.table_of(relation)
-    for key in relation.foreign_keys:
+    for key in relation.foreign_keys if table.scheme == "unsharded" else ():
         parent = context.map.table(key.parent)
-        if table.scheme == "unsharded" and parent and parent.is_sharded:
+        is_spread = parent and context.map.shards_of(parent) != (context.map.first_shard,)
+        if parent and parent.is_sharded and is_spread:
             raise refused(
                 f"{relation.name} is not sharded, but refers to the sharded table {parent.name}",
                 f"Declare it with `primacy shard table {relation.name} --key COLUMN`.",

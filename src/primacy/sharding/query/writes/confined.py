@@ -79,6 +79,7 @@ class LockThenWrite(Plan):
 
     def explain(self, run: Run) -> list[Step]:
         locking = run.explain(self._text)
+        run.explain(self._with_rows(run, [(None,) * len(self._columns)]))  # It may be refused.
         return [*locking, Step("write the locked rows, on their shards")]
 
     def _with_rows(self, run: Run, rows: list[Row]) -> str:

@@ -115,8 +115,14 @@ class InsertPlan(Plan):
         return len(self._rows) == 1 and not (has_clause or has_subquery or insert.loss)
 
     @property
-    def has_query(self) -> bool:
-        return bool(self._insert.query)
+    def query(self) -> str:
+        """The query that supplies its rows, if there is one."""
+        return self._insert.query
+
+    @property
+    def row_count(self) -> int:
+        """Of its VALUES list."""
+        return len(self._rows)
 
     @property
     def supplied_columns(self) -> list[Column]:
@@ -460,6 +466,9 @@ class InsertPlan(Plan):
         self._check_rewritable()
         steps = run.explain(self._insert.query) if self._insert.query else []
         steps += [Step("evaluate once", sql=str(self._rows[r][c])) for r, c in self._computed]
+        for each in {step.sql for step in steps[len(steps) - len(self._computed) :]}:
+            if "select" in each.lower():  # Its subquery may be refused.
+                run.explain(f"{self._insert.ctes} SELECT {each}")
         shards = list(self._context.map.shards_of(self._table))
         if any(
             n >= self._width or any(self._needs_id(row, n, run.values) for row in self._rows)

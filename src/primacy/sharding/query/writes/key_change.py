@@ -148,6 +148,7 @@ class KeyChange:
             raise _rows_added()
 
     def explain(self, run: Run) -> list[Step]:
+        run.explain(self._lock)  # It may be refused.
         return [
             *run.explain(self._select),
             *run.explain(self._delete),

@@ -41,7 +41,13 @@ from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.query.writes.insert_syntax import assignments
 from primacy.sharding.query.writes.key_change import KeyChange
 from primacy.sharding.query.writes.key_locks import key_locks, lock_keys
-from primacy.sharding.query.writes.reference import ACTION, Write, may_replace, write_reference
+from primacy.sharding.query.writes.reference import (
+    ACTION,
+    Write,
+    check_copyable,
+    may_replace,
+    write_reference,
+)
 from primacy.sharding.query.writes.sequences import make_durable, sequence_refusal, uses_sequence
 
 _NEW_KEY = "new_key"
@@ -240,6 +246,8 @@ class ModifyPlan(Plan):
         if may_move_rows and not self._may_keep_rows(run.values):
             return self._key_change.explain(run)
         inputs, hoisted = self._prepare(run)
+        if self._is_reference and (relation := self._target.relation):
+            check_copyable(run, self._as_write(relation, hoisted.text))
         once = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
         action = ACTION if self._is_reference else "write atomically"
         action += ", unless a row has to change its shard" * may_move_rows

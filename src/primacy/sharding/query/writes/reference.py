@@ -105,6 +105,16 @@ def write_reference(run: Run, write: Write) -> Result:
     return result
 
 
+def check_copyable(run: Run, write: Write) -> None:
+    """Raise the refusal that `write_reference` would, as far as the statement's text decides."""
+    context = run.context
+    if len(context.map.shards) > 1:
+        target = context.catalog.relations[context.table_of(write.relation).name]
+        changed = _changed_tables(context, target, cascades=_may_cascade(context, target, write))
+        tables = [CopiedTable(run, each) for each in (target, *changed)]
+        _runs_on_copy(context, write, tables, False)  # noqa: FBT003 - as there.
+
+
 @contextmanager
 def _explaining_reads() -> Iterator[None]:
     try:
@@ -119,7 +129,7 @@ def _runs_on_copy(
     context: Context,
     write: Write,
     tables: list[CopiedTable],
-    fires_triggers: bool,  # noqa: FBT001 - one caller.
+    fires_triggers: bool,  # noqa: FBT001 - the others are positional too.
 ) -> bool:
     name = context.table_of(write.relation).name
     table = next(each for each in tables if each.relation.name == name)

@@ -1,0 +1,102 @@
+"""Tells what would become of a statement that a client sends to the gateway."""
+
+import re
+
+from primacy.gateway.postgresql import database
+from primacy.gateway.postgresql.blocks import BLOCK_WORDS
+from primacy.gateway.postgresql.runner import check_explain_options
+from primacy.gateway.postgresql.serializable import too_many_shards
+from primacy.gateway.postgresql.settings import Settings
+from primacy.gateway.postgresql.text import ENGINE, Statement, outline
+from primacy.sharding.bulk.syntax import parse_copy
+from primacy.sharding.check.imagined import ImaginedShards
+from primacy.sharding.check.judge import ONE_SHARD, Judge, Verdict
+from primacy.sharding.client.settings import command_of
+from primacy.sharding.query.sql.lexer import find, identifier, quote, top_level
+from primacy.sqlwire.lexer import first_word
+
+SESSIONS_KEPT = 100_000
+
+_ENDS = re.compile(r"(COMMIT|END|ROLLBACK|ABORT) (?!.*\b(TO|AND CHAIN) )")
+_LEVEL = re.compile(r"\b(SERIALIZABLE|REPEATABLE READ|READ (UN)?COMMITTED)\b")
+
+
+class GatewayJudge(Judge):
+    def __init__(self, shards: ImaginedShards) -> None:
+        shards.state = Settings(shards, lambda _: None, lambda _: None)
+        super().__init__(shards)
+        self._levels: dict[str, tuple[bool, bool | None]] = {}
+        """By session, whether its default level is SERIALIZABLE, and that of an open block."""
+
+    def _judge(self, sql: str) -> Verdict:
+        statement = Statement(sql)
+        verb, found = statement.verb, top_level(sql, ENGINE)
+        if verb == "DECLARE":
+            return self._judge(database.cursor_query(statement, found).sql)
+        if verb == "PREPARE":
+            return self._judge(database.prepared_text(statement, found))
+        if verb == "COPY":
+            return self._judge_copy(sql)
+        if verb in ("FETCH", "MOVE"):
+            database.fetched_count(found)
+        elif verb == "DISCARD":
+            database.discarded(found)
+        elif verb == "SET" and re.search(" (TO|=) ", outline(found)):
+            self._check_value(sql)
+        elif not _is_answered_by_gateway(verb, outline(found[:3])):
+            if verb == "EXPLAIN" and not self._is_for_one_shard(sql):
+                check_explain_options(statement)
+            return super()._judge(statement.sql)
+        return ONE_SHARD
+
+    def _check_value(self, sql: str) -> None:
+        name = command_of(sql).names[0]
+        found = top_level(sql, ENGINE)
+        start = next(n for n, each in enumerate(found) if each.text.upper() in ("TO", "=")) + 1
+        value = " ".join(identifier(each, ENGINE).strip("'") for each in found[start:])
+        self._shards.state.check_setting(name.upper(), name.upper())
+        self._shards.state.check_value(name, value.lower())
+
+    def _is_for_one_shard(self, sql: str) -> bool:
+        found = top_level(sql, ENGINE)
+        start = find(found, "WITH", "SELECT", "INSERT", "UPDATE", "DELETE", "TABLE", "VALUES")
+        return start == len(found) or super()._judge(sql[found[start].start :]) == ONE_SHARD
+
+    def _judge_copy(self, sql: str) -> Verdict:
+        """A load is refused if an INSERT of its columns would be."""
+        copy = parse_copy(sql)
+        if not copy.is_load:
+            return self._judge(copy.query or f"SELECT * FROM {copy.table_sql}")
+        if not copy.columns:
+            return self._judge(f"INSERT INTO {copy.table_sql} SELECT WHERE false")
+        names = ", ".join(quote(each, ENGINE) for each in copy.columns)
+        values = ", ".join(f"${number}" for number, _ in enumerate(copy.columns, 1))
+        return self._judge(f"INSERT INTO {copy.table_sql} ({names}) VALUES ({values})")
+
+    def in_session(self, session: str, sql: str, verdict: Verdict) -> Verdict:
+        by_default, in_block = self._levels.get(session, (False, None))
+        verb = first_word(sql, ENGINE)
+        if verb in BLOCK_WORDS or verb == "SET":
+            text = outline(top_level(sql, ENGINE)).upper()
+            level = _LEVEL.search(text)
+            if level and re.search("CHARACTERISTICS|DEFAULT_TRANSACTION_ISOLATION", text):
+                by_default = level[0] == "SERIALIZABLE"
+            elif verb in ("BEGIN", "START") or (level and text.startswith("SET TRANSACTION ")):
+                in_block = level[0] == "SERIALIZABLE" if level else by_default
+            elif _ENDS.match(text):
+                in_block = None
+            if len(self._levels) > SESSIONS_KEPT:
+                self._levels.clear()
+            self._levels[session] = by_default, in_block
+        elif verdict.outcome in ("every shard", "some shards"):
+            is_write = verb in ("INSERT", "UPDATE", "DELETE")
+            if in_block or (in_block is None and by_default and is_write):
+                error = too_many_shards()
+                return Verdict("refused", error.what, error.hint)
+        return verdict
+
+
+def _is_answered_by_gateway(verb: str, start: str) -> bool:
+    if verb in BLOCK_WORDS or start.startswith("SET TRANSACTION "):
+        return not re.search(" (PREPARED|SNAPSHOT) ", start)
+    return verb in ("EXECUTE", "DEALLOCATE", "CLOSE", "UNLISTEN")

@@ -1,0 +1,143 @@
+"""Tells what would become of one statement, by asking the planner and the connection."""
+
+import re
+from contextlib import suppress
+from typing import Literal, NamedTuple
+
+from primacy.driver.exceptions import NotSupportedError
+from primacy.errors import Rejected
+from primacy.sharding.check.imagined import SHARDS, ImaginedShards, Placeholder, WouldRun
+from primacy.sharding.client.control import CONTROL_WORDS, Control
+from primacy.sharding.client.effects import check_effects
+from primacy.sharding.query.analysis.code import scan
+from primacy.sharding.query.analysis.expansion import expanded
+from primacy.sharding.query.analysis.placement import Placement
+from primacy.sharding.query.api import Parameters
+from primacy.sharding.query.context import Run, Step
+from primacy.sharding.query.ddl.plan import Broadcast, SchemaChange
+from primacy.sharding.query.ddl.validation import check_without_running
+from primacy.sharding.query.planner import Explain
+from primacy.sharding.query.router import Statement
+from primacy.sharding.query.sql.parameters import template_of
+from primacy.sharding.query.sql.syntax import Unparsable
+from primacy.sharding.query.writes.effects import effects_of
+from primacy.sharding.query.writes.insert import InsertPlan
+from primacy.sharding.query.writes.reference import ACTION
+from primacy.sqlwire.lexer import first_word, without_data
+
+Outcome = Literal["refused", "unchecked", "every shard", "some shards", "one shard"]
+
+
+class Verdict(NamedTuple):
+    outcome: Outcome
+    reason: str = ""
+    hint: str = ""
+
+
+ONE_SHARD = Verdict("one shard")
+"""Also for what concerns no table's rows, such as a setting or a schema change."""
+
+
+class Judge:
+    """Judges as the Python driver does."""
+
+    def __init__(self, shards: ImaginedShards) -> None:
+        self.engine = shards.map.engine
+        self._shards = shards
+        self._control = Control(shards)
+
+    def verdict(self, sql: str) -> Verdict:
+        """Raises `Unavailable` if the real shard is. The reason can quote values."""
+        self._shards.map.placed.clear()
+        try:
+            return self._judge(sql)
+        except WouldRun:
+            return ONE_SHARD
+        except NotSupportedError as error:
+            is_servers = error.__cause__ is not None
+            return Verdict("unchecked" if is_servers else "refused", error.what, error.hint)
+        except Rejected as error:
+            return Verdict("unchecked", error.what)
+        except RecursionError:
+            return Verdict("refused", "the statement is nested too deeply", "Simplify it.")
+        finally:
+            self._shards.transaction.rollback()
+
+    def in_session(self, _session: str, _sql: str, verdict: Verdict) -> Verdict:
+        """The verdict in view of the session's earlier statements. Call it for each in turn."""
+        return verdict
+
+    def _judge(self, sql: str) -> Verdict:
+        if first_word(sql, self.engine) in CONTROL_WORDS:
+            try:
+                if self._control.execute(sql, None) is not None:
+                    return ONE_SHARD
+            except NotSupportedError:
+                raise
+            except Rejected:  # Its savepoint or transaction is missing only here.
+                return ONE_SHARD
+        parameters = _placeholders(sql, self.engine)
+        statement = self._shards.plan(sql, parameters)
+        return self._judge_planned(statement, parameters)
+
+    def _judge_planned(self, statement: Statement, parameters: Parameters) -> Verdict:
+        context, text = statement.context, statement.template.text
+        run = Run(context, self._shards, statement.template.values(parameters))
+        plan = context.plan(text)
+        if effects := effects_of(context, text):
+            if query := effects.setval or (effects.notification and effects.notification.has_rows):
+                return self._spread(run, query[0] if isinstance(query, tuple) else text)
+            check_effects(self._shards.state, effects, run, plan.single_shard(run.values))
+        if isinstance(plan, SchemaChange):
+            for each in plan.statements or [text]:
+                check_without_running(context, each)
+        if isinstance(plan, Broadcast):
+            return ONE_SHARD
+        if plan.names_unknown_table:
+            return Verdict("unchecked", "it names a table that does not exist")
+        verdict = self._spread(run, text)
+        return ONE_SHARD if isinstance(plan, Explain) else verdict
+
+    def _spread(self, run: Run, text: str) -> Verdict:
+        steps = run.explain(text)
+        plan = run.context.plan(text)
+        if isinstance(plan, InsertPlan) and steps[-1].action != ACTION:
+            steps = steps[:-1] or [Step("", steps[-1].shards[: 1 + (plan.row_count != 1)])]
+        if any(len(each.shards) == len(SHARDS) for each in steps):
+            return Verdict("every shard", _reason(run, text, steps))
+        return (
+            Verdict("some shards") if len({s for e in steps for s in e.shards}) > 1 else ONE_SHARD
+        )
+
+
+def _reason(run: Run, text: str, steps: list[Step]) -> str:
+    context = run.context
+    if any(each.action == ACTION for each in steps):
+        return "it writes to a reference table, whose writers wait for each other"
+    plan = context.plan(text)
+    tables = list(map(context.table_of, scan(context.catalog, text).reads.values()))
+    with suppress(Unparsable, Rejected):
+        query = plan.query if isinstance(plan, InsertPlan) else text
+        tables = Placement(expanded(context, query)[0]).unrestricted(run.values)
+    keys = sorted({f"{each.name}.{each.key}" for each in tables if each.is_sharded})
+    if not keys:
+        return "it locks rows of a reference table, or changes a shard key"
+    gathers = any(each.action.startswith("gather") for each in steps)
+    return (
+        f"no condition selects a value of {' or '.join(keys)}" + ", and rows are gathered" * gathers
+    )
+
+
+def _placeholders(sql: str, engine: str) -> Parameters:
+    """Unknown values for the placeholders of a statement that comes without its parameters."""
+    code = without_data(sql, engine)
+    signs = r"%s|\$[0-9]" if engine == "postgresql" else r"%s|\?"
+    named = r"%\(\w+\)s" + r"|[:@$][A-Za-z_]" * (engine == "sqlite")
+    if re.search(named, code):
+        return {
+            str(name): Placeholder() for name in template_of(sql, {"": 0}, engine).slots.values()
+        }
+    if re.search(signs, code):
+        slots = template_of(sql, [0], engine).slots.values()
+        return [Placeholder() for _ in range(min(max(map(int, slots), default=-1) + 1, 65_535))]
+    return None

@@ -1,0 +1,153 @@
+"""Reads statements from a SQL script, or from a PostgreSQL log in any of its three formats."""
+
+import csv
+import json
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple, TextIO
+
+from primacy.errors import Rejected
+from primacy.sharding.client.control import script_statements
+from primacy.sharding.query.router import STATEMENT_CHARS_MAX
+from primacy.sqlwire.lexer import statements, tokens
+from primacy.textfile import read_text
+
+SCRIPT_BYTES_MAX = 256 << 20
+_HEAD_CHARS = 1 << 16
+
+_FIELD = re.compile(
+    r"(?!\t)(.*?)\b(LOG|DETAIL|ERROR|FATAL|WARNING|NOTICE|HINT|CONTEXT|STATEMENT):  (.*)", re.DOTALL
+)
+_STATEMENT = re.compile(
+    r"(?:\w{5}: )?(?:duration: [\d.]+ ms  )?(?:statement|execute (?!fetch from )[^:\n]*): (.*)",
+    re.DOTALL,
+)
+_PARAMETER = re.compile(r"\$([0-9]+) = (NULL|'(?:[^']|'')*')")
+_PROCESS = re.compile(r"\[([0-9]+)")
+_CSV_START = re.compile(r"[0-9]{4}-[0-9-]{5} [0-9:.]+ [\w+:-]+,")
+_CSV_PROCESS, _CSV_MESSAGE, _CSV_DETAIL = 3, 13, 14
+_FENCE = re.compile(r"\b_primacy_map_[0-9]+ AS \(SELECT [\w.()]* ?FROM [\w.]+\)(,?) ")
+_OWN = re.compile(r"\bprimacy_shard\b|\b_primacy_|'primacy:|\bprimacy\.heartbeat\b")
+
+
+class Sent(NamedTuple):
+    """One statement of the application."""
+
+    line: int
+    sql: str
+    session: str = ""
+
+
+class _Record(NamedTuple):
+    line: int
+    session: str
+    message: str
+    detail: str = ""
+
+
+def read_statements(path: Path, engine: str) -> Iterator[Sent]:
+    """A log's parameters become literals, and primacy's own statements are left out."""
+    try:
+        with path.open(encoding="utf-8-sig", errors="replace", newline="") as file:
+            records = _log_records(file) if engine == "postgresql" and file.seekable() else None
+            for record in records or ():
+                yield from _statements_of(record)
+    except OSError as error:
+        hint = "Check the path and its permissions."
+        raise Rejected(f"cannot read {path}: {error.strerror}", hint=hint) from None
+    if records is None:
+        script = read_text(path, bytes_max=SCRIPT_BYTES_MAX)
+        yield from (Sent(*each) for each in script_statements(script, engine))
+
+
+def _log_records(file: TextIO) -> Iterator[_Record] | None:
+    """Returns None if the file is no log."""
+    head = file.read(_HEAD_CHARS)
+    file.seek(0)
+    lines = iter(lambda: file.readline(STATEMENT_CHARS_MAX), "")
+    if head.startswith('{"timestamp"'):
+        return _json_records(lines)
+    if _CSV_START.match(head):
+        return _csv_records(lines)
+    is_log = any(each[2] == "LOG" for each in map(_FIELD.match, head.splitlines()) if each)
+    return _text_records(lines) if is_log else None
+
+
+def _json_records(lines: Iterable[str]) -> Iterator[_Record]:
+    for number, line in enumerate(lines, 1):
+        try:
+            fields = json.loads(line)
+            yield _Record(number, *(str(fields.get(e, "")) for e in ("pid", "message", "detail")))
+        except (ValueError, AttributeError, RecursionError):  # The last line may be incomplete.
+            continue
+
+
+def _csv_records(lines: Iterable[str]) -> Iterator[_Record]:
+    csv.field_size_limit(STATEMENT_CHARS_MAX)
+    reader = csv.reader(lines)
+    number = 1
+    try:
+        for row in reader:
+            if len(row) > _CSV_DETAIL:
+                yield _Record(number, row[_CSV_PROCESS], row[_CSV_MESSAGE], row[_CSV_DETAIL])
+            number = reader.line_num + 1
+    except csv.Error as error:
+        raise Rejected(f"line {number} is not valid CSV: {error}", hint="Check the log.") from None
+
+
+def _text_records(lines: Iterable[str]) -> Iterator[_Record]:
+    """A message goes on in lines that start with a tab, and its detail follows it directly."""
+    record = None
+    for number, prefix, name, text in _fields(lines):
+        if record and name == "DETAIL":
+            record = record._replace(detail=text)
+            continue
+        if record:
+            yield record
+        process = _PROCESS.search(prefix)
+        record = _Record(number, process[1] if process else "", text) if name == "LOG" else None
+    if record:
+        yield record
+
+
+def _fields(lines: Iterable[str]) -> Iterator[tuple[int, str, str, str]]:
+    start, prefix, name, parts, size = 0, "", "", list[str](), 0
+    for number, line in enumerate(lines, 1):
+        if line.startswith("\t"):
+            size += len(line)
+            parts += [line[1:]] * (size <= 2 * STATEMENT_CHARS_MAX)  # The planner refuses it.
+        elif field := _FIELD.match(line):
+            yield start, prefix, name, "".join(parts)
+            start, prefix, name, parts, size = number, field[1], field[2], [field[3]], 0
+    yield start, prefix, name, "".join(parts)
+
+
+def _statements_of(record: _Record) -> Iterator[Sent]:
+    if logged := _STATEMENT.match(record.message):
+        text = _without_fence(logged[1])
+        for _, sql in statements(_with_parameters(text, record.detail), "postgresql"):
+            if not _OWN.search(sql):
+                yield Sent(record.line, sql, record.session)
+
+
+def _without_fence(sql: str) -> str:
+    """Undo what the gateway or the driver has added to a statement for a single shard."""
+    if (fence := _FENCE.search(sql)) is None:
+        return sql
+    return (sql[: fence.start()] if fence[1] else "") + sql[fence.end() :]
+
+
+def _with_parameters(sql: str, detail: str) -> str:
+    if not detail.lower().startswith("parameters: "):
+        return sql
+    values = {f"${number}": value for number, value in _PARAMETER.findall(detail)}
+    parts, end = [], 0
+    for token in tokens(sql, "postgresql"):
+        name = (
+            re.match(r"\$[0-9]+", sql[token.start : token.start + 7]) if token.text == "$" else None
+        )
+        if name and name[0] in values:
+            parts += [sql[end : token.start], values[name[0]]]
+            end = token.start + name.end()
+    return "".join(parts) + sql[end:]
