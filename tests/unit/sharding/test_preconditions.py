@@ -12,7 +12,7 @@ from primacy.errors import Rejected
 from primacy.replication.records import EPOCH_KEY, encoded
 from primacy.sharding.admin.shards import add_shard
 from primacy.sharding.client.executor import can_follow
-from primacy.sharding.map.model import Shard, ShardMap, Table
+from primacy.sharding.map.model import Column, Shard, ShardMap, Table
 from primacy.sharding.map.url import ShardedUrl
 
 
@@ -27,9 +27,13 @@ def test_a_cluster_that_is_not_fully_upgraded_gets_no_map():
 
 
 def test_a_transaction_follows_only_maps_that_its_snapshots_fit():
-    idle = ShardMap(id="a", engine="mysql", tables={"t": Table(name="t")})
+    idle = ShardMap(
+        id="a", engine="mysql", tables={"t": Table(name="t", columns=(Column("id", "int"),))}
+    )
     hiding = replace(idle, hidden={"s1": {"t": "keys"}})
-    copied = replace(idle, tables={"t": Table(name="t", scheme="reference")})
+    copied = replace(
+        idle, tables={"t": Table(name="t", columns=(Column("id", "int"),), scheme="reference")}
+    )
     assert can_follow(idle, hiding, ["s1"])
     assert can_follow(hiding, idle, ["s2"])
     assert not can_follow(hiding, idle, ["s1"])

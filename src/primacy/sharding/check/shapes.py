@@ -5,7 +5,7 @@ import re
 from primacy.sqlwire.lexer import enclosed_tokens
 
 _VALUE = re.compile(r"(?<![\w$])\$?\.?[0-9][\w.]*(?:(?<=[eE])[+-][0-9]+)?|%(?:\(\w+\))?s|\?[0-9]*")
-_LIST = re.compile(r"(\?(?:::\w+)?)(?: ?, ?\1)+")
+_LIST = re.compile(r"(\?(?:::\w+)?)(?: ?, ?\1(?!:))+")
 _ROWS = re.compile(r"(\((?:[^()]|\([^()]*\))*\))(?: ?, ?\1)+")
 _QUOTED = re.compile(r"""(?<![\w'"`])(['"`])""")
 

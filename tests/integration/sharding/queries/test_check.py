@@ -7,6 +7,7 @@ from tests.integration.sharding.queries import clause_orders, dataset
 from tests.integration.sharding.queries.gathered_statements import GATHERED_QUERIES
 from tests.integration.sharding.queries.locks import _rolled_back
 from tests.integration.sharding.queries.statements import QUERIES, WRITES, for_engine
+from tests.integration.sharding.queries.test_differential import assert_none
 
 from primacy.driver.exceptions import Error, NotSupportedError
 from primacy.gateway.postgresql.judge import GatewayJudge
@@ -82,7 +83,7 @@ p: refused | SET TRANSACTION SNAPSHOT 'a';
 
 @pytest.fixture
 def judge(pair):
-    options = options_of(f"primacy+shards://:key@/{pair.engine}?store=memory://", {})
+    options = options_of(f"primacy+shards://:key@/{pair.engine}?store=etcd://127.0.0.1:1", {})
     shards = ImaginedShards(options, pair.map, pair.sessions["s1"])
     return (GatewayJudge if pair.engine == "postgresql" else Judge)(shards)
 
@@ -108,8 +109,8 @@ def test_statements_are_refused_exactly_if_the_check_says_so(pair, judge):
         if is_real != (verdict.outcome == "refused") or (
             sql in others and verdict[0] == "unchecked"
         ):
-            wrong.append((sql, verdict))
-    assert wrong == []
+            wrong.append(f"{sql}\n  {verdict}")
+    assert_none(wrong)
     assert count > len(refused) - 3
     assert [pair.difference(f"SELECT * FROM {each}") for each in dataset.FILLED] == [None] * 5
 

@@ -14,6 +14,7 @@ from primacy.cli.commands.shard.serve import check_engine
 from primacy.cli.format import echo, echo_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded
 from primacy.config import Config
+from primacy.coordination.embedded.access import Grants
 from primacy.daemon.sharding import sharded_url
 from primacy.errors import Rejected
 from primacy.gateway.postgresql.service_file import FILE_NAME, PORT, GatewayFile
@@ -91,8 +92,8 @@ def _store_access(config: Config, database: ShardedUrl, files: dict[str, bytes])
     files["store.pem"] = bundles.authority_of(config).issue(Identity(Kind.USER, NAME))
     files["ca.crt"] = (config.directory / config.tls.ca_file).read_bytes()
 
-    def grant(old: users.Grants) -> users.Grants:
-        return users.Grants(old.read, tuple(sorted({*old.write, PREFIX})))
+    def grant(old: Grants) -> Grants:
+        return Grants(old.read, tuple(sorted({*old.write, PREFIX})))
 
     with_store(database, lambda store: users.change_grants(store, NAME, grant))
     return f"{database.store.partition('?')[0]}?tls_ca=ca.crt&tls_cert=store.pem"
