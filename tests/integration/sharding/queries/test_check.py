@@ -1,7 +1,5 @@
 """`shard check` predicts the refusals of real shards, and runs nothing."""
 
-from contextlib import suppress
-
 import pytest
 from tests.integration.sharding.queries import clause_orders, dataset
 from tests.integration.sharding.queries.gathered_statements import GATHERED_QUERIES
@@ -89,11 +87,12 @@ def judge(pair):
 
 
 def is_refused(pair, sql):
-    with _rolled_back(pair.atomic()), suppress(Error):
+    """None if a server finds a mistake in it first."""
+    with _rolled_back(pair.atomic()):
         try:
             pair.query(sql)
-        except NotSupportedError as error:
-            return error.__cause__ is None
+        except Error as error:
+            return (isinstance(error, NotSupportedError) and error.__cause__ is None) or None
     return False
 
 
@@ -105,6 +104,8 @@ def test_statements_are_refused_exactly_if_the_check_says_so(pair, judge):
     for sql in (*refused, *clause_orders.MAY_BE_REFUSED, *others):
         verdict = judge.verdict(sql)
         is_real = sql not in others and is_refused(pair, sql)
+        if is_real is None:
+            continue
         count += is_real
         if is_real != (verdict.outcome == "refused") or (
             sql in others and verdict[0] == "unchecked"

@@ -476,7 +476,8 @@ class InsertPlan(Plan):
         ):
             steps.append(Step("generate ids"))
         elif self._keys and all(self._keys):
-            shards = sorted({self._shard_of(each, run.values) for each in self._keys})
+            rows = [list(each) for each in self._rows]
+            shards = sorted(set(self._owners(run, rows)))
             self._check_conflict_key(shards, run.values)
         action = ACTION if self._is_reference else "insert each row on its shard"
         return [*steps, Step(action, shards, self._insert.head)]
