@@ -283,6 +283,22 @@ def test_an_application_router_needs_only_its_own_file(folder: Path) -> None:
     assert unit.read_text() == "custom"
 
 
+def test_a_gateway_needs_only_its_own_file(folder: Path, capsys) -> None:
+    file, units = folder / "gateway.toml", folder / "units"
+    options = ["--gateway", str(file), "--unit-dir", str(units)]
+    file.write_text('cluster = "shop"\nurl = "secret"\nport = 70000')
+    assert exit_code_of(["service", "install", *options]) == 2
+    assert "port" in capsys.readouterr().err
+    file.write_text('cluster = "shop"\nurl = "secret"')
+    assert exit_code_of(["shard", "serve", "--file", str(file), "--port", "1"]) == 2
+    assert exit_code_of(["service", "install", *options]) == 0
+    text = (units / "primacy-shop-shards.gateway.service").read_text()
+    assert parsed(text)["Service"]["ExecStart"].endswith(f"shard serve --file {file}")
+    assert "secret" not in text
+    assert exit_code_of(["service", "uninstall", *options]) == 0
+    assert not snapshot(units)
+
+
 def test_server_that_only_this_shell_finds_is_reported(folder, monkeypatch, capsys):
     (folder / "own-mysqld").touch(0o755)
     monkeypatch.setenv("PATH", str(folder))

@@ -8,7 +8,7 @@ from primacy.sharding.client.control import script_statements
 from primacy.sharding.map.model import Column
 from primacy.sharding.query.analysis.names import Names
 from primacy.sharding.query.analysis.placement import Placement
-from primacy.sharding.query.catalog.model import Relation, UniqueKey
+from primacy.sharding.query.catalog.model import ForeignKey, Relation, UniqueKey
 from primacy.sharding.query.constraints import check_relation
 from primacy.sharding.query.sql.parameters import template_of
 from primacy.sharding.sessions.postgresql_fence import Fences, with_fence
@@ -89,3 +89,23 @@ def test_an_aggregate_belongs_to_the_innermost_query_whose_columns_it_uses(item,
 
 def test_a_channel_may_have_the_name_of_a_sharded_table():
     assert context_of().plan("NOTIFY a, 'b'").single_shard({}) == "s1"
+
+
+def test_an_undeclared_child_can_be_written_while_its_parent_is_on_the_first_shard():
+    def plan_write(shards):
+        context = context_of(shards=shards)
+        context.catalog.relations["plain"].foreign_keys.append(ForeignKey(("id",), "a", ()))
+        return context.plan("INSERT INTO plain VALUES (1, 1)")
+
+    assert plan_write(["s1"]).single_shard({}) == "s1"
+    with pytest.raises(NotSupportedError, match="refers to the sharded table a"):
+        plan_write(["s1", "s2"])
+
+
+@pytest.mark.parametrize(
+    ("sql", "hint"),
+    [("DELETE FROM a WHERE CURRENT OF c", "primary key"), ("TABLE a ORDER BY n USING >", "DESC")],
+)
+def test_valid_syntax_that_cannot_be_routed_has_its_own_hint(sql, hint):
+    with pytest.raises(NotSupportedError, match=hint):
+        context_of().plan(sql)

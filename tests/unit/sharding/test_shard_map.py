@@ -188,3 +188,8 @@ def test_a_placed_key_is_moved_without_naming_its_table():
     assert owners(after(current, "move", None, "c", "7", None))[7] == "c"
     with pytest.raises(Rejected, match="--table"):
         after(current, "move", None, "c", "8", None)
+
+
+def test_a_placed_key_of_another_type_is_named_with_the_table():
+    with pytest.raises(Rejected, match=r"'checking' is not a value of t\.id"):
+        map_of("region", "a", pending=(("checking", "b"),))

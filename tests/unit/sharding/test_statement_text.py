@@ -3,13 +3,13 @@
 import pytest
 
 from primacy.sharding.moves.copier import _chunks
-from primacy.sharding.query.writes.insert import _batches
+from primacy.sharding.query.writes.cells import batches
 from primacy.sharding.sessions.mysql import without_terminator
 
 
 def test_batches_are_measured_in_bytes():
     rows = [["\N{GRINNING FACE}" * 600_000]] * 3
-    assert list(map(len, _batches(rows, {}))) == [1, 1, 1]
+    assert list(map(len, batches(rows, {}))) == [1, 1, 1]
     assert list(map(len, _chunks(rows))) == [1, 1, 1]
 
 

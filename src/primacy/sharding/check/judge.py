@@ -85,8 +85,10 @@ class Judge:
         run = Run(context, self._shards, statement.template.values(parameters))
         plan = context.plan(text)
         if effects := effects_of(context, text):
-            if query := effects.setval or (effects.notification and effects.notification.has_rows):
-                return self._spread(run, query[0] if isinstance(query, tuple) else text)
+            if effects.setval:
+                return self._spread(run, effects.setval[0])
+            if effects.notification and effects.notification.has_rows:
+                return self._spread(run, effects.notification.statement)
             check_effects(self._shards.state, effects, run, plan.single_shard(run.values))
         if isinstance(plan, SchemaChange):
             for each in plan.statements or [text]:
@@ -101,13 +103,14 @@ class Judge:
     def _spread(self, run: Run, text: str) -> Verdict:
         steps = run.explain(text)
         plan = run.context.plan(text)
-        if isinstance(plan, InsertPlan) and steps[-1].action != ACTION:
-            steps = steps[:-1] or [Step("", steps[-1].shards[: 1 + (plan.row_count != 1)])]
+        may_go_anywhere = steps[-1].action != ACTION and len(steps[-1].shards) == len(SHARDS)
+        if isinstance(plan, InsertPlan) and may_go_anywhere:
+            # Each row goes to one shard, although its key is not known yet.
+            steps[-1] = Step("", list(SHARDS[1 : 2 if plan.row_count == 1 else 3]))
         if any(len(each.shards) == len(SHARDS) for each in steps):
             return Verdict("every shard", _reason(run, text, steps))
-        return (
-            Verdict("some shards") if len({s for e in steps for s in e.shards}) > 1 else ONE_SHARD
-        )
+        used = {name for each in steps for name in each.shards}
+        return Verdict("some shards") if len(used) > 1 else ONE_SHARD
 
 
 def _reason(run: Run, text: str, steps: list[Step]) -> str:
@@ -122,10 +125,9 @@ def _reason(run: Run, text: str, steps: list[Step]) -> str:
     keys = sorted({f"{each.name}.{each.key}" for each in tables if each.is_sharded})
     if not keys:
         return "it locks rows of a reference table, or changes a shard key"
+    reason = f"no condition selects a value of {' or '.join(keys)}"
     gathers = any(each.action.startswith("gather") for each in steps)
-    return (
-        f"no condition selects a value of {' or '.join(keys)}" + ", and rows are gathered" * gathers
-    )
+    return f"{reason}, and rows are gathered" if gathers else reason
 
 
 def _placeholders(sql: str, engine: str) -> Parameters:

@@ -1,20 +1,21 @@
 """Reads statements from a SQL script, or from a PostgreSQL log in any of its three formats."""
 
 import csv
+import io
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import NamedTuple, TextIO
+from typing import NamedTuple
 
 from primacy.errors import Rejected
 from primacy.sharding.client.control import script_statements
 from primacy.sharding.query.router import STATEMENT_CHARS_MAX
 from primacy.sqlwire.lexer import statements, tokens
-from primacy.textfile import read_text
+from primacy.textfile import read_stream
 
 SCRIPT_BYTES_MAX = 256 << 20
-_HEAD_CHARS = 1 << 16
+_HEAD_BYTES = 1 << 16
 
 _FIELD = re.compile(
     r"(?!\t)(.*?)\b(LOG|DETAIL|ERROR|FATAL|WARNING|NOTICE|HINT|CONTEXT|STATEMENT):  (.*)", re.DOTALL
@@ -49,29 +50,29 @@ class _Record(NamedTuple):
 def read_statements(path: Path, engine: str) -> Iterator[Sent]:
     """A log's parameters become literals, and primacy's own statements are left out."""
     try:
-        with path.open(encoding="utf-8-sig", errors="replace", newline="") as file:
-            records = _log_records(file) if engine == "postgresql" and file.seekable() else None
-            for record in records or ():
-                yield from _statements_of(record)
+        with path.open("rb", buffering=_HEAD_BYTES) as file:
+            head = file.peek(_HEAD_BYTES).decode("utf-8-sig", errors="replace")
+            if engine == "postgresql" and (reader := _reader_of_log(head)):
+                text = io.TextIOWrapper(file, "utf-8-sig", errors="replace", newline="\n")
+                with text:
+                    for record in reader(iter(lambda: text.readline(STATEMENT_CHARS_MAX), "")):
+                        yield from _statements_of(record)
+                return
+            script = read_stream(file, str(path), bytes_max=SCRIPT_BYTES_MAX)
     except OSError as error:
         hint = "Check the path and its permissions."
         raise Rejected(f"cannot read {path}: {error.strerror}", hint=hint) from None
-    if records is None:
-        script = read_text(path, bytes_max=SCRIPT_BYTES_MAX)
-        yield from (Sent(*each) for each in script_statements(script, engine))
+    yield from (Sent(*each) for each in script_statements(script, engine))
 
 
-def _log_records(file: TextIO) -> Iterator[_Record] | None:
-    """Returns None if the file is no log."""
-    head = file.read(_HEAD_CHARS)
-    file.seek(0)
-    lines = iter(lambda: file.readline(STATEMENT_CHARS_MAX), "")
+def _reader_of_log(head: str) -> Callable[[Iterable[str]], Iterator[_Record]] | None:
+    """Returns None if a file that starts in this way is no log."""
     if head.startswith('{"timestamp"'):
-        return _json_records(lines)
+        return _json_records
     if _CSV_START.match(head):
-        return _csv_records(lines)
+        return _csv_records
     is_log = any(each[2] == "LOG" for each in map(_FIELD.match, head.splitlines()) if each)
-    return _text_records(lines) if is_log else None
+    return _text_records if is_log else None
 
 
 def _json_records(lines: Iterable[str]) -> Iterator[_Record]:

@@ -56,6 +56,7 @@ def check(
         )
     first = options.url.shard_url(current.shards[current.first_shard])
     with open_session(first, timeout_s=options.timeout_s) as session:
+        session.query("SELECT 1")  # A refused login is not the fault of a statement.
         shards = ImaginedShards(options, current, session)
         judge = (GatewayJudge if current.engine == "postgresql" else Judge)(shards)
         report = check_statements(read_statements(file, current.engine), judge, _Progress())

@@ -1,7 +1,7 @@
 """Routes each row of an INSERT to its shard, after filling in ids and computed keys."""
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property
@@ -19,6 +19,7 @@ from primacy.sharding.query.reads.values import EXPRESSIONS_PER_QUERY, Value, ev
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import syntax_error, words
 from primacy.sharding.query.sql.parameters import MARKER, Values
+from primacy.sharding.query.writes.cells import Cell, batches, cell_sql
 from primacy.sharding.query.writes.checks import (
     check_defaults,
     check_reads_only_target,
@@ -44,13 +45,7 @@ from primacy.sharding.query.writes.sequences import (
     uses_sequence,
 )
 from primacy.sharding.sessions.errors import PartlyApplied
-from primacy.sharding.sessions.results import size_bytes
 
-Cell = str | Value
-"""An expression, or the value that the router has computed for it."""
-
-BATCH_VALUES = 10_000
-BATCH_BYTES = 2 << 20
 _DEFAULT = "DEFAULT"
 _INTEGER = re.compile(r"-?[0-9]{1,19}")
 
@@ -320,7 +315,7 @@ class InsertPlan(Plan):
     def insert_values(self, run: Run, given: Iterable[list[Value]]) -> Result:
         added = [n for n in range(self._width, len(self._columns)) if n not in self._autos]
         results = []
-        for rows in _batches(map(self._with_defaults, given), {}):
+        for rows in batches(map(self._with_defaults, given), {}):
             computed = [(number, n) for number in range(len(rows)) for n in added]
             results.append(
                 self._store(Run(run.context, run.shards, dict(run.values)), rows, computed)
@@ -366,7 +361,7 @@ class InsertPlan(Plan):
             return total(run.shards.write([run.request(run.coordinator, nothing)]))
         if self._stops_at_failure:
             return self._send_singly(run, head, rows)
-        result = total([self._send(run, head, batch) for batch in _batches(rows, run.values)])
+        result = total([self._send(run, head, batch) for batch in batches(rows, run.values)])
         if ids and ids[0] and self._context.is_mysql and not self._insert.conflict:
             result.lastrowid = ids[0][0]
         return result
@@ -420,7 +415,7 @@ class InsertPlan(Plan):
                 raise
         # A cast to varchar(n) would cut off a value that the column refuses.
         name = "pg_catalog.text" if kind.kind == "text" else self._columns[key].type
-        casts = [f"CAST({_sql(run, row[key])} AS {name})" for row in rows]
+        casts = [f"CAST({cell_sql(run, row[key])} AS {name})" for row in rows]
         for row, value in zip(rows, evaluate(run, casts), strict=True):
             row[key] = value
         return [self._shard_of(self._constant(row[key]), run.values) for row in rows]
@@ -428,7 +423,7 @@ class InsertPlan(Plan):
     def _send(self, run: Run, head: str, rows: list[list[Cell]]) -> Result:
         owners = self._owners(run, rows)
         self._check_conflict_key(owners, run.values)
-        cells = [[_sql(run, each) for each in row] for row in rows]
+        cells = [[cell_sql(run, each) for each in row] for row in rows]
         by_shard: dict[str, list[str]] = {each: [] for each in sorted(set(owners))}
         for owner, row in zip(owners, cells, strict=True):
             by_shard[owner].append(f"({', '.join(row)})")
@@ -470,38 +465,14 @@ class InsertPlan(Plan):
             if "select" in each.lower():  # Its subquery may be refused.
                 run.explain(f"{self._insert.ctes} SELECT {each}")
         shards = list(self._context.map.shards_of(self._table))
-        if any(
-            n >= self._width or any(self._needs_id(row, n, run.values) for row in self._rows)
+        generated = [
+            n
             for n in self._autos
-        ):
-            steps.append(Step("generate ids"))
-        elif self._keys and all(self._keys):
-            rows = [list(each) for each in self._rows]
-            shards = sorted(set(self._owners(run, rows)))
+            if n >= self._width or any(self._needs_id(row, n, run.values) for row in self._rows)
+        ]
+        steps += [Step("generate ids")] * bool(generated)
+        if self._keys and all(self._keys) and self._key not in generated:
+            shards = sorted(set(self._owners(run, [list(each) for each in self._rows])))
             self._check_conflict_key(shards, run.values)
         action = ACTION if self._is_reference else "insert each row on its shard"
         return [*steps, Step(action, shards, self._insert.head)]
-
-
-def _sql(run: Run, cell: Cell) -> str:
-    return cell if isinstance(cell, str) else cell.sql(run)
-
-
-def _batches(rows: Iterable[list[Cell]], values: Values) -> Iterator[list[list[Cell]]]:
-    """Divide rows so that no statement exceeds the servers' limits on parameters and size."""
-    batch: list[list[Cell]] = []
-    size = 0
-    for row in rows:
-        if size > BATCH_BYTES or len(batch) * len(row) > BATCH_VALUES:
-            yield batch
-            batch = []
-            size = 0
-        batch.append(row)
-        for cell in row:
-            parts = (
-                [cell, *map(values.get, MARKER.findall(cell))]
-                if isinstance(cell, str)
-                else [cell.value]
-            )
-            size += sum(map(size_bytes, parts))
-    yield batch
