@@ -40,6 +40,10 @@ class Dialect:
     """Words that sqlglot reserves, but that are ordinary names in this engine."""
     name_quote: str
     """The character with which generated SQL quotes a name."""
+    failing_condition: str
+    """A condition that raises an error with `{message}`, but only for a row with `{column}`."""
+    exact_form: str
+    """A form of the value `{}` whose comparison depends on no collation and converts nothing."""
     folds_unquoted_names: bool = False
     """Whether a name without quotes stands for its lower-case form."""
     ignores_table_name_case: bool = False
@@ -77,6 +81,8 @@ _SQLITE = Dialect(
     unreserved_words="ANY CUBE CURRENT_USER DESCRIBE FETCH GRANT ILIKE INTERVAL LATERAL LOCK "
     "REVOKE RLIKE ROLLUP TABLESAMPLE XOR",
     name_quote="`",  # SQLite would read an unknown name in double quotes as a string.
+    failing_condition="json_extract('[]', '{message}' || typeof({column}))",
+    exact_form="quote({})",
     ignores_table_name_case=True,
     uses_percent_placeholders=False,
     has_dynamic_types=True,
@@ -97,6 +103,8 @@ _POSTGRESQL = Dialect(
     sqlglot="postgres",
     unreserved_words="ALTER DESCRIBE DROP GLOB LOCK REGEXP REVOKE RLIKE XOR",
     name_quote='"',
+    failing_condition="CAST('{message}' || pg_catalog.left(CAST({column} AS text), 0) AS int) = 0",
+    exact_form="pg_catalog.textsend(CAST(({}) AS text))",
     folds_unquoted_names=True,
     nulls_sort_last=True,
     castable_key_kinds=("number", "text", "date", "time", "instant"),
@@ -116,6 +124,8 @@ _MYSQL = Dialect(
     sqlglot="mysql",
     unreserved_words="GLOB ILIKE NOTNULL TABLESAMPLE",
     name_quote="`",
+    failing_condition="~0 + LENGTH(CONCAT('{message}', CHAR_LENGTH({column})))",
+    exact_form="CAST(({}) AS BINARY)",
     is_mysql=True,
     castable_key_kinds=("date", "time"),
 )

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -69,7 +70,8 @@ def test_each_log_format_gives_the_application_s_statements(tmp_path, written):
         log.write_text(
             text[:start] + random.choice("'\"\n\t$,") + text[start + random.randrange(99) :]
         )
-        assert len(list(read_statements(log, "postgresql"))) < 40
+        with suppress(Rejected):  # Damaged CSV may be refused.
+            assert len(list(read_statements(log, "postgresql"))) < 40
 
 
 def test_script_and_missing_file(tmp_path):

@@ -36,7 +36,7 @@ class WouldRun(Exception):
 class ImaginedMap(ShardMap, frozen=True, kw_only=True):
     @classmethod
     def of(cls, real: ShardMap) -> "ImaginedMap":
-        shards = {name: Shard(name=name, url="") for name in SHARDS}
+        shards = {name: Shard(name=name, url="imagined://") for name in SHARDS}
         keyspaces = dict.fromkeys(real.keyspaces, even_keyspace(SHARDS))
         changes = {"shards": shards, "keyspaces": keyspaces, "hidden": {}, "job": ""}
         return cls(**asdict(real) | changes)
@@ -56,7 +56,14 @@ class ImaginedMap(ShardMap, frozen=True, kw_only=True):
             return (self.shard_for(table, value),)
         return super().shards_equal(table, value)
 
-    def shards_between(self, table: Table, *_: object, **__: bool) -> tuple[str, ...]:  # type: ignore[override]
+    def shards_between(
+        self,
+        table: Table,
+        low: object,  # noqa: ARG002 - any interval may span shards.
+        high: object,  # noqa: ARG002 - likewise.
+        *,
+        excludes_high: bool = False,  # noqa: ARG002 - likewise.
+    ) -> tuple[str, ...]:
         return SHARDS[1:] if self._is_in_key_order(table) else SHARDS
 
 
@@ -67,7 +74,7 @@ class ImaginedShards(Executor):
         self.map = ImaginedMap.of(real)
         super().__init__(options, cast("MapWatcher", SimpleNamespace(current=self.map)))
         self._session = session
-        self.sessions.open = _would_run  # type: ignore[method-assign]
+        self.sessions.opener = _would_run
 
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:  # noqa: ARG002 - the answers are short.
         results = []
@@ -77,7 +84,7 @@ class ImaginedShards(Executor):
         return results
 
 
-def _would_run(*_: object, **__: object) -> NoReturn:
+def _would_run(_name: str, _url: str) -> NoReturn:
     raise WouldRun
 
 

@@ -50,7 +50,7 @@ class _Record(NamedTuple):
 def read_statements(path: Path, engine: str) -> Iterator[Sent]:
     """A log's parameters become literals, and primacy's own statements are left out."""
     try:
-        with path.open("rb", buffering=_HEAD_BYTES) as file:
+        with io.BufferedReader(io.FileIO(path), _HEAD_BYTES) as file:
             head = file.peek(_HEAD_BYTES).decode("utf-8-sig", errors="replace")
             if engine == "postgresql" and (reader := _reader_of_log(head)):
                 text = io.TextIOWrapper(file, "utf-8-sig", errors="replace", newline="\n")

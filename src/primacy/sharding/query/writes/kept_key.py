@@ -9,24 +9,13 @@ undone and `key_change.py` takes over.
 from sqlglot import exp
 
 from primacy.errors import Rejected
+from primacy.sharding.engines import DIALECTS
 from primacy.sharding.query.analysis.names import Names, Source
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.sql.lexer import qualified_name, top_level
 from primacy.sharding.query.sql.syntax import Node, has_span, unwrapped
 
 _SIGNAL = "primacy: the shard key changes"
-_FAILURES = {
-    "sqlite": f"json_extract('{{{{}}}}', '{_SIGNAL}' || typeof({{}}))",
-    "postgresql": f"CAST('{_SIGNAL}' || pg_catalog.left(CAST({{}} AS text), 0) AS integer) = 0",
-    "mysql": f"~0 + LENGTH(CONCAT('{_SIGNAL}', CHAR_LENGTH({{}})))",
-}
-"""Conditions that raise an error. They use a column, so that they are evaluated only for a row."""
-_EXACT_FORMS = {
-    "sqlite": "quote({})",
-    "postgresql": "pg_catalog.textsend(CAST(({}) AS text))",
-    "mysql": "CAST(({}) AS BINARY)",
-}
-"""Unlike `=`, comparing these depends on no collation and converts no value."""
 
 
 def assigned_value(names: Names, update: Node, column: str) -> Node | None:
@@ -68,18 +57,15 @@ def is_column(context: Context, value: str, column: str) -> bool:
 
 def failing(key: str, engine: str) -> str:
     """An expression of the key's type that fails for any row."""
-    return f"CASE WHEN {_FAILURES[_family(engine)].format(key)} THEN {key} ELSE {key} END"
+    condition = DIALECTS[engine].failing_condition.format(message=_SIGNAL, column=key)
+    return f"CASE WHEN {condition} THEN {key} ELSE {key} END"
 
 
 def unchanged_or_failing(key: str, value: str, engine: str) -> str:
     """An expression that gives the key if `value` is equal to it, and otherwise fails."""
-    exact = _EXACT_FORMS[_family(engine)].format
+    exact = DIALECTS[engine].exact_form.format
     return f"CASE WHEN {exact(key)} = {exact(value)} THEN {key} ELSE {failing(key, engine)} END"
 
 
 def has_met_changed_key(error: Rejected) -> bool:
     return _SIGNAL in error.what
-
-
-def _family(engine: str) -> str:
-    return "mysql" if engine == "mariadb" else engine
