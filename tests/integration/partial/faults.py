@@ -234,11 +234,11 @@ FAULTS = {
     "stopped_server": Fault(partial(stopped, part="database"), "answer|stopped|hung", deposes=True),
     "stopped_agent": Fault(partial(stopped, part="agent"), "agent", deposes=True),
     "stopped_guard": Fault(partial(stopped, part="guard"), "guard", may_depose_for="guard"),
-    # At this rate, TCP stalls for several seconds at a time.
+    # At this rate, TCP can stall for longer than the lease or the limit on waiting for replicas.
     "packet_loss": Fault(
         partial(bad_links, match="numgen random mod 100 < 30"),
         LINK,
-        may_depose_for=EXPIRED,
+        may_depose_for=f"{EXPIRED}|writes have waited",
     ),
     "mtu_black_hole": Fault(partial(bad_links, match="meta length > 1400"), LINK, deposes=True),
     "cut_pair": Fault(cut_pair, LINK),
