@@ -101,7 +101,8 @@ class NodeSync:
             await records.store.txn(Txn((unchanged(USERS_KEY, mod),), (put,)))
         elif local != stored:
             await asyncio.to_thread(self._write_users, path, stored)
-        (self._config.state_dir(self._node) / OUTDATED_FILE).unlink(missing_ok=True)
+        outdated = self._config.state_dir(self._node) / OUTDATED_FILE
+        await asyncio.to_thread(outdated.unlink, missing_ok=True)
         return stored.version
 
     async def _apply_tokens(self) -> int:

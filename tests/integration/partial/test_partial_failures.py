@@ -16,6 +16,7 @@ from tests.integration.partial.testbed import Testbed, messages
 from tests.polling import until
 
 from primacy.cluster.control.answers import ClusterAnswer
+from primacy.security.node_sync import REFRESH_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -122,3 +123,17 @@ def test_writes_resume(bed_for, request, engine, role, fault):
     for name in bed.hosts:
         until(lambda n=name: bed.acknowledged <= rows_on(bed.config, n), f"every write on {name}")
     assert not failures, "; ".join(failures)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb"])
+def test_agent_goes_on_reporting_a_frozen_disk(bed_for, engine):
+    """A periodic task that writes from the event loop would silence the agent."""
+    bed = bed_for(engine)
+    node = bed.arrange().store.leader
+    expected = f"{node}: its disk has failed: writes to it do not complete"
+    with FAULTS["frozen_disk"].apply(bed, bed.hosts[node]):
+        time.sleep(REFRESH_S + 2 * bed.config.lease_ttl_s)
+        missing = bed.wait_for(lambda status: [] if expected in status.problems else [expected], 10)
+    bed.wait_until_healthy()
+    assert not missing

@@ -73,11 +73,11 @@ async def hold_log(settings: MariaDbSettings, *, is_held: bool) -> None:
     """The marker file tells the next start and the archiver, which also purges logs."""
     layout = settings.layout
     if is_held:
-        layout.copy_hold.touch()
+        await asyncio.to_thread(layout.copy_hold.touch)
     elif not layout.copy_hold.exists():
         return
     expiry_s = 0 if is_held or layout.log_hold.exists() else settings.log_expiry_s
     statement = "SET GLOBAL binlog_expire_logs_seconds = %s"
     await run_as_maintenance(settings, lambda connection: rows(connection, statement, expiry_s))
     if not is_held:
-        layout.copy_hold.unlink()
+        await asyncio.to_thread(layout.copy_hold.unlink)
