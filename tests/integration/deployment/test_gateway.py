@@ -65,7 +65,10 @@ def test_gateways_serve_with_tls_through_a_new_shard_and_a_lost_host(site):
         cp shop/app.password more/
     """)
     admin.sh(ADD.format(shard="s2", **second))
-    admin.sh(f"{psql} 'INSERT INTO plans VALUES (1)'")  # The gateways have no file of its CA.
+    # The gateways have no file of its CA, for sessions, schema changes or the commit barrier.
+    admin.sh("cd shop; primacy shard table docs --key id")
+    admin.sh(f"{psql} 'INSERT INTO plans VALUES (1)' -c 'CREATE TABLE docs (id int)'")
+    assert admin.sh(f"{psql} 'SELECT count(*) FROM docs'") == "0\n"
 
     one.switch_off()
     admin.sh(f"{psql} 'INSERT INTO plans VALUES (2)'")

@@ -23,8 +23,7 @@ from primacy.sqlwire.scram import postgresql_saslprep
 
 ROW_BYTES_MAX = 256 << 20
 Options = Mapping[str, Any]
-"""The options of libpq in a shard's URL. `AUTHORITY` may have the text of a missing CA file."""
-AUTHORITY = "authority"
+"""The options of libpq in a shard's URL."""
 
 
 def is_loopback(connected: socket.socket) -> bool:
@@ -127,11 +126,8 @@ def _open(address: tuple[str, int], host: str, options: Options) -> socket.socke
         connected.sendall(messages.first_packet(SSL_REQUEST))
         if (answer := connected.recv(1)) == b"S":
             authority = options.get("sslrootcert", "") if mode not in ("allow", "prefer") else ""
-            text = options.get(AUTHORITY, "")
-            is_file = authority not in ("", "system") and not text
-            stamp = Path(authority).stat().st_ctime_ns if is_file else 0
-            context = _context(mode, authority, text, stamp)
-            return context.wrap_socket(connected, server_hostname=host)
+            stamp = Path(authority).stat().st_ctime_ns if authority not in ("", "system") else 0
+            return _context(mode, authority, stamp).wrap_socket(connected, server_hostname=host)
         if answer != b"N" or mode not in ("allow", "prefer"):
             raise ConnectionRefusedError("the server does not offer TLS")
     except BaseException:
@@ -141,12 +137,12 @@ def _open(address: tuple[str, int], host: str, options: Options) -> socket.socke
 
 
 @lru_cache(maxsize=256)
-def _context(mode: str, authority: str, text: str, _stamp: int) -> ssl.SSLContext:
+def _context(mode: str, authority: str, _stamp: int) -> ssl.SSLContext:
     """Verifies as libpq does. It has no client certificate, which would be another user's."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = mode == "verify-full"
     if authority not in ("", "system"):
-        context.load_verify_locations(None if text else authority, cadata=text or None)
+        context.load_verify_locations(authority)
     elif authority or mode == "verify-full":
         context.load_default_certs()
     elif mode != "verify-ca":

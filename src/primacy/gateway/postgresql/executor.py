@@ -1,10 +1,8 @@
 """Runs one client's statements with the driver's executor, on plans that sessions share."""
 
-import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
 from typing import cast
 
 from primacy.driver.connection import monotonic_s
@@ -21,8 +19,7 @@ from primacy.sharding.client.consistent import ConsistentExecutor
 from primacy.sharding.client.maps import MapWatcher
 from primacy.sharding.client.options import Options
 from primacy.sharding.client.settings import ALL, IDENTITY
-from primacy.sharding.map.authorities import authority_file, read_authority
-from primacy.sharding.map.model import Shard, ShardMap
+from primacy.sharding.map.model import ShardMap
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.router import Statement
 from primacy.sharding.sessions import Result, ShardSession
@@ -41,12 +38,6 @@ _SCOPE = qualified(
 )
 _SCOPE_SETTINGS = (ALL, *IDENTITY, "search_path", "default_transaction_isolation")
 _REPEATABLE = ("REPEATABLE READ", "SERIALIZABLE")
-
-
-@lru_cache(maxsize=1024)
-def _stored_authority(maps: MapWatcher, shard: Shard) -> str:
-    """Each `primacy shard add` seals the password anew, so its certificates are read again."""
-    return maps.with_store(lambda store: read_authority(store, shard.name))
 
 
 class GatewayExecutor(ConsistentExecutor):
@@ -87,20 +78,8 @@ class GatewayExecutor(ConsistentExecutor):
         self._keeps_router = self._has_own_search_path = self._is_bookkeeping = False
         self._startup = self.state.startup(startup)
         self.sessions.opener = lambda name, url: WireSession(
-            name,
-            url,
-            options.timeout_s,
-            self._startup,
-            self._on_message,
-            self._authority(name, url),
+            name, url, options.timeout_s, self._startup, self._on_message
         )
-
-    def _authority(self, shard: str, url: str) -> str:
-        """The certificates in the shard's CA file, if this host lacks that file."""
-        path = authority_file(url)
-        if path in ("", "system") or os.access(path, os.R_OK):
-            return ""
-        return _stored_authority(self._maps, self.sessions.map.shard(shard))
 
     def session(self, shard: str) -> WireSession:
         return cast("WireSession", self.sessions[shard])

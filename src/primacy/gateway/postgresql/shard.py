@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, cast
 import psycopg
 
 from primacy.errors import Corrupt
-from primacy.gateway.postgresql.connect import AUTHORITY, Server, connect
+from primacy.gateway.postgresql.connect import Server, connect
 from primacy.gateway.postgresql.errors import Fields, SqlError, given_fields, move_position
 from primacy.gateway.postgresql.values import Parameter, loader, text_of, type_of
 from primacy.routing.pgwire import messages, queries
@@ -92,11 +92,9 @@ class WireSession(PostgresSession):
         timeout_s: float,
         startup: Mapping[bytes, bytes],
         on_message: Callable[["WireSession", int, bytes], None],
-        authority: str = "",
     ) -> None:
         """`on_message` receives notices, changed parameters and the tags of planned statements."""
         super().__init__(url, timeout_s)
-        self._options[AUTHORITY] = authority
         self.name = name
         self._startup = startup
         self._on_message = on_message
@@ -124,7 +122,7 @@ class WireSession(PostgresSession):
         return self.has_begun and self._status == b"E"
 
     def _sibling(self) -> "WireSession":
-        return WireSession(self.name, self._url, 0, {}, lambda *_: None, self._options[AUTHORITY])
+        return WireSession(self.name, self._url, 0, {}, lambda *_: None)
 
     def _database(self) -> bytes:
         return str(self._options.get("dbname", self._options["user"])).encode()

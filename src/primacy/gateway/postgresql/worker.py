@@ -6,8 +6,10 @@ import socket
 import threading
 import traceback
 from contextlib import closing, suppress
+from dataclasses import replace
 
 from primacy.errors import PrimacyError
+from primacy.gateway.postgresql.authorities import Authorities
 from primacy.gateway.postgresql.client import Client, ClientGone
 from primacy.gateway.postgresql.database import Database
 from primacy.gateway.postgresql.errors import SqlError, response
@@ -36,8 +38,10 @@ class Worker:
     def __init__(self, place: Place) -> None:
         self._place = place
         self._settings = place.settings
-        self._options = options_of(place.settings.url, {})
-        self._maps = subscribe(self._options.url.store, self._options.connect_timeout_s)
+        options = options_of(place.settings.url, {})
+        self._maps = subscribe(options.url.store, options.connect_timeout_s)
+        url = replace(options.url, find_authority=Authorities(self._maps.watcher).find)
+        self._options = replace(options, url=url)
         self._scopes = Scopes(self._options.query_memory_bytes)
         self._logins = threading.Semaphore(LOGINS_MAX)
         self._lock = threading.Lock()

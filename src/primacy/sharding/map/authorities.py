@@ -33,6 +33,6 @@ async def store_authority(store: Store, shard: Shard) -> None:
         await store.txn(Txn(then=(Put(AUTHORITIES_PREFIX + shard.name, certificates),)))
 
 
-async def read_authority(store: Store, shard: str) -> str:
+async def read_authority(store: Store, shard: str) -> bytes:
     items = (await store.range(AUTHORITIES_PREFIX + shard)).items
-    return items[0].value.decode(errors="replace") if items else ""
+    return items[0].value if items else b""

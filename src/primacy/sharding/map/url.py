@@ -9,7 +9,7 @@ import hmac
 import os
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -42,6 +42,8 @@ class ShardedUrl:
     user: str = ""
     secret: str = field(default="", repr=False)
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    find_authority: Callable[[Shard], str] | None = field(default=None, repr=False, compare=False)
+    """Returns a path to use in place of a PostgreSQL shard's CA file, or "" to keep that."""
 
     @classmethod
     def parse(cls, text: str) -> "ShardedUrl":
@@ -71,6 +73,8 @@ class ShardedUrl:
             options = {k: v for k, v in options.items() if k not in ("tls_cert", "tls_key")}
         elif shard.sealed_password:
             password = self._unseal(shard)
+        if self.find_authority and (path := self.find_authority(shard)):
+            options["sslrootcert"] = path
         options |= {k: v for k, v in self.options.items() if k not in _CONNECTION_OPTIONS}
         return _join(scheme, user, password, place, options)
 
