@@ -5,6 +5,7 @@ its own engine's driver. An adapter imports its engine only inside `engine()`, w
 and commands quick to start.
 """
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
@@ -118,9 +119,10 @@ def server_setting_problems(config: Config) -> list[Problem]:
 
 
 def upgraded_node(config: Config) -> NodeId:
-    """Return a node on this host whose programs an upgrade has chosen, or else any data node."""
-    found = (n for n in config.data_nodes if read_installations(config.state_dir(n)).directories)
-    return next(found, config.data_nodes[0])
+    """Return a data node, preferably one of this host whose programs an upgrade has chosen."""
+    here = [node for node in config.data_nodes if os.access(config.state_dir(node), os.F_OK)]
+    upgraded = (node for node in here if read_installations(config.state_dir(node)).directories)
+    return next(upgraded, (here or config.data_nodes)[0])
 
 
 def adapter_for(config: Config) -> EngineAdapter:

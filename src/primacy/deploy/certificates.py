@@ -130,6 +130,7 @@ class Renewal:
             return []
         admin = self._config.directory / self._config.tls.admin_file
         if is_due(certificates_in(admin), self._trusted, authority):
+            self._hosts.show("Renewing the administrator's certificate.")
             bundles.write_file(admin, authority.issue(bundles.ADMIN))
         await on_all(filter(self._lacks_authority, self._chains), partial(self._trust, authority))
         await on_all(self._chains, partial(self._renew, authority))

@@ -1,9 +1,9 @@
-"""Copies files between the administrator's directory and the hosts of a running cluster."""
+"""The files of the administrator's directory, and their way to and from the cluster's hosts."""
 
 import base64
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,9 +19,11 @@ from primacy.deploy.logins import Login, logins_for, save_logins
 from primacy.deploy.plan import Obstacle
 from primacy.errors import Rejected, Unavailable
 from primacy.security.bundles import PUBLIC, write_file
-from primacy.textfile import decode_text, read_text
+from primacy.textfile import decode_text, read_first_line, read_text
 
 FILE_BYTES_MAX = 256 << 20
+USER_NAME = re.compile(r"[\w-]{1,32}", re.ASCII)
+PASSWORD_FILE = re.compile(r"[\w-]+\.password")
 SPARE = "administrator"
 """A directory beside a host's configuration, with the files that only the administrator uses."""
 
@@ -33,6 +35,28 @@ class Fetched:
     written: list[str]
     replaced: list[str]
     """Those of the written files whose earlier content is kept with the suffix `.previous`."""
+
+
+def application_users(config: Config, deployed: Collection[str] = ()) -> dict[str, str]:
+    """Return the user that `primacy init --user` has left in the directory, with its password.
+
+    `deployed` names the password files that count even after the user's script has been deleted.
+    """
+    users = {}
+    for path in sorted(config.directory.glob("*.password")):
+        if path.name in deployed:
+            users[path.stem] = read_first_line(path)
+        definition = config.users_path or path.with_suffix(".sql")
+        if not (USER_NAME.fullmatch(path.stem) and definition.is_file()):
+            continue
+        name, password, text = path.stem, read_first_line(path), definition.read_text()
+        if config.users_path is not None:
+            is_defined = re.search(rf"^{re.escape(name)}\s", text, re.MULTILINE) is not None
+        else:
+            is_defined = text == config.engine.user_script(name, password)
+        if is_defined:
+            users[name] = password
+    return users
 
 
 async def fetch(path: Path, sources: Iterable[Login], show: Callable[[str], None]) -> Fetched:
@@ -59,7 +83,10 @@ class _Fetch:
         directory = self._ours.parent
         if (file := await self._read(self._theirs.name)) is None:
             raise Unavailable(f"it has no {self._theirs}", hint="Name a host of the cluster.")
-        config = validate(decode_text(file[0], str(self._theirs)), directory, str(self._theirs))
+        try:
+            config = validate(decode_text(file[0], str(self._theirs)), directory, str(self._theirs))
+        except Rejected as error:
+            raise Unavailable(error.what, hint="Name another host.") from error
         await self._check_cluster(config)
         files = [NamedFile("tls.ca_file", config.tls.ca_file), *named_files(config)]
         await self._copy(files)
@@ -67,18 +94,21 @@ class _Fetch:
         await self._copy(each for each in named_files(config) if each not in files)
         self._write(self._ours.name, *file)
         had_logins = (directory / LOGINS_NAME).exists()
-        for name in await self._session.call(
-            remote_files.names_in, directory=str(self._theirs.with_name(SPARE))
-        ):
-            is_wanted = name == LOGINS_NAME or re.fullmatch(r"[\w-]+\.password", name)
-            if (
-                is_wanted
-                and not (directory / name).exists()
-                and (spare := await self._read(f"{SPARE}/{name}"))
-            ):
-                self._write(name, *spare)
+        await self._copy_spare_files(with_logins=not had_logins)
         await self._note_logins(config, login, is_first=not had_logins)
         return Fetched(config, login.destination, self._written, self._replaced)
+
+    async def _copy_spare_files(self, *, with_logins: bool) -> None:
+        """A password here that is newer than the host's has not been deployed yet, and stays."""
+        spare = str(self._theirs.with_name(SPARE))
+        for name in await self._session.call(remote_files.names_in, directory=spare):
+            is_wanted = with_logins if name == LOGINS_NAME else PASSWORD_FILE.fullmatch(name)
+            if not is_wanted or (file := await self._read(f"{SPARE}/{name}")) is None:
+                continue
+            content, mode, modified_s = file
+            own = self._ours.with_name(name)
+            if not own.exists() or own.stat().st_mtime < modified_s:
+                self._write(name, content, mode, modified_s)
 
     async def _check_cluster(self, config: Config) -> None:
         path = self._theirs.parent / config.cluster.secret_file

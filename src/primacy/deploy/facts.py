@@ -38,6 +38,10 @@ class Disk(msgspec.Struct, frozen=True, kw_only=True):
     level: int
     """The cluster's feature level as the node last recorded it, or 0."""
     free_bytes: int
+    series: str = ""
+    """The major version of its data, if its files tell."""
+    bin_dir: str = ""
+    """Where an upgrade has told it to look for that version."""
 
 
 class ServerProgram(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +78,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: int
     config_path: str
     config_text: str
+    is_config_lost: bool = False
+    """Whether the file is missing or invalid, so that `config_text` is what will replace it."""
     secret_digest: str
     has_seed: bool
     services: dict[str, Service]

@@ -36,7 +36,7 @@ class Hosts:
     def __init__(self, logins: Logins, show: Callable[[str], None]) -> None:
         self.logins = logins
         self._commands = {host: login.command for host, login in logins.items()}
-        self._show = show
+        self.show = show
         self._stack = AsyncExitStack()
         self._sessions: dict[str, ssh.Session] = {}
 
@@ -47,7 +47,7 @@ class Hosts:
         await self._stack.aclose()
 
     async def open(self, host: str) -> ssh.Session:
-        opening = ssh.session(self._commands[host], lambda line: self._show(f"{host}: {line}"))
+        opening = ssh.session(self._commands[host], lambda line: self.show(f"{host}: {line}"))
         session = self._sessions[host] = await self._stack.enter_async_context(opening)
         if session.python == "unsuitable":
             raise Unavailable("it has no Python 3.11 or newer", hint=INSTALL_PYTHON)

@@ -11,13 +11,13 @@ import msgspec
 from primacy.cluster.control.answers import ClusterAnswer
 from primacy.cluster.policy import Policy
 from primacy.config import Config
+from primacy.config.loader import CONFIG_NAME
 from primacy.config.named_files import NamedFile
 from primacy.daemon.doctor.checks import CLOCK_SKEW_MAX_S
 from primacy.deploy.facts import Facts, FileState, Installation, ServerProgram, Service
 from primacy.deploy.files import FilePlan, new_sections, plan_files
 from primacy.deploy.remote import RELEASES
 from primacy.deploy.servers import Needs
-from primacy.model import Address
 
 PROGRAM_BYTES = 500 << 20
 DATA_BYTES_MIN = 1 << 30
@@ -78,6 +78,7 @@ class HostPlan:
     installs: bool = False
     bundles: list[str] = field(default_factory=list)
     """The nodes whose configuration and keys the host lacks."""
+    restores_config: bool = False
     files: FilePlan = field(default_factory=FilePlan)
     seeds: bool = False
     masks: tuple[str, ...] = ()
@@ -99,6 +100,7 @@ class HostPlan:
             self.user and f"create the system user {self.user}",
             self.installs and f"install primacy {goal.installation.release}",
             *(f"copy the configuration and keys of {node}" for node in self.bundles),
+            self.restores_config and f"restore {CONFIG_NAME}",
             *(f"copy {name}" for name in self.files.copies if not self.bundles),
             self.seeds and "copy the initial data",
             self.masks and f"mask {' and '.join(self.masks)}",
@@ -183,7 +185,7 @@ def _foreign(goal: Goal, host: str, facts: Facts) -> _Found:
     directory = facts.config_path.rpartition("/")[0]
     is_other = facts.secret_digest not in ("", goal.secret_digest)
     if facts.config_text and not held:
-        yield f"{facts.config_path} is not a valid file", "Repair it, or move it away."
+        yield f"{facts.config_path} is not a valid file", "Repair it, or copy another host's."
     elif is_other or (
         held and (held.get("name"), held.get("id", "")) != (cluster.name, cluster.id)
     ):
@@ -203,7 +205,8 @@ def _foreign(goal: Goal, host: str, facts: Facts) -> _Found:
         for node in (name for name in goal.wanted_on(host) if facts.disks[name].has_state):
             yield (
                 f"{goal.config.state_dir(node)} has data, but there is no {facts.config_path}",
-                "Move the data away. If it is this node's, put its bundle back by hand.",
+                f"If the data is this node's, copy {cluster.secret_file} from here into"
+                f" {directory} with mode 600, and run `primacy deploy`. Otherwise move it away.",
             )
 
 
@@ -223,6 +226,7 @@ def _newer(goal: Goal, host: str, facts: Facts) -> _Found:
 def _plan_nodes(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> None:
     ours = goal.installation_on(facts)
     plan.installs = not facts.has_release
+    plan.restores_config = facts.is_config_lost
     for node in goal.wanted_on(host):
         has_keys = facts.disks[node].has_certificate or goal.config.tls.mode == "off"
         if not (facts.config_text and has_keys):
@@ -263,7 +267,9 @@ def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> 
         lacking.append(("Python's venv module", [facts.venv_package] * facts.has_apt))
     new = [node for node in goal.wanted_on(host) if not facts.disks[node].has_state]
     needs_server = any(goal.config.node(node).database for node in new)
-    missing = facts.missing if needs_server else ()
+    disks = (facts.disks[node] for node in goal.wanted_on(host))
+    has_data = any(disk.series and disk.series == needs.series for disk in disks)
+    missing = facts.missing if needs_server or has_data else ()
     programs = [each for each in missing if each in needs.programs]
     if needs_server and facts.server is not None:
         programs += facts.server.lacks
@@ -343,10 +349,10 @@ def _other_file(goal: Goal, own: Facts, facts: Mapping[str, Facts]) -> _Found:
             "its list of nodes is newer than the one in this directory",
             "Run `primacy node list`, which updates the file here.",
         )
-    elif not own.config_text and (others := with_other_file(goal, facts)):
+    elif (own.is_config_lost or not own.config_text) and (others := with_other_file(goal, facts)):
         yield (
             f"it would get another configuration file than {', '.join(others)}",
-            "Make the file here equal to theirs. To add a node, run `primacy node add --deploy`.",
+            "Run `primacy config fetch`. To add a node, run `primacy node add --deploy`.",
         )
 
 
@@ -427,66 +433,6 @@ def _clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
             yield Obstacle(
                 host, problem, "Run NTP on every host, as with `timedatectl set-ntp on`."
             )
-
-
-# ---- the network
-
-
-def idle_nodes(goal: Goal, host: str, facts: Facts) -> list[str]:
-    """Return the nodes to be started whose ports should be free."""
-    services = {node: _service(goal, facts, node) for node in goal.wanted_on(host)}
-    return [node for node, service in services.items() if service is None or service.is_stopped]
-
-
-def listeners(goal: Goal, nodes: Sequence[str]) -> dict[Address, Address | None]:
-    """Map where these nodes will listen to where the others must reach them, if they must."""
-    config = goal.config
-    addresses: dict[Address, Address | None] = {}
-    for name in nodes:
-        node = config.node(name)
-        ports = config.ports(name)
-        if ports.pop("api_port") and config.api.enabled:
-            addresses[config.api_address(name)] = None
-        for port in _optional_ports(config, name):
-            addresses[Address(node.listen or node.host, port)] = None
-        for key, port in ports.items():
-            is_for_clients = key in ("rw_port", "ro_port")
-            own = Address(node.listen or node.host, port)
-            addresses[own] = None if is_for_clients else Address(node.host, port)
-    return addresses
-
-
-def _optional_ports(config: Config, name: str) -> set[int]:
-    """Return the ports of SQL over HTTP and the etcd API, unless the host's nodes share them."""
-    node = config.node(name)
-    own = {node.http_port} if config.serves_http else set()
-    own |= {node.etcd_port} if config.etcd.enabled else set()
-    others = [each for key, each in config.nodes.items() if key != name and each.host == node.host]
-    return own - {port for each in others for port in (each.http_port, each.etcd_port)}
-
-
-def port_obstacles(host: str, errors: Mapping[Address, str]) -> Iterator[Obstacle]:
-    for (other, error), ports in _grouped(errors).items():
-        remedy = (
-            "Stop and disable what listens there, which `ss -ltnp` shows, or set other ports."
-            if "in use" in error
-            else "Check the SSH destination. Behind NAT, set the node's `listen` to 0.0.0.0."
-        )
-        yield Obstacle(host, f"it cannot listen on {other}, port {ports}: {error}", remedy)
-
-
-def route_obstacles(host: str, errors: Mapping[Address, str]) -> Iterator[Obstacle]:
-    for (other, error), ports in _grouped(errors).items():
-        remedy = "Open these TCP ports between the hosts, and check the node's address."
-        yield Obstacle(host, f"it cannot reach {other}, port {ports}: {error}", remedy)
-
-
-def _grouped(errors: Mapping[Address, str]) -> dict[tuple[str, str], str]:
-    ports: dict[tuple[str, str], list[int]] = {}
-    for address, error in errors.items():
-        if error:
-            ports.setdefault((address.host, error), []).append(address.port)
-    return {key: ", ".join(map(str, sorted(each))) for key, each in ports.items()}
 
 
 def next_to_switch(nodes: Sequence[str], status: ClusterAnswer) -> str:

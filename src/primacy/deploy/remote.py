@@ -34,12 +34,14 @@ from primacy.deploy.remote_commands import MARK, OUTPUT_LINES_MAX, Failure, run,
 from primacy.deploy.remote_files import (
     UPLOAD,
     certificates,
+    data_version,
     file_states,
     names_in,
     put,
     read,
     received,
     replace,
+    restore,
     secret_digest,
     text_of,
     write_pem,
@@ -140,6 +142,7 @@ def _disk(directory: Path, state_dir: str, cert_file: str) -> dict[str, object]:
         "has_state": state.is_dir() and any(each.name != "lost+found" for each in state.iterdir()),
         "level": int(level) if level.isdecimal() else 0,
         "free_bytes": _free_bytes(state),
+        **data_version(state),
     }
 
 
@@ -455,7 +458,7 @@ READS: tuple[Callable[..., object], ...] = (
     *(config_path, secret_digest, file_states, names_in, mentioned, read, certificates),
 )
 LOCKED: tuple[Callable[..., object], ...] = (
-    *(survey, install_packages, add_user, put, replace, write_pem, install),
+    *(survey, install_packages, add_user, put, replace, restore, write_pem, install),
     *(start, remove_service, remove_program, task),
 )
 """These wait for an operation that an interrupted run has left behind."""

@@ -2,6 +2,7 @@
 
 import base64
 import hashlib
+import json
 import os
 import re
 import shutil
@@ -34,6 +35,17 @@ def file_states(*, directory: str, names: list[str]) -> dict[str, dict[str, obje
         for name in names
         if (path := Path(directory, name)).is_file()
     }
+
+
+def data_version(state_dir: Path) -> dict[str, str]:
+    """Return the fields of `facts.Disk` about the major version of a node's data."""
+    with suppress(OSError, ValueError):
+        programs = json.loads(text_of(state_dir / "programs.json") or "{}")
+        started = (programs.get("last_start") or {}).get("series")
+        series = text_of(state_dir / "data/pgdata/PG_VERSION").strip() or started
+        if series and re.fullmatch(r"[0-9]+(\.[0-9]+)?", series):
+            return {"series": series, "bin_dir": programs.get("directories", {}).get(series, "")}
+    return {}
 
 
 def secret_digest(*, path: str) -> str:
@@ -87,6 +99,16 @@ def write_pem(*, path: str, pem: str) -> None:
     with received(target.parent, []) as upload:
         (upload / target.name).write_text(pem)
         _move(upload / target.name, target, is_public=not PRIVATE_KEY.search(pem))
+
+
+def restore(*, path: str, text: str) -> None:
+    """Write a configuration file, and keep an invalid one with the suffix `.invalid`."""
+    target = Path(path)
+    with suppress(FileNotFoundError):
+        shutil.copy2(target, f"{target}.invalid")
+    with received(target.parent, []) as upload:
+        (upload / target.name).write_bytes(text.encode())
+        _move(upload / target.name, target, is_public=True)
 
 
 def _move(source: Path, target: Path, *, is_public: bool) -> None:

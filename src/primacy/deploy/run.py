@@ -4,11 +4,10 @@ No progress is recorded on the administrator's machine. Each run starts from wha
 which is how it continues one that was interrupted.
 """
 
-import re
 import shutil
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -23,21 +22,21 @@ from primacy.config.named_files import named_files
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.config_sync import parsed
 from primacy.deploy import plan, remote, remote_files, ssh, tasks
-from primacy.deploy.certificates import OUTDATED, Renewal
-from primacy.deploy.directory import SPARE, send_files
-from primacy.deploy.facts import Facts, FileState
+from primacy.deploy.certificates import Renewal
+from primacy.deploy.directory import SPARE, application_users, send_files
+from primacy.deploy.facts import Facts
 from primacy.deploy.files import kept_note
 from primacy.deploy.hosts import Hosts, Obstructed, on_all, on_each
 from primacy.deploy.logins import encode_logins, logins_for, save_logins
-from primacy.deploy.plan import Goal, HostPlan, Mode, Obstacle
+from primacy.deploy.plan import Goal, HostPlan, Obstacle
+from primacy.deploy.ports import check_network
 from primacy.deploy.release import running_release, untested_note, wheels_in
-from primacy.deploy.servers import ServerVersion, server_of
-from primacy.deploy.survey import check_network, facts_of
+from primacy.deploy.request import OUTDATED_NOTE, Options, Outcome
+from primacy.deploy.servers import server_of
+from primacy.deploy.survey import facts_of, local_files, version_of_data, with_server
 from primacy.errors import Rejected, Unavailable
 from primacy.security import bundles
-from primacy.textfile import read_first_line
 
-TIMEOUT_S = 300.0
 ARCHIVE_REMEDY = (
     "Correct backup.url, the credentials or the key, or give this host access to the storage."
 )
@@ -46,35 +45,6 @@ OTHER_FILE = (
     " give it to `primacy config apply`."
 )
 WAITING = "Waiting for the cluster to be healthy."
-USER_NAME = re.compile(r"[\w-]{1,32}", re.ASCII)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
-    destinations: Mapping[str, str] = field(default_factory=dict)
-    """The SSH destination of each node that is not reached at its address."""
-    user: str = ""
-    wheelhouse: Path | None = None
-    install_packages: bool = False
-    timeout_s: float = TIMEOUT_S
-    mode: Mode = "deploy"
-    only: frozenset[str] = frozenset()
-    file_name: str = CONFIG_NAME
-    """The name of the configuration file on this machine."""
-    version: ServerVersion = field(default_factory=ServerVersion)
-    resets_password: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """A healthy cluster at the end of a deployment."""
-
-    status: ClusterAnswer
-    config: Config
-    """The configuration that the hosts have."""
-    users: Sequence[str]
-    refused: Mapping[str, str]
-    """For each user who could not log in with the password in this directory, the reason."""
 
 
 class Deployment:
@@ -97,7 +67,7 @@ class Deployment:
             text=text,
             secret_digest=remote_files.secret_digest(path=str(config.secret_path)),
             installation=self._release.installation,
-            needs=server_of(config).needs_for(config, options.version),
+            needs=server_of(config).needs(config),
             server_units=adapter_for(config).server_units,
             mode=options.mode,
             only=options.only,
@@ -119,10 +89,8 @@ class Deployment:
 
     async def check(self, outcome: str = "Nothing was changed") -> dict[str, list[str]]:
         """Return the steps that each host is missing, or raise `Obstructed`. Changes nothing."""
-        await self.aclose()
-        self._facts, self._without_python = {}, []
         self._show(f"Checking {', '.join(self._hosts.logins)}.")
-        failures = await on_each(self._hosts.logins, self._survey)
+        failures = await self._survey_all()
         # While nodes are added or replaced, other hosts may be down.
         obstacles = [
             plan.host_is_down(self._goal, each, self._facts)
@@ -131,10 +99,8 @@ class Deployment:
             for each in failures
             if self._goal.wanted_on(each.host)
         ]
-        self._facts = {
-            host: self._facts[host] for host in self._hosts.logins if host in self._facts
-        }
-        self._goal = replace(self._goal, files=self._local_files())
+        files = local_files(self._goal, self._config.directory, self._options.file_name)
+        self._goal = replace(self._goal, files=files)
         self._plans, found = plan.plan_hosts(self._goal, self._facts)
         if self._goal.mode == "deploy":
             found += await check_network(self._goal, self._hosts, self._facts)
@@ -158,7 +124,7 @@ class Deployment:
         equipped = [host for host, each in self._plans.items() if not each.bundles]
         await on_all(equipped, lambda host: self._renewal.read(host, self._directory(host)))
         if self._renewal.is_outdated:
-            self.notes.append(f"{OUTDATED}. Run `primacy config fetch`.")
+            self.notes.append(OUTDATED_NOTE)
         self._renewal.check()
         for file in self._goal.named_files:
             if hosts := [host for host, each in self._plans.items() if file in each.files.kept]:
@@ -181,14 +147,23 @@ class Deployment:
     def _config_on(self, host: str) -> Config:
         return parsed(self._text_on(host), self._config.directory)[0] or self._config
 
-    def _local_files(self) -> dict[str, FileState]:
-        own = self._options.file_name
-        names = [own, *(each.name for each in self._goal.named_files if each.is_portable)]
-        states = remote_files.file_states(directory=str(self._config.directory), names=names)
-        return msgspec.convert(
-            {CONFIG_NAME if name == own else name: each for name, each in states.items()},
-            dict[str, FileState],
-        )
+    async def _survey_all(self) -> list[Obstacle]:
+        """Collect the hosts' facts, in the order of the nodes."""
+
+        async def look_for_server(host: str) -> None:
+            facts = self._facts.pop(host)
+            self._facts[host] = await with_server(self._goal.needs, facts, self._hosts[host])
+
+        await self.aclose()
+        self._facts, self._without_python = {}, []
+        logins, given = self._hosts.logins, self._options.version
+        failures = await on_each(logins, self._survey)
+        version = given if given.series else version_of_data(self._facts)
+        needs = server_of(self._config).needs_for(self._config, version)
+        self._goal = replace(self._goal, needs=needs)
+        failures += await on_each(list(self._facts), look_for_server)
+        self._facts = {host: self._facts[host] for host in logins if host in self._facts}
+        return failures
 
     async def _survey(self, host: str) -> None:
         goal = self._goal
@@ -234,9 +209,8 @@ class Deployment:
         if not plan.has_run(self._facts) or any(each.sections for each in self._plans.values()):
             await self._try_archive("archiving", "The nodes are running")
         await on_all(self._plans, partial(self._leave_spare_files, refused=refused))
-        return Outcome(
-            status, self._config_on(self._config.node(primary).host), list(self._users), refused
-        )
+        config = self._config_on(self._config.node(primary).host)
+        return Outcome(status, config, list(self._users), refused, self._renewal.is_outdated)
 
     async def _try_archive(self, stage: tasks.Stage, outcome: str) -> None:
         obstacles = []
@@ -260,11 +234,15 @@ class Deployment:
             raise Obstructed(obstacles, outcome)
 
     async def _leave_spare_files(self, host: str, refused: Collection[str] = ()) -> None:
-        """Give a host what `primacy config fetch` needs besides the node's own files."""
+        """Give a host what `primacy config fetch` needs besides the node's own files.
+
+        A change of nodes tries no login, so its password, which may be outdated, replaces none.
+        """
         files = {LOGINS_NAME: encode_logins(self._hosts.logins)}
+        kept = self._facts[host].spare_files if self._goal.only else ()
         for user, password in self._users.items():
-            if user not in refused:
-                files[f"{user}.password"] = f"{password}\n".encode()
+            if user not in refused and (name := f"{user}.password") not in kept:
+                files[name] = f"{password}\n".encode()
         directory = str(self._directory(host) / SPARE)
         await self._hosts[host].upload(remote_files.replace, files, directory=directory, public=[])
 
@@ -303,6 +281,7 @@ class Deployment:
             await self._install(host)
             await self._put(host, "its keys", files[host])
             await self._copy_files(host)
+            await self._restore_config(host)
             obstacles.extend(await self._preflight(host))
 
         async def configure(host: str) -> None:
@@ -355,7 +334,8 @@ class Deployment:
                 raise
             hint = (
                 "pip also reports a conflict if it reaches no index with these versions. Give the"
-                " host one, or add --wheelhouse DIR."
+                " host one, or add --wheelhouse DIR. If they have no wheels for the host's Python,"
+                " upgrade primacy and its dependencies on this machine."
             )
             if self._wheels:
                 hint = "Add the wheels for this host's Python and processor to the wheelhouse."
@@ -372,6 +352,12 @@ class Deployment:
             if not self._plans[host].bundles:
                 self._hosts[host].show(f"copying {', '.join(names)}")
             await send_files(self._config, names, self._hosts[host], self._directory(host))
+
+    async def _restore_config(self, host: str) -> None:
+        if self._plans[host].restores_config:
+            self._hosts[host].show("restoring its configuration")
+            path = self._facts[host].config_path
+            await self._hosts[host].call(remote_files.restore, path=path, text=self._goal.text)
 
     async def _apply_sections(self) -> None:
         """Write the file on each host. The last one tells the running nodes to load it."""
@@ -485,28 +471,6 @@ class Deployment:
             if reason := await task(tasks.log_in, node=primary):
                 refused[user] = reason
         return refused
-
-
-def application_users(config: Config, deployed: Collection[str] = ()) -> dict[str, str]:
-    """Return the user that `primacy init --user` has left in the directory, with its password.
-
-    `deployed` names the password files that count even after the user's script has been deleted.
-    """
-    users = {}
-    for path in sorted(config.directory.glob("*.password")):
-        if path.name in deployed:
-            users[path.stem] = read_first_line(path)
-        definition = config.users_path or path.with_suffix(".sql")
-        if not (USER_NAME.fullmatch(path.stem) and definition.is_file()):
-            continue
-        name, password, text = path.stem, read_first_line(path), definition.read_text()
-        if config.users_path is not None:
-            is_defined = re.search(rf"^{re.escape(name)}\s", text, re.MULTILINE) is not None
-        else:
-            is_defined = text == config.engine.user_script(name, password)
-        if is_defined:
-            users[name] = password
-    return users
 
 
 def _files_in(directory: Path, pattern: str) -> dict[str, Path]:

@@ -1,19 +1,19 @@
-"""Examines the hosts and the network between them, without changing anything."""
+"""Examines the hosts, without changing anything."""
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+import statistics
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 
 from primacy.clock import SystemClock
 from primacy.config.loader import CONFIG_NAME, HOST_DIRECTORY
-from primacy.deploy import plan, remote, remote_files, ssh
+from primacy.daemon.config_sync import parsed
+from primacy.deploy import remote, remote_files, ssh
 from primacy.deploy.directory import SPARE
-from primacy.deploy.facts import Facts
-from primacy.deploy.hosts import Hosts, on_each
-from primacy.deploy.plan import Goal, Obstacle
-from primacy.model import Address
+from primacy.deploy.facts import Facts, FileState, ServerProgram
+from primacy.deploy.plan import Goal
+from primacy.deploy.servers import Needs, ServerVersion
 
 
 async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) -> Facts:
@@ -32,14 +32,6 @@ async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) ->
             for node in goal.nodes_on(host)
         },
     )
-    users = [goal.needs.user] if goal.needs.user else []
-    missing = await session.call(remote.missing, programs=goal.needs.programs, users=users)
-    fields["server"] = await session.call(
-        remote.server,
-        patterns=next(iter(goal.needs.programs.values()), []),
-        beside=goal.needs.beside_server,
-        user=goal.needs.user,
-    )
     path = Path(fields["config_path"])
     names = [path.name, *(each.name for each in goal.named_files)]
     fields["files"] = await session.call(
@@ -52,42 +44,47 @@ async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) ->
     there_s = await session.call(remote.clock)
     error_s = (clock.wall_s() - sent_s) / 2
     fields |= {"clock_offset_s": there_s - sent_s - error_s, "clock_error_s": error_s}
-    return msgspec.convert(fields | {"missing": missing}, Facts)
+    return with_lost_config(goal, msgspec.convert(fields, Facts))
 
 
-async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) -> list[Obstacle]:
-    """Listen on the ports of the nodes that do not run yet, and connect to them."""
-    idle = {host: plan.idle_nodes(goal, host, own) for host, own in facts.items()}
-    running = [
-        goal.config.node(node).peer
-        for host in idle
-        for node in goal.nodes_on(host)
-        if node not in idle[host]
-    ]
-    targets: list[Address] = []
-    obstacles: list[Obstacle] = []
+def with_lost_config(goal: Goal, facts: Facts) -> Facts:
+    """Let this machine's file stand in for one that a host of this cluster has lost or spoiled."""
+    if goal.mode != "deploy" or goal.only or facts.secret_digest != goal.secret_digest:
+        return facts
+    has_state = any(disk.has_state for disk in facts.disks.values())
+    _, problems = parsed(facts.config_text, HOST_DIRECTORY)
+    if not (has_state and problems):
+        return facts
+    return msgspec.structs.replace(facts, config_text=goal.text, is_config_lost=True)
 
-    async def probe(
-        host: str, operation: Callable[..., object], addresses: Sequence[Address]
-    ) -> dict[Address, str]:
-        pairs = [(each.host, each.port) for each in addresses]
-        errors = await hosts[host].call(operation, addresses=pairs)
-        return dict(zip(addresses, errors, strict=True))
 
-    async def listen(host: str) -> None:
-        addresses = plan.listeners(goal, idle[host])
-        errors = await probe(host, remote.listen, list(addresses))
-        obstacles.extend(plan.port_obstacles(host, errors))
-        targets.extend(to for own, to in addresses.items() if to and not errors[own])
+async def with_server(needs: Needs, facts: Facts, session: ssh.Session) -> Facts:
+    """Add the facts about the database server, which depend on the version that is needed."""
+    users = [needs.user] if needs.user else []
+    missing = await session.call(remote.missing, programs=needs.programs, users=users)
+    server = await session.call(
+        remote.server,
+        patterns=next(iter(needs.programs.values()), []),
+        beside=needs.beside_server,
+        user=needs.user,
+    )
+    return msgspec.structs.replace(
+        facts, missing=tuple(missing), server=server and msgspec.convert(server, ServerProgram)
+    )
 
-    async def connect(host: str) -> None:
-        others = [each for each in targets + running * bool(idle[host]) if each.host != host]
-        errors = await probe(host, remote.connect, others)
-        # A node that is just starting, or has an external store, refuses this connection.
-        errors |= {each: "" for each in running if "refused" in errors.get(each, "")}
-        obstacles.extend(plan.route_obstacles(host, errors))
 
-    for step in (listen, connect, partial(probe, operation=remote.listen, addresses=())):
-        if failures := await on_each(idle, step):
-            return obstacles + failures
-    return obstacles
+def local_files(goal: Goal, directory: Path, config_name: str) -> dict[str, FileState]:
+    """Describe this machine's files under the names that they have on a host."""
+    names = [config_name, *(each.name for each in goal.named_files if each.is_portable)]
+    states = remote_files.file_states(directory=str(directory), names=names)
+    return msgspec.convert(
+        {CONFIG_NAME if name == config_name else name: each for name, each in states.items()},
+        dict[str, FileState],
+    )
+
+
+def version_of_data(facts: Mapping[str, Facts]) -> ServerVersion:
+    """Return the major version that most nodes' data has. It is empty if no host tells."""
+    disks = [disk for own in facts.values() for disk in own.disks.values() if disk.series]
+    versions = [ServerVersion(disk.series, disk.bin_dir) for disk in disks]
+    return statistics.mode(versions or [ServerVersion()])

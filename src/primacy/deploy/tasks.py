@@ -65,6 +65,8 @@ EXCLUDED_FOR_S = 15.0
 LOGIN_FOR_S = 20.0
 ARCHIVE_WITHIN_S = 120.0
 SEE_STATUS = "See `primacy status`, and `journalctl -u 'primacy-*'` on the hosts."
+LEFT_TO_CLUSTER = "versions"
+"""The check whose problems a deployment does not wait for, since an update can wait for days."""
 WRONG_PASSWORD = re.compile(r"password")
 """Each server's refusal has this word."""
 
@@ -122,7 +124,7 @@ async def _wait(obstacle: Callable[[], Awaitable[str]], timeout_s: float, hint: 
 
 
 async def status(*, config: str, timeout_s: float, until_healthy: bool) -> object:
-    """Return the answer of `primacy status`, once there is one or once it has no problem."""
+    """Return the answer of `primacy status`, once there is one or once the nodes are well."""
     clock = SystemClock()
     began_s = clock.now_s()
     answers: list[ClusterAnswer] = []
@@ -135,7 +137,10 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
         for member in answer.store.members:
             if member.excluded_reason and clock.now_s() - began_s > EXCLUDED_FOR_S:
                 raise Rejected(f"{member.node} may not vote", hint=f"{member.excluded_reason}.")
-        return "; ".join(answer.problems)
+        problems = (each for each in answer.findings if each.is_problem)
+        return "; ".join(
+            f"{each.message} ({each.remedy})" for each in problems if each.name != LEFT_TO_CLUSTER
+        )
 
     await _wait(obstacle, timeout_s, SEE_STATUS)
     return as_json(answers[0])

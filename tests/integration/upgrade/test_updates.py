@@ -146,7 +146,7 @@ def test_missing_programs_and_another_major_version_are_named(programs):
         kept = programs.rename(programs.with_name("kept"))
         assert "were not found" in finding(cluster, "would not start again")["message"]
         programs.symlink_to(newer("postgresql"))
-        finding(cluster, "with which it could not start again")
+        finding(cluster, "and it could not start again")
         stopped, emptied = cluster.replicas
         refusal = run(cluster, "restart", "--node", stopped, "--databases", code=1)
         assert "would not start again" in str(refusal)

@@ -23,6 +23,7 @@ DUE = OLD | {"installed_version": "15.10", "replacement": Replacement("/bin", is
 FRESH = DUE | {"replacement": Replacement("/bin", is_settled=False)}
 CACHE = {"local_objects": (LocalObject(UNLOGGED_CONTENTS, "cache"),)}
 BACKUP = Job(id="7", kind="backup", title="Back up")
+COMPARISON = Job(id="9", kind="verify", title="Compare", params={"is_background": True})
 OWN = Job(id="8", kind="upgrade", title="Restart b", group=UPDATE_GROUP)
 BROKEN = {"start_problems": [Finding("processes", "critical", "b would not start again")]}
 
@@ -47,6 +48,7 @@ def problems(given):
         (cluster(OLD, DUE | OLD, OLD), B, None),
         (cluster(DUE, DUE, DUE, jobs=[changed(BACKUP, state="failed")]), B, None),
         (cluster(DUE, NEW, NEW), A, B),
+        (cluster(DUE, NEW, NEW, jobs=[COMPARISON]), A, B),
         (cluster(DUE, OLD, NEW), A, C),
         (cluster(DUE, NEW, NEW, {"nodes": {"c": {"priority": 500}}}), A, C),
     ],
@@ -62,6 +64,7 @@ def test_replicas_go_first_and_an_updated_one_takes_over(given, node, successor)
     [
         (cluster(DUE, DUE, DUE, pause=Pause()), "the cluster is paused"),
         (cluster(DUE, DUE, DUE, jobs=[BACKUP]), "job 7 (Back up) is running"),
+        (cluster(DUE, DUE, DUE, jobs=[changed(COMPARISON, params={})]), "(Compare) is running"),
         (cluster(DUE, NEW, DUE, jobs=[changed(OWN, state="failed")]), "(Restart b) has failed"),
         (cluster(DUE, DUE, NEW | {"is_receiving": False}), "c is not healthy"),
         (cluster(DUE, DUE, NEW | {"acknowledges": False}), "c does not acknowledge yet"),

@@ -10,8 +10,8 @@ import pytest
 from primacy.cli.main import exit_code_of
 from primacy.config import load
 from primacy.deploy import remote_commands, remote_files, ssh
+from primacy.deploy.directory import application_users
 from primacy.deploy.release import running_release, wheels_in
-from primacy.deploy.run import application_users
 from primacy.errors import Rejected, Unavailable
 
 

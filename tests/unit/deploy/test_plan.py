@@ -9,8 +9,11 @@ import pytest
 
 from primacy.config import parse
 from primacy.deploy.facts import Disk, Facts, Installation, ServerProgram, Service
-from primacy.deploy.plan import Goal, Obstacle, host_is_down, listeners, plan_hosts
+from primacy.deploy.plan import Goal, Obstacle, host_is_down, plan_hosts
+from primacy.deploy.ports import listeners
+from primacy.deploy.remote_files import data_version
 from primacy.deploy.servers import ServerVersion, server_of
+from primacy.deploy.survey import version_of_data, with_lost_config
 
 TEXT = """
 [cluster]
@@ -252,6 +255,42 @@ def test_new_host_needs_the_major_version_of_the_cluster(engine, series, printed
     assert remedy in obstacle.remedy
     same = replace(needs, series=needs.series_of(printed), version_problem=lambda _: "")
     assert plan_hosts(replace(wanted, needs=same), facts)[1] == []
+
+
+@pytest.mark.parametrize(
+    ("files", "version"),
+    [
+        ({"data/pgdata/PG_VERSION": "15\n"}, ServerVersion("15")),
+        (
+            {"data/pgdata/PG_VERSION": "16\n", "programs.json": '{"directories": {"16": "/pg"}}'},
+            ServerVersion("16", "/pg"),
+        ),
+        ({"programs.json": '{"last_start": {"series": "10.11"}}'}, ServerVersion("10.11")),
+        ({"programs.json": '{"last_start": null}'}, ServerVersion()),
+        ({"data/pgdata/PG_VERSION": "15 nginx"}, ServerVersion()),
+    ],
+)
+def test_reinstalled_host_gets_the_version_of_the_other_hosts_data(files, version, tmp_path):
+    (tmp_path / "data/pgdata").mkdir(parents=True)
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    facts = {"db1": empty("a"), "db2": empty("b", {"has_state": True, **data_version(tmp_path)})}
+    assert version_of_data(facts) == version
+
+
+@pytest.mark.parametrize("text", ["", TEXT + "[oops", TEXT + "[oops]"])
+def test_lost_configuration_is_restored_only_on_a_host_of_this_cluster(text):
+    def decided(others=running, **changes):
+        facts = msgspec.structs.replace(running("a"), config_text=text, **changes)
+        return decide(with_lost_config(goal(), facts), others)
+
+    def changed(node):
+        return msgspec.structs.replace(running(node), config_text=TEXT + "d.host = 'db4'")
+
+    assert decided() == (["restore primacy.toml"], [])
+    assert decided(changed)[1] == ["db1: it would get another configuration file than db2, db3"]
+    for digest in ("", "theirs"):
+        assert "restore primacy.toml" not in decided(secret_digest=digest)[0]
 
 
 def test_new_cluster_needs_one_major_version():

@@ -1,7 +1,9 @@
 """`primacy certs`: create, show, issue and rotate the cluster's certificates."""
 
+import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -27,10 +29,12 @@ from primacy.runtime.files import lock_directory
 from primacy.security import bundles
 from primacy.security.authority import CA_DAYS, is_generated, read_certificates
 from primacy.security.inspection import admin_expiry_s
-from primacy.security.records import Records
+from primacy.security.records import REQUESTS_PREFIX, Records
 from primacy.security.rotation import Rotation
 from primacy.security.successors import successors_in
 from primacy.textfile import read_text
+
+POLL_S = 1.0
 
 app = typer.Typer(help="Show, issue and rotate TLS certificates.")
 
@@ -145,12 +149,16 @@ def rotate(
     else:
         bundles.authority_of(found)
     rotated: Sequence[str] = nodes
-    if is_deployed(found) and (is_key_lost or run_to_end(_is_locked_out(found, nodes))):
-        rotated = run_to_end(restore_access(found, complain, new_ca=ca))
+    needs_ssh = is_deployed(found) and (is_key_lost or run_to_end(_is_locked_out(found, nodes)))
+    if needs_ssh and ca:
+        rotated = run_to_end(restore_access(found, complain, new_ca=True))
     elif is_key_lost:
         _run(found, nodes, timeout_s, Rotation.add_authority)
         rotated = []
     else:
+        if needs_ssh:
+            run_to_end(restore_access(found, complain, new_ca=False))
+            run_to_end(_await_access(found, nodes, timeout_s))
         _run(found, nodes, timeout_s, lambda rotation: rotation.rotate(nodes, days=days, new_ca=ca))
     if as_json:
         echo_json({"rotated": list(rotated), "is_new_ca": ca})
@@ -164,16 +172,13 @@ def _print_rotated(
     if is_complete:
         echo(f"Rotated the certificates of {', '.join(nodes)}.")
     else:
-        new_ca = " The nodes trust the new CA beside the old one." * is_new_ca
-        echo(f"The administrator has a valid certificate.{new_ca}")
+        echo("The administrator has a valid certificate, and the nodes trust the new CA too.")
         if nodes:
             echo(f"Renewed the certificates of {', '.join(nodes)} over SSH, with the same keys.")
     if is_new_ca:
         first = "" if is_complete else "`primacy certs rotate`, and "
         echo(f"Give clients the new {config.tls.ca_file} and issue their certificates again.")
         echo(f"Then run {first}`primacy certs retire` to stop trusting the old CA.")
-    elif not is_complete:
-        echo("To give the nodes new keys, run this command again.")
 
 
 def _check_replaceable(config: Config) -> None:
@@ -196,6 +201,19 @@ async def _is_locked_out(config: Config, nodes: Sequence[NodeId]) -> bool:
     async with singles_of(config) as singles:
         _, untrusted = await poll_members(singles)
     return not untrusted.keys().isdisjoint(nodes)
+
+
+async def _await_access(config: Config, nodes: Sequence[NodeId], timeout_s: float) -> None:
+    """Wait while the nodes load their renewed files and elect the store's leader."""
+    complain("waiting for the nodes to accept each other")
+    with suppress(TimeoutError):  # The rotation then names what is wrong.
+        async with asyncio.timeout(timeout_s), store_of(config) as store:
+            while True:
+                with suppress(Unavailable):
+                    await store.range(REQUESTS_PREFIX)
+                    if not await _is_locked_out(config, nodes):
+                        return
+                await SystemClock().sleep(POLL_S)
 
 
 @app.command()

@@ -24,7 +24,8 @@ from primacy.config import Config, path_of
 from primacy.config.notify import read_url
 from primacy.deploy.hosts import Obstructed
 from primacy.deploy.plan import Mode
-from primacy.deploy.run import TIMEOUT_S, Deployment, Options, Outcome
+from primacy.deploy.request import TIMEOUT_S, Options, Outcome
+from primacy.deploy.run import Deployment
 from primacy.deploy.servers import server_of
 from primacy.deploy.tasks import WRONG_PASSWORD
 from primacy.errors import NotFound, Rejected
@@ -118,6 +119,8 @@ def _print_result(
         echo_json(result)
     elif outcome is not None:
         _print_summary(outcome.config, result)
+        for warning in outcome.warnings:
+            echo(printable(f"Warning:    {warning}"))
     elif mode == "uninstall" and not is_check:
         echo(UNINSTALLED if any(steps.values()) else NOT_INSTALLED)
     else:
@@ -177,6 +180,7 @@ def _summary(outcome: Outcome) -> dict[str, Json]:
         "url_with_timeouts": server_of(config).url(config, user),
         "password_file": str(config.directory / f"{user}.password") if user else None,
         "login_error": outcome.refused.get(user),
+        "warnings": list(outcome.warnings),
         "has_backups": bool(config.backup.url),
         "has_notifications": bool(config.notify.channels),
         "dashboard_url": f"{api_url(config)}/dashboard/" if config.api.enabled else None,
@@ -184,7 +188,8 @@ def _summary(outcome: Outcome) -> dict[str, Json]:
 
 
 def _print_summary(config: Config, result: Mapping[str, Json]) -> None:
-    echo(f"The cluster {config.cluster.name} is healthy, and {result['primary']} is its primary.")
+    state = "running" if result["warnings"] else "healthy"
+    echo(f"The cluster {config.cluster.name} is {state}, and {result['primary']} is its primary.")
     echo(f"URL:        {result['url_with_timeouts']}")
     if advice := server_of(config).url_advice:
         echo(f'            {advice}; see "Connecting applications" in the manual.')
@@ -198,9 +203,9 @@ def _print_summary(config: Config, result: Mapping[str, Json]) -> None:
     if result["dashboard_url"]:
         token = f" (token in {config.api.token_file})" if config.api.token_file else ""
         echo(f"Dashboard:  {result['dashboard_url']}{token}")
-    if config.data_nodes and not config.backup.url:
-        echo(f"Backups:    {NO_BACKUPS}")
+    if config.data_nodes:
+        echo(printable(f"Backups:    {config.backup.url or NO_BACKUPS}"))
     if not config.notify.channels:
         echo(f"Alerts:     {NO_NOTIFICATIONS}")
-    if (config.directory / CA_KEY_FILE).exists():
+    if (config.directory / CA_KEY_FILE).exists() and not result["warnings"]:
         echo(f"Keep a copy of {config.directory}, since no host has the CA's key.")

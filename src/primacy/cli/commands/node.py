@@ -28,7 +28,7 @@ from primacy.daemon.membership.nodes import assign_ports, describe_nodes
 from primacy.daemon.membership.request import change_nodes, text_during
 from primacy.daemon.membership.steps import WAIT_FOR
 from primacy.deploy import logins
-from primacy.deploy.run import Options
+from primacy.deploy.request import Options
 from primacy.deploy.servers import running_version
 from primacy.errors import Rejected
 from primacy.local.setup import existing, is_local

@@ -29,7 +29,7 @@ WRONG_CLOCK_S = 60.0
 """Far more than the age of a live node's status. `primacy doctor` measures smaller errors."""
 CUT_OFF_REMEDY = (
     "Check this machine's connection to the hosts, or run `primacy status` on one of them. If the"
-    " nodes are down, start them."
+    " nodes are down, start them. On deployed hosts, `primacy deploy` also repairs them."
 )
 
 

@@ -161,7 +161,10 @@ def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:
     if is_new:
         other = "It has never reported; if it is being added or replaced, see `primacy jobs`."
     else:
-        other = "If it is gone for good, see `primacy node replace`."
+        other = (
+            "If it is gone for good, see `primacy node replace`. On a deployed host,"
+            " `primacy deploy` repairs a node that does not start."
+        )
     return NodeProblem("its agent does not answer", f"{start} {other}")
 
 

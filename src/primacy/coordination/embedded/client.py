@@ -74,9 +74,9 @@ WRITES_MAX = 32
 
 RETRY_MIN_S = 0.01
 RETRY_MAX_S = 0.1
+"""Bounds of the retry delay, which doubles each time and has up to 50% jitter."""
 
 CUT_OFF = "This machine may be cut off from the nodes. Otherwise, start a majority of them."
-"""Bounds of the retry delay, which doubles each time and has up to 50% jitter."""
 
 
 class _Session:

@@ -112,6 +112,9 @@ class Monitor:
                 return
             if shown and shown.start_problems != self.start_watch.problems:
                 return
+            tls = self._parts.config.network(self._parts.node).tls
+            if shown and shown.certificates != await asyncio.to_thread(expiry_times, tls):
+                return
             if shown and shown.restarts != self._restarts.findings(self._parts.clock.now_s()):
                 return
         await self._parts.clock.sleep(pause_s)

@@ -26,6 +26,8 @@ def problems(path: Path, node: str) -> list[str]:
     for name in MODULES:
         importlib.import_module(name)
     try:
+        if not path.exists():
+            return [f"{path} is missing"]
         config = load(path)
         if node not in config.members:
             return [f"{path} does not name this node"]

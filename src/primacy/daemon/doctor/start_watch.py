@@ -30,7 +30,10 @@ PROBLEMS_MAX = 3
 PROBLEM_CHARS_MAX = 400
 
 _SHORTAGES = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
-_REPAIR = "Correct that on its host. Until then, do not restart the node or reboot the host."
+_REPAIR = (
+    "Run `primacy deploy`, which restores a spoiled configuration or certificate, or correct that"
+    " on the host. Until then, do not restart the node or reboot the host."
+)
 _REINSTALL = (
     "Run `primacy deploy`, which rebuilds it. After an installation by hand, install primacy again"
     " on that host. Until then, do not reboot the host."

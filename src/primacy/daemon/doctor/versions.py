@@ -70,12 +70,13 @@ def _of_replaced(evidence: Evidence, status: NodeStatus) -> Finding:
     running, installed = status.version, status.installed_version
     successor = "another build of it" if installed == running else f"version {installed}"
     message = (
-        f"{status.node} runs version {running}, but its programs have been replaced by {successor}"
+        f"{status.node} runs version {running}, but its programs have been replaced by {successor},"
+        " so functions that load a library may fail"
     )
     bin_dir = shlex.quote(status.replacement.bin_dir) if status.replacement else "PATH"
     upgrade = f"Once every host has that version, run `primacy upgrade --bin-dir {bin_dir}`."
     if series_of(installed) != series_of(running):
-        message += ", with which it could not start again"
+        message += ", and it could not start again"
         remedy = f"Install version {series_name(running)} on its host again."
         is_newer = series_of(installed) > series_of(running)
         if is_newer and evidence.config.engine.capabilities.replicates_across_versions:

@@ -20,6 +20,7 @@ from primacy.daemon.membership.change import JOB_GROUP
 from primacy.model import NodeId
 from primacy.replication.records import NodeStatus
 from primacy.replication.upgrade import numbers_of, series_of
+from primacy.verification.records import JOB_KIND as COMPARISON
 
 UPDATE_GROUP = "update"
 """It is not the group of node changes, so that a failed update never holds up a repair."""
@@ -106,6 +107,8 @@ def _policy(evidence: Evidence) -> Policy:
 
 def _waits_for_others(evidence: Evidence) -> Iterator[Wait]:
     for job in sorted(evidence.jobs, key=lambda job: job.group != UPDATE_GROUP):
+        if job.kind == COMPARISON and job.params.get("is_background"):
+            continue  # It may take hours, and outlasts restarts and switchovers.
         name = f"job {job.id} ({job.title})"
         if job.state == "running":
             remedy = "Wait for it to end, or see `primacy jobs`."

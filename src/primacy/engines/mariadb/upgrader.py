@@ -35,7 +35,7 @@ from primacy.engines.seed import Report
 from primacy.engines.trust import check_trusted
 from primacy.engines.upgrading import Assessment
 from primacy.errors import Rejected, Unavailable
-from primacy.replication.upgrade import Series, series_of
+from primacy.replication.upgrade import Series, numbers_of, series_of
 from primacy.runtime.threads import to_its_end
 
 CHECK_TABLE_S = 3600.0
@@ -93,11 +93,16 @@ class BinlogUpgrader:
         consent = state_dir / f"accept-{series}"
         if is_replaced and not recorded.is_step_due:
             if not consent.exists():
+                remedy = f"Install version {last.series} again."
+                if numbers_of(series) > numbers_of(last.series):
+                    remedy += (
+                        " To upgrade this node instead, which cannot be undone, run"
+                        f" `touch {shlex.quote(str(consent))}` on its host."
+                    )
                 raise self.installed.refuse(
                     f"its data is of version {last.series}, but its programs have been replaced"
                     f" by version {self.installed.version}",
-                    f"Install version {last.series} again. To upgrade this node instead, which"
-                    f" cannot be undone, run `touch {shlex.quote(str(consent))}` on its host.",
+                    remedy,
                 )
             recorded = replace(recorded, is_step_due=True)
         await to_its_end(write_installations, state_dir, replace(recorded, last_start=start))

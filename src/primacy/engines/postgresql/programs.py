@@ -16,10 +16,6 @@ from primacy.model import NodeId
 
 PROGRAMS = ("postgres", "initdb", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump")
 RPM_PACKAGES = ("postgresql-server", "postgresql-contrib")
-INSTALL = (
-    "On Debian: apt-get install --no-install-recommends postgresql."
-    f" On RHEL: dnf install {' '.join(RPM_PACKAGES)}"
-)
 VERSION_MIN = 15
 
 
@@ -29,6 +25,7 @@ def find_bin_dir(configured: str = "", *, pgdata: Path | None = None, version: i
     Unless one is configured, prefer the packaged version that matches `pgdata` or `version`, then
     the one on PATH, then the newest packaged version.
     """
+    version = version if pgdata is None else data_version(pgdata)
     places = [Path(configured)]
     if not configured:
         packaged = {
@@ -39,7 +36,7 @@ def find_bin_dir(configured: str = "", *, pgdata: Path | None = None, version: i
         places = [packaged[version] for version in sorted(packaged, reverse=True)]
         if on_path := shutil.which("postgres"):
             places.insert(0, Path(on_path).resolve().parent)
-        if matching := packaged.get(version if pgdata is None else data_version(pgdata)):
+        if matching := packaged.get(version):
             places.insert(0, matching)
     for place in places:
         if all((place / name).exists() for name in PROGRAMS):
@@ -49,11 +46,21 @@ def find_bin_dir(configured: str = "", *, pgdata: Path | None = None, version: i
             missing = [name for name in PROGRAMS if not (place / name).exists()]
             raise Rejected(
                 f"{place} has PostgreSQL's server, but not {', '.join(missing)}",
-                hint=f"Install the rest of its programs. {INSTALL}",
+                hint=f"Install the rest of its programs. {_install_hint(version)}",
             )
     raise Rejected(
         f"PostgreSQL's server programs were not found{f' in {configured}' if configured else ''}",
-        hint=f"Install them or set postgresql.bin_dir. {INSTALL}",
+        hint=f"Install them or set postgresql.bin_dir. {_install_hint(version)}",
+    )
+
+
+def _install_hint(version: int) -> str:
+    """Name the packages of a major version, or with 0 those of the distribution's own."""
+    debian = f"postgresql-{version}" if version else "postgresql"
+    rpms = (name.replace("-", f"{version or ''}-") for name in RPM_PACKAGES)
+    return (
+        f"On Debian: apt-get install --no-install-recommends {debian}."
+        f" On RHEL: dnf install {' '.join(rpms)}"
     )
 
 

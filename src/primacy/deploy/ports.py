@@ -1,0 +1,106 @@
+"""Tries the ports of the nodes that a deployment will start, and the routes between the hosts."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+
+from primacy.config import Config
+from primacy.deploy import remote
+from primacy.deploy.facts import Facts
+from primacy.deploy.hosts import Hosts, on_each
+from primacy.deploy.plan import Goal, Obstacle
+from primacy.model import Address
+
+
+async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) -> list[Obstacle]:
+    """Listen on the ports of the nodes that do not run yet, and connect to them."""
+    idle = {host: _idle_nodes(goal, host, own) for host, own in facts.items()}
+    running = [
+        goal.config.node(node).peer
+        for host in idle
+        for node in goal.nodes_on(host)
+        if node not in idle[host]
+    ]
+    targets: list[Address] = []
+    obstacles: list[Obstacle] = []
+
+    async def probe(
+        host: str, operation: Callable[..., object], addresses: Sequence[Address]
+    ) -> dict[Address, str]:
+        pairs = [(each.host, each.port) for each in addresses]
+        errors = await hosts[host].call(operation, addresses=pairs)
+        return dict(zip(addresses, errors, strict=True))
+
+    async def listen(host: str) -> None:
+        addresses = listeners(goal, idle[host])
+        errors = await probe(host, remote.listen, list(addresses))
+        obstacles.extend(_port_obstacles(host, errors))
+        targets.extend(to for own, to in addresses.items() if to and not errors[own])
+
+    async def connect(host: str) -> None:
+        others = [each for each in targets + running * bool(idle[host]) if each.host != host]
+        errors = await probe(host, remote.connect, others)
+        # A node that is just starting, or has an external store, refuses this connection.
+        errors |= {each: "" for each in running if "refused" in errors.get(each, "")}
+        obstacles.extend(_route_obstacles(host, errors))
+
+    for step in (listen, connect, partial(probe, operation=remote.listen, addresses=())):
+        if failures := await on_each(idle, step):
+            return obstacles + failures
+    return obstacles
+
+
+def _idle_nodes(goal: Goal, host: str, facts: Facts) -> list[str]:
+    """Return the nodes to be started whose ports should be free."""
+    services = {node: facts.services.get(goal.service_name(node)) for node in goal.wanted_on(host)}
+    return [node for node, service in services.items() if service is None or service.is_stopped]
+
+
+def listeners(goal: Goal, nodes: Sequence[str]) -> dict[Address, Address | None]:
+    """Map where these nodes will listen to where the others must reach them, if they must."""
+    config = goal.config
+    addresses: dict[Address, Address | None] = {}
+    for name in nodes:
+        node = config.node(name)
+        ports = config.ports(name)
+        if ports.pop("api_port") and config.api.enabled:
+            addresses[config.api_address(name)] = None
+        for port in _optional_ports(config, name):
+            addresses[Address(node.listen or node.host, port)] = None
+        for key, port in ports.items():
+            is_for_clients = key in ("rw_port", "ro_port")
+            own = Address(node.listen or node.host, port)
+            addresses[own] = None if is_for_clients else Address(node.host, port)
+    return addresses
+
+
+def _optional_ports(config: Config, name: str) -> set[int]:
+    """Return the ports of SQL over HTTP and the etcd API, unless the host's nodes share them."""
+    node = config.node(name)
+    own = {node.http_port} if config.serves_http else set()
+    own |= {node.etcd_port} if config.etcd.enabled else set()
+    others = [each for key, each in config.nodes.items() if key != name and each.host == node.host]
+    return own - {port for each in others for port in (each.http_port, each.etcd_port)}
+
+
+def _port_obstacles(host: str, errors: Mapping[Address, str]) -> Iterator[Obstacle]:
+    for (other, error), ports in _grouped(errors).items():
+        remedy = (
+            "Stop and disable what listens there, which `ss -ltnp` shows, or set other ports."
+            if "in use" in error
+            else "Check the SSH destination. Behind NAT, set the node's `listen` to 0.0.0.0."
+        )
+        yield Obstacle(host, f"it cannot listen on {other}, port {ports}: {error}", remedy)
+
+
+def _route_obstacles(host: str, errors: Mapping[Address, str]) -> Iterator[Obstacle]:
+    for (other, error), ports in _grouped(errors).items():
+        remedy = "Open these TCP ports between the hosts, and check the node's address."
+        yield Obstacle(host, f"it cannot reach {other}, port {ports}: {error}", remedy)
+
+
+def _grouped(errors: Mapping[Address, str]) -> dict[tuple[str, str], str]:
+    ports: dict[tuple[str, str], list[int]] = {}
+    for address, error in errors.items():
+        if error:
+            ports.setdefault((address.host, error), []).append(address.port)
+    return {key: ", ".join(map(str, sorted(each))) for key, each in ports.items()}
