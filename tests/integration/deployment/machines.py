@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -20,6 +21,7 @@ NODES = "--node a=10.0.0.1 --node b=10.0.0.2 --node c=10.0.0.3"
 INIT = f"primacy init --name shop --user app {NODES} --profile wan"
 """The profile's long lease avoids failovers while the hosts are busy installing."""
 PYTHON = "/opt/admin/venv/bin/python"
+STATUS_WITHIN_S = 600
 
 PIP_CONFIG = """
 [global]
@@ -74,7 +76,7 @@ def build_program(directory, extras):
 
 class Site:
     def __init__(self, network, program):
-        self.network, self.hosts = network, {}
+        self.network, self.hosts, self._crashed = network, {}, set()
         self.admin = self.client = admin = network.host("admin", 100)
         shutil.copytree(program, admin.disk / "opt/admin", symlinks=True)
         admin.boot("sleep", "infinity")
@@ -127,6 +129,49 @@ class Site:
 
     def status(self):
         return json.loads(self.admin.sh("primacy status --json 2>/dev/null || true"))
+
+    def wait_for_status(self, condition, what):
+        """Return the first true value of `condition(status)`."""
+
+        def look():
+            status = self.status()
+            self._dismiss_unacknowledged(status)
+            if not (value := condition(status)):
+                time.sleep(2)  # Each call is a process, which would otherwise occupy a processor.
+            return value
+
+        try:
+            return until(look, what, within_s=STATUS_WITHIN_S)
+        except BaseException as error:
+            error.add_note(self.admin.sh("primacy status || primacy jobs || true"))
+            raise
+
+    def crash(self, name):
+        self._crashed.add(name)
+        self.hosts[name].switch_off()
+
+    def reboot(self, name):
+        self.hosts[name].boot_systemd()
+        self.wait_for_sshd(self.hosts[name])
+
+    def _dismiss_unacknowledged(self, status):
+        """A primary that crashes during a commit saves it, which `status` reports as a problem."""
+        remedy = r"Reapply what you need, then run `(primacy diverged dismiss (\w)-\S+)`"
+        for command, node in re.findall(remedy, str(status["findings"])):
+            assert node in self._crashed
+            self.admin.sh(command)
+
+    def wait_until_healthy(self):
+        self.wait_for_status(lambda status: not status["problems"], "a healthy cluster")
+
+    def wait_for_problem(self, text):
+        """Return the remedy for the problem whose message contains `text`."""
+
+        def remedies(status):
+            problems = (each for each in status["findings"] if each["is_problem"])
+            return [each["remedy"] for each in problems if text in each["message"]]
+
+        return self.wait_for_status(remedies, text)[0]
 
     def programs(self):
         """Return the installations from which each host's processes run."""

@@ -5,15 +5,13 @@ The packages are only downloaded on this machine. A host installs them on its ow
 
 import shutil
 import subprocess
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.polling import until
 
 from primacy.replication.upgrade import numbers_of
 
-UPDATE_WITHIN_S = 600
+FORBID_SERVICES = r"printf '#!/bin/sh\nexit 101\n' | install /dev/stdin /usr/sbin/policy-rc.d"
 PACKAGES = {
     "postgresql": "postgresql-15 postgresql-client-15 libpq5",
     "mariadb": "mariadb-server mariadb-server-core mariadb-client mariadb-client-core"
@@ -58,8 +56,12 @@ def _install(site, engine, version, names, *, before=""):
 
 def install_older_packages(site, engine, names=()):
     """Call this before `primacy deploy`, because this machine may have the newest packages."""
-    forbid_services = r"printf '#!/bin/sh\nexit 101\n' | install /dev/stdin /usr/sbin/policy-rc.d"
-    return _install(site, engine, _offered(engine)[0], names, before=forbid_services)
+    return _install(site, engine, _offered(engine)[0], names, before=FORBID_SERVICES)
+
+
+def install_newest_packages(site, engine, names):
+    """Prepare empty hosts, which lack the distribution's units, to join an updated cluster."""
+    return _install(site, engine, _offered(engine)[1], names, before=FORBID_SERVICES)
 
 
 def update_packages(site, engine, names=()):
@@ -70,25 +72,11 @@ def update_packages(site, engine, names=()):
     return _install(site, engine, _offered(engine)[1], names, before="rm -f /usr/sbin/policy-rc.d")
 
 
-def _status(site):
-    time.sleep(2)  # Each call is a process, which would otherwise occupy a processor.
-    return site.status()
-
-
-def wait_for_problem(site, text):
-    until(lambda: text in str(_status(site)["problems"]), text, within_s=UPDATE_WITHIN_S)
-
-
 def wait_until_updated(site, version):
-    def is_updated():
-        status = _status(site)
+    def is_updated(status):
         return not status["problems"] and {each["version"] for each in status["nodes"]} == {version}
 
-    try:
-        until(is_updated, f"version {version}", within_s=UPDATE_WITHIN_S)
-    except BaseException as error:
-        error.add_note(site.admin.sh("primacy status || primacy jobs || true"))
-        raise
+    site.wait_for_status(is_updated, f"version {version}")
 
 
 def update_and_crash_primary(site):
@@ -96,13 +84,12 @@ def update_and_crash_primary(site):
 
     The pause keeps the first hosts from being restarted while the last is still being updated.
     """
-    primary = site.hosts[site.status()["primary"]]
+    primary = site.status()["primary"]
     site.admin.sh("primacy pause")
     version = update_packages(site, "postgresql")
-    wait_for_problem(site, f"its programs have been replaced by version {version}")
+    site.wait_for_problem(f"its programs have been replaced by version {version}")
     site.admin.sh("primacy resume")
-    primary.switch_off()
+    site.crash(primary)
     site.wait_for_writes()
-    primary.boot_systemd()
-    site.wait_for_sshd(primary)
+    site.reboot(primary)
     wait_until_updated(site, version)

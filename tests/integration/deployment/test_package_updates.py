@@ -9,7 +9,6 @@ from tests.integration.deployment.package_updates import (
     install_older_packages,
     update_and_crash_primary,
     update_packages,
-    wait_for_problem,
     wait_until_updated,
 )
 from tests.integration.deployment.test_deploy import query
@@ -38,7 +37,7 @@ def test_mariadb_is_updated_beginning_with_the_primarys_host(site):
     with site.writing(url):
         primary = site.status()["primary"]
         version = update_packages(site, "mariadb", [primary])
-        wait_for_problem(site, f"no replica that could take over runs version {version} yet")
+        site.wait_for_problem(f"no replica that could take over runs version {version} yet")
         assert site.status()["primary"] == primary
         update_packages(site, "mariadb")
         wait_until_updated(site, version)
@@ -61,11 +60,11 @@ def test_broken_node_is_reported_and_its_units_back_off(site):
     assert verdict == "0"
 
     host.sh("chmod 644 /etc/primacy/primacy.secret")
-    wait_for_problem(site, "others may read it")
+    site.wait_for_problem("others may read it")
     host.sh("chmod 600 /etc/primacy/primacy.secret")
     library = host.sh("ls /opt/primacy/releases/*/lib/*/site-packages/pydantic_core/*.so").strip()
     host.sh(f"mv {library} library")
-    wait_for_problem(site, "a would not start again: its Python environment")
+    site.wait_for_problem("a would not start again: its Python environment")
 
     host.sh(f"systemctl kill --kill-whom=main --signal=KILL {unit}")
     until(lambda: host.succeeds("pgrep -fx 'sleep 16'"), "a long delay", within_s=200)
@@ -73,4 +72,4 @@ def test_broken_node_is_reported_and_its_units_back_off(site):
     assert not host.succeeds("ls /tmp/primacy-bug-*")
     host.sh(f"mv library {library}; systemctl restart {unit}")
     assert host.sh(f"cat /run/{unit}.service.starts").split()[0] == "1"
-    until(lambda: site.admin.succeeds("primacy status"), "a healthy node")
+    site.wait_until_healthy()

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -78,32 +79,16 @@ class Years:
 
     def settle(self):
         """Wait until `status` has no problem, and old and new connections work."""
-        deadline_s = time.monotonic() + WITHIN_S
-        while problems := self.site.status()["problems"]:
-            assert time.monotonic() < deadline_s, problems
+        self.site.wait_until_healthy()
         self.site.wait_for_writes()
         assert "(1,)" in self.query("SELECT 1")
 
     def remedy(self, message):
         """Wait for a problem, and return the first command of its remedy."""
-
-        def remedies():
-            findings = self.site.status()["findings"]
-            return [f["remedy"] for f in findings if f["is_problem"] and message in f["message"]]
-
-        return re.search("`(primacy [^`]+)`", until(remedies, message, within_s=WITHIN_S)[0])[1]
+        return re.search("`(primacy [^`]+)`", self.site.wait_for_problem(message))[1]
 
     def replica(self):
         return max({"a", "b", "c"} - {self.site.status()["primary"]})
-
-    def add_hosts(self, names, first):
-        self.site.add_hosts(names, first)
-        if self.is_updated:
-            package_updates.update_packages(self.site, self.engine, names)
-
-    def reboot(self, name):
-        self.site.hosts[name].boot_systemd()
-        self.site.wait_for_sshd(self.site.hosts[name])
 
     def rotate(self, options="", age_days=1):
         program = shlex.quote(ROTATE.format(age_days=age_days))
@@ -121,7 +106,7 @@ def backups(years):
     assert "lacks s3.env" in years.site.refusal("primacy deploy")
     years.run("sed s/=/:/ /tmp/s3.env >s3.env")
     assert "cannot make backups" in years.site.refusal("primacy deploy")
-    assert "Backups:" not in years.run("cp /tmp/s3.env .; primacy deploy")
+    assert f"Backups:    {ARCHIVE}" in years.run("cp /tmp/s3.env .; primacy deploy")
     assert years.site.status()["epoch"] == epoch
 
 
@@ -148,33 +133,47 @@ def update_and_crash(years):
         years.is_updated = True
         return
     primary = years.site.status()["primary"]  # SQLite comes with primacy, not with the host.
-    years.site.hosts[primary].switch_off()
+    years.site.crash(primary)
     years.site.wait_for_writes()
-    years.reboot(primary)
+    years.site.reboot(primary)
 
 
-def add_wheels_for_python_313(index):
+def add_wheels_for_python_313(index, downloads):
+    """pip cannot write to the index itself, because it resolves the path's link in /proc."""
     lacking = [w for w in index.glob("*/*-cp311-cp311-*") if not any(w.parent.glob("*-cp313-*"))]
     if pins := ["==".join(wheel.name.split("-")[:2]) for wheel in lacking]:
-        download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "-d", index]
+        download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "-d", downloads]
         subprocess.run([*download, "--python-version=3.13", *pins], check=True)
-    for wheel in index.glob("*.whl"):
-        wheel.rename(index / wheel.name.split("-")[0].replace("_", "-").lower() / wheel.name)
+    for wheel in downloads.glob("*.whl"):
+        shutil.copy(wheel, index / wheel.name.split("-")[0].replace("_", "-").lower())
 
 
 def new_python(years):
     """Every host's distribution is upgraded, and one host reboots before anybody notices."""
-    add_wheels_for_python_313(years.admin.path("/opt/admin/index"))
+    add_wheels_for_python_313(years.admin.path("/opt/admin/index"), years.site.network.root / "new")
     newer = servers.program("python-3.13", "python3.13")
     rebooted = years.replica()
     for host in years.site.hosts.values():
         host.sh(f"ln -sf {newer} /usr/bin/python3; primacy --version")
         host.sh("rm -r /usr/bin/python3.11 /usr/lib/python3.11")
-    years.reboot(rebooted)
+    years.site.reboot(rebooted)
     years.run(years.remedy("would not start again"))
     for host in years.site.hosts.values():
         host.sh("primacy --version")
     assert years.run("primacy deploy --check").count(": nothing") == 3
+
+
+def spoiled_files(years):
+    host, path = years.site.hosts[years.replica()], "/etc/primacy/primacy.toml"
+    host.sh(f"echo '[oops' >>{path}")
+    years.run(years.remedy("would not start again"))
+    assert host.sh(f"cat {path}") == years.admin.sh("cat primacy.toml")
+    assert "[oops" in host.sh(f"cat {path}.invalid")
+    if years.engine == "postgresql":
+        host.sh("mv /usr/lib/postgresql/15/bin/postgres{,.gone}")
+        years.site.wait_for_problem("--no-install-recommends postgresql-15")
+        assert "postgresql-15" in years.site.refusal("primacy deploy --check")
+        host.sh("mv /usr/lib/postgresql/15/bin/postgres{.gone,}")
 
 
 def certificates(years):
@@ -186,7 +185,7 @@ def certificates(years):
     rebooted = years.replica()
     years.rotate("--days 60")
     remedy = years.remedy("the state of the cluster is unknown")
-    years.reboot(rebooted)
+    years.site.reboot(rebooted)
     years.run(remedy)
     until(lambda: years.days_left() > 800, "the nodes to report", within_s=WITHIN_S)
 
@@ -194,13 +193,15 @@ def certificates(years):
 def lost_directory(years):
     files = "cat primacy.{toml,secret,token} app.password tls/ca.crt"
     before = years.admin.sh(files)
+    years.run("echo outdated >app.password; touch -d yesterday app.password; primacy config fetch")
+    assert years.admin.sh(files) == before
     years.run(f"{LOSE_DIRECTORY}; primacy config fetch admin@10.0.0.1")
     assert years.admin.sh(files) == before
     assert not years.admin.succeeds("grep -r 'PRIVATE KEY' ./*")
     years.run(re.search("`(primacy [^`]+)`", years.site.refusal("primacy status"))[1])
     years.settle()  # The client still has only the lost CA.
     years.give_ca_to_client()
-    years.run("primacy certs rotate; primacy certs retire")
+    years.run("rm tls/admin.pem; primacy certs rotate; primacy certs retire")
     for host in years.site.hosts.values():
         assert host.sh("grep -rl 'PRIVATE KEY' /etc/primacy").count("\n") == 1
 
@@ -208,13 +209,17 @@ def lost_directory(years):
 def replaced_host(years):
     site = years.site
     site.hosts.pop("c").switch_off()
-    years.add_hosts("d", first=4)
+    site.add_hosts("d", first=4)
+    if years.is_updated:
+        package_updates.install_newest_packages(site, years.engine, "d")
     new = site.hosts["c"] = site.hosts.pop("d")
     command = f"{years.remedy('c: its agent does not answer')} c=10.0.0.4 --deploy"
     if years.engine == "postgresql":
         newer = os.path.dirname(servers.program("postgresql-18", "postgres"))  # noqa: PTH120 - a string.
         new.sh(f"cd /usr/lib/postgresql; mv 15 /opt; mkdir 18; ln -s {newer} 18/bin")
         assert "postgresql-15" in site.refusal(command)
+        as_if_reinstalled = "primacy deploy --ssh c=10.0.0.4"
+        assert "postgresql-15" in site.refusal(as_if_reinstalled)
         new.sh("mv /opt/15 /usr/lib/postgresql")
     assert "certs retire" in years.run(command)
     years.run("primacy certs rotate")
@@ -236,7 +241,7 @@ def rebuild(years):
     for host in site.hosts.values():
         host.switch_off()
     site.hosts.clear()
-    years.add_hosts("xyz", first=11)
+    site.add_hosts("xyz", first=11)
     years.run(f"{LOSE_DIRECTORY}; primacy restore '{ARCHIVE}' {secrets} --output /tmp/restored")
     init = INIT.replace("10.0.0.", "10.0.0.1")
     years.run(
@@ -260,6 +265,7 @@ EVENTS = (
     daily_commands,
     update_and_crash,
     new_python,
+    spoiled_files,
     certificates,
     lost_directory,
     replaced_host,

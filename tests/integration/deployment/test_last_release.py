@@ -1,0 +1,94 @@
+"""A cluster that release 0.4.0 has deployed is maintained during and after its upgrade."""
+
+import json
+import sys
+import zipfile
+
+import pytest
+from tests import releases, servers
+from tests.integration.deployment import package_updates
+from tests.integration.deployment.machines import INIT
+from tests.integration.deployment.test_deploy_again import interrupt, press_ctrl_c
+from tests.integration.manual import wheels
+from tests.polling import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+
+EARLIER = "PYTHONPATH=/opt/earlier"
+"""Makes the command that follows use the earlier release."""
+REPLACED = "its programs have been replaced"
+OPT_IN = """
+sed 's/^.cluster.$/&\\nminor_updates = "automatic"/' primacy.toml >new.toml
+primacy config apply new.toml
+"""
+
+
+def deploy_earlier_release(site, engine, tmp_path):
+    build = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
+    wheels.uv(*build, "-o", tmp_path, releases.unpack("0.4.0", tmp_path / "earlier"))
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        wheel.extractall(site.admin.path("/opt/earlier"))
+    return site.url(site.admin.sh(f"export {EARLIER}; {INIT} --engine {engine}; primacy deploy"))
+
+
+def successors(site):
+    script = "grep -c 'BEGIN PRIMACY SUCCESSOR' /etc/primacy/tls/node-*.pem || true"
+    return {int(host.sh(script)) for host in site.hosts.values()}
+
+
+def upgraded_nodes(site):
+    answer = json.loads(site.admin.sh("primacy node list --json 2>/dev/null || echo {}"))
+    return [each["name"] for each in answer.get("nodes", ()) if each["feature_level"] == 6]
+
+
+def maintain_mixed_cluster(site, upgraded):
+    """The commands of each release work with the nodes of both, and with their files."""
+    admin = site.admin
+    (earlier,) = site.hosts.keys() - {upgraded, site.status()["primary"]}
+    assert successors(site) == {6}
+    admin.sh(f"export {EARLIER}; primacy status; primacy certs show; primacy certs rotate")
+    assert successors(site) == {0}
+    admin.sh("primacy certs rotate --ca; primacy certs retire")
+    assert successors(site) == {6}
+
+    site.reboot(earlier)
+    for primary in (upgraded, earlier):
+        site.wait_until_healthy()
+        if site.status()["primary"] != primary:
+            admin.sh(f"primacy switchover --to {primary}")
+        site.wait_for_writes()
+    site.wait_until_healthy()
+    assert "findings" in admin.sh(f"{EARLIER} primacy doctor --json || [ $? = 1 ]")
+    site.hosts[earlier].sh("primacy status")
+    assert "feature level 6" in site.refusal(f"({OPT_IN})")
+
+
+@pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb"])
+def test_deployed_cluster_is_maintained_during_and_after_its_upgrade(site, engine, tmp_path):
+    admin, has_server = site.admin, engine != "sqlite"
+    site.add_hosts()
+    if has_server:
+        servers.directory(engine)
+        package_updates.install_older_packages(site, engine)
+    url = deploy_earlier_release(site, engine, tmp_path)
+    admin.sh("mkdir second; cd second; primacy config fetch 10.0.0.2; cmp {.,..}/primacy.toml")
+    with site.writing(url):
+        interrupt(site, "restarting", press_ctrl_c)
+        (upgraded,) = until(lambda: upgraded_nodes(site), "an upgraded node")
+        site.wait_until_healthy()
+        maintain_mixed_cluster(site, upgraded)
+        if has_server:
+            package_updates.update_packages(site, engine, [upgraded])
+            site.wait_for_problem(REPLACED)
+            assert "findings" in admin.sh(f"{EARLIER} primacy doctor --json || [ $? = 1 ]")
+        admin.sh("primacy deploy")
+        assert upgraded_nodes(site) == ["a", "b", "c"]
+        if has_server:
+            version = package_updates.update_packages(site, engine)
+            assert "primacy upgrade" in site.wait_for_problem(REPLACED)
+            assert REPLACED in admin.sh("primacy deploy").partition("Warning:")[2]
+            admin.sh(OPT_IN)
+            package_updates.wait_until_updated(site, version)
+    admin.sh("cd second; primacy config fetch; cmp {.,..}/app.password; cmp {.,..}/tls/ca.crt")
+    for host in site.hosts.values():
+        assert not host.succeeds("grep -rq --include='*.log' Traceback /var/lib/primacy")
