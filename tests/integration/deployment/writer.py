@@ -3,6 +3,7 @@
 Usage: writer.py URL
 """
 
+import importlib
 import itertools
 import sys
 import time
@@ -14,11 +15,13 @@ import psycopg
 import primacy
 from primacy.daemon.drill.connections import open_connection
 
+BINLOG_SCHEMES = ("mariadb:", "mysql:")
+
 
 def connect(url):
     if url.startswith("postgresql:"):
         return psycopg.connect(url, connect_timeout=2, tcp_user_timeout=5000)
-    if url.startswith(("mariadb:", "mysql:")):
+    if url.startswith(BINLOG_SCHEMES):
         return open_connection(url)
     return primacy.connect(url)
 
@@ -38,11 +41,12 @@ def main(url):
         connection.cursor().execute("CREATE TABLE ledger (n INTEGER PRIMARY KEY)")
         connection.commit()
     numbers = itertools.count(1)
+    driver = importlib.import_module("pymysql") if url.startswith(BINLOG_SCHEMES) else psycopg
     while not Path("stop").exists():
         try:
             with closing(connect(url)) as connection:
                 write(connection, numbers)
-        except (psycopg.OperationalError, primacy.OperationalError) as error:
+        except (driver.OperationalError, primacy.OperationalError) as error:
             print(error, file=sys.stderr)  # noqa: T201 - the test shows it.
             time.sleep(0.2)
     with closing(connect(url)) as connection:
