@@ -2,10 +2,11 @@
 
 import random
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import NoReturn
 
 from primacy.backup.archive import Archive
 from primacy.backup.catalog import (
@@ -17,10 +18,11 @@ from primacy.backup.catalog import (
     is_part,
 )
 from primacy.backup.downloading import read_chunks
+from primacy.backup.faults import LookUp, Verdict, judge
 from primacy.backup.parallel import SMALL_REQUESTS, in_order
 from primacy.backup.restoring import Plan, replay
 from primacy.backup.workspace import scratch_directory
-from primacy.engines.archiving import LoggedTransaction, LogPoint, Restorer
+from primacy.engines.archiving import Fault, LoggedTransaction, LogPoint, Restorer
 from primacy.engines.programs import ProgramFailed
 from primacy.engines.seed import Report
 from primacy.errors import Corrupt, PrimacyError, Unavailable
@@ -34,9 +36,19 @@ _SUMMARY_END = re.compile(r"( \((\d+ rows?|database .*)\))?")
 PROBLEMS_SHOWN = 20
 
 
+def _no_live_database(_faults: Sequence[Fault]) -> NoReturn:
+    raise Unavailable("this host has no data node of the cluster", hint="")
+
+
 def verify(
-    archive: Archive, plan: Plan, engine: Restorer, parent: Path | None, report: Report
-) -> tuple[LogPoint, str]:
+    archive: Archive,
+    plan: Plan,
+    engine: Restorer,
+    parent: Path | None,
+    report: Report,
+    *,
+    look_up: LookUp | None = None,
+) -> tuple[LogPoint, Verdict]:
     """Check every object that a restore could need, then restore `plan` and check the result.
 
     A failure is recorded in the archive if that is writable, so that the cluster reports it.
@@ -59,11 +71,11 @@ def verify(
         )
     with recording_failure(archive, plan.base), scratch_directory(parent) as scratch:
         reached = replay(archive, plan, engine, scratch / "data", report)
-        summary = engine.check(scratch / "data", report)
+        verdict = judge(engine.check(scratch / "data", report), look_up or _no_live_database)
     repaired = [each for each in catalog.marked if not each.startswith(VERIFIED)]
     with suppress(Unavailable):
         archive.storage.delete_all(DAMAGED + each for each in [*repaired, VERIFIED + plan.base.id])
-    return reached, summary
+    return reached, verdict
 
 
 def is_fault_of_backup(error: Exception) -> bool:

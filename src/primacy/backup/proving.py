@@ -13,10 +13,12 @@ import msgspec
 
 from primacy.backup.archive import Archive
 from primacy.backup.catalog import SAMPLE, VERIFIED, Base
+from primacy.backup.faults import LookUp, judge, record
 from primacy.backup.inspection import recording_failure
 from primacy.backup.restoring import plan_restore, replay
 from primacy.backup.workspace import scratch_directory
 from primacy.engines.archiving import ComparableRestorer, Target
+from primacy.engines.programs import is_lack_of_host
 from primacy.engines.seed import Report
 from primacy.errors import Corrupt, Unavailable
 from primacy.model import Position
@@ -40,6 +42,7 @@ class Prover:
     engine: ComparableRestorer
     reader: Callable[[Any], Reader]
     """Makes a reader from what `ComparableRestorer.opened` yields."""
+    look_up: LookUp
     report: Report
 
     def prove(self, base: Base, taken: ArchivedSample, parent: Path) -> str:
@@ -57,9 +60,9 @@ class Prover:
             engine.keep_own_tables()
             replay(archive, plan, engine, scratch / "data", self.report)
             self._compare(base, taken, scratch / "data")
-            summary = engine.check(scratch / "data", self.report)
-        archive.write(VERIFIED + base.id, [summary.encode()])
-        return summary
+            verdict = judge(engine.check(scratch / "data", self.report), self.look_up)
+        record(archive, base.id, verdict)
+        return verdict.summary
 
     def _compare(self, base: Base, taken: ArchivedSample, data: Path) -> None:
         if taken.sample is None:
@@ -67,6 +70,8 @@ class Prover:
         self.report("comparing the restored data")
         with self.engine.opened(base.info, data) as access:
             mismatches = check_sample(self.reader(access), taken.sample)
+        if lack := next((each for each in mismatches if is_lack_of_host(each.reason)), None):
+            raise Unavailable(f"the comparison failed at {lack}", hint="It is tried again.")
         if mismatches:
             listed = "; ".join(map(str, mismatches[:MISMATCHES_SHOWN]))
             raise Corrupt(

@@ -6,7 +6,7 @@ This module is cheap to import, so that the agent, `doctor` and the dashboard ca
 import msgspec
 
 from primacy.coordination.api import Put, Store, Txn
-from primacy.model import NodeId, Position
+from primacy.model import Finding, NodeId, Position
 from primacy.replication.backup_proofs import PROOF_KEY, Proofs
 from primacy.replication.records import decoded
 
@@ -59,6 +59,8 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     failed_verification: str = ""
     """Describes the last one, until a later backup has passed."""
     proofs: Proofs = Proofs()
+    faults: tuple[Finding, ...] = ()
+    """What the last verification found wrong with the live database as well as with its backup."""
 
     def has_archived(self, position: Position) -> bool:
         return self.archived is not None and self.archived >= position

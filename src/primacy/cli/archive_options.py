@@ -1,6 +1,7 @@
 """The options by which `primacy backup` and `primacy restore` find an archive."""
 
 import math
+import os
 import signal
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ import typer
 
 from primacy.backup.archive import Archive
 from primacy.backup.catalog import Catalog
+from primacy.backup.faults import LookUp
 from primacy.backup.location import parse_location
 from primacy.cli.options import loaded, run_to_end
 from primacy.cli.progress import progress_printer
@@ -55,6 +57,17 @@ class Opened:
         config = self.config
         is_same = config is not None and config.cluster.engine == engine
         return backup_adapter(engine).restorer(config if is_same else None)
+
+    def live_look_up(self) -> LookUp | None:
+        """Return the means to check the archive's live database, if this host has a node of it."""
+        if (config := self.config) is None or not self.is_configured:
+            return None
+        for node in config.data_nodes:
+            if not config.node(node).delay_s and os.access(
+                config.state_dir(node) / "data", os.F_OK
+            ):
+                return backup_adapter(config.cluster.engine).backup_source(config, node).look_up
+        return None
 
 
 def configured(path: Path | None) -> Config:

@@ -8,6 +8,7 @@ replays them. All methods block, stream their data, and raise `PrimacyError` or 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from enum import Enum
 from pathlib import Path
 from typing import IO, Protocol
 
@@ -140,6 +141,38 @@ class LoggedTransaction:
     """It is still undecided at the end of the log, and is listed after all the others."""
 
 
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Something that an engine's check has found wrong with one table or index."""
+
+    subject: tuple[str, ...]
+    """Identifies the object to the engine."""
+    message: str
+    repair: str
+    is_advice: bool = False
+    """An application can bring this about in an undamaged database."""
+    is_conclusive: bool = True
+    """If the live object lacks this fault, the restored one differs from its source."""
+
+
+class Presence(Enum):
+    """Whether the live database has a fault too."""
+
+    PRESENT = "present"
+    ABSENT = "absent"
+    REPLACED = "replaced"
+    """The object has been dropped or rebuilt since."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """The result of an engine's check of restored data."""
+
+    summary: str
+    """What was checked, such as `3 tables`."""
+    faults: tuple[Fault, ...] = ()
+
+
 class BackupSource(Protocol):
     """The server on this host. Each instance is used by one thread at a time."""
 
@@ -169,6 +202,13 @@ class BackupSource(Protocol):
 
     def unlogged_tables(self) -> list[str]:
         """The tables whose rows are in no backup or copy, so that a restore empties them."""
+        ...
+
+    def look_up(self, faults: Sequence[Fault]) -> Sequence[Presence]:
+        """Repeat `Restorer.check` for these objects in the live database, and change nothing.
+
+        Raises `Unavailable` if there is no answer.
+        """
         ...
 
     def position_of(self, text: str) -> tuple[Position, bool]:
@@ -225,8 +265,8 @@ class Restorer(Protocol):
         """Whether an interrupted `replay` can be called again, with the same or a later target."""
         ...
 
-    def check(self, output: Path, report: Report) -> str:
-        """Check a scratch restore, and return a summary such as `3 tables`. Raises `Corrupt`."""
+    def check(self, output: Path, report: Report) -> Checked:
+        """Check a scratch restore. Raises `Corrupt` if its data cannot be read."""
         ...
 
     def commits(self, chunks: Iterator[Chunk]) -> Iterator[LogPoint]:

@@ -331,8 +331,17 @@ def _read_lines(process: "subprocess.Popen[str]", on_line: Callable[[str], None]
 # ---- blocking
 
 _LACK_OF_HOST = re.compile(
-    "No space left|Disk quota|allocate memory|out of memory|Too many open files|Permission denied"
+    "No space left|Disk quota|File too large|Read-only file system|Input/output error"
+    "|Temporary file write failure|table '.*' is full|disk is full|[Ee]rr(or|no|code):? 28\\b"
+    "|allocate memory|[Oo]ut of (shared |sort )?memory|Too many open files|Permission denied"
+    '|error while loading shared libraries|could not load library|could not access file "\\$libdir'
+    "|locale is incompatible with operating system|could not create locale"
 )
+
+
+def is_lack_of_host(message: str) -> bool:
+    """Whether a server's message is about its host's disk, memory, libraries or locales."""
+    return bool(_LACK_OF_HOST.search(message))
 
 
 class ProgramFailed(Unavailable):
@@ -373,7 +382,7 @@ class BlockingProgram:
             hint="Check the free disk space and the program's version.",
         )
         is_killed = self.process.returncode in (-signal.SIGKILL, -signal.SIGTERM, -signal.SIGINT)
-        error.is_fault_of_host = is_killed or bool(_LACK_OF_HOST.search(self.output()))
+        error.is_fault_of_host = is_killed or is_lack_of_host(self.output())
         return error
 
     def wait(self) -> str:

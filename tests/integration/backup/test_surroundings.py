@@ -145,4 +145,6 @@ def test_archived_commands_do_not_run_and_a_wrong_index_is_found(engine, tmp_pat
             cluster, "CREATE OR REPLACE FUNCTION f(n int) RETURNS int IMMUTABLE RETURN -n"
         )
         cluster.wait_until_archived()
-        assert "wrong is damaged" in run(cluster, "backup", "verify", code=2)
+        [advice] = run(cluster, "backup", "verify")["findings"]
+        assert "public.wrong of database app does not match its function" in advice["message"]
+        assert not advice["is_problem"]

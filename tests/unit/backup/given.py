@@ -7,7 +7,7 @@ from primacy.backup.restoring import plan_restore, read_chunks
 from primacy.backup.sharing import choose_parent
 from primacy.backup.uploading import Upload, new_base_id, upload_base
 from primacy.backup.writing import LogArchiver
-from primacy.engines.archiving import BaseInfo, LogPoint, Target
+from primacy.engines.archiving import BaseInfo, Checked, LogPoint, Target
 from primacy.model import Position
 
 START_S = 6000
@@ -89,7 +89,7 @@ class Engine:
                 yield LogPoint(Position(epoch, number), START_S + number)
 
     def check(self, output, report):
-        return "fine"
+        return Checked("fine")
 
 
 def restored(archive, sequence=None, *, catalog=None, base=None):

@@ -9,6 +9,7 @@ from tests.unit.daemon.test_doctor import NOW_S, evidence
 from primacy.backup.state import BackupState, NodeAccess
 from primacy.cluster.control.status import answer_of
 from primacy.daemon.doctor.checks import findings, results
+from primacy.model import Finding
 from primacy.replication.backup_proofs import Proof, Proofs
 from primacy.web.dashboard.verdicts import is_data_safe
 
@@ -38,6 +39,7 @@ FAILED = Proofs(attempt=Proof(backup="x", node="b", failure="rows differ"))
         ({"last_gap_s": NOW_S - 10}, "", "bad", "gap"),
         ({"last_gap_s": NOW_S - 40}, "", "warn", "gap"),
         ({"failed_verification": "x failed", "proofs": FAILED}, "", "bad", "on b: rows differ"),
+        ({"faults": (Finding("", "critical", "i is wrong", is_problem=True),)}, "", "bad", "i is"),
         ({"url": "s3://bucket/old"}, "", "warn", "not started"),
         ({}, "another key", "bad", "b cannot continue the backups: another key"),
     ],

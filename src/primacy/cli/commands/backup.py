@@ -9,12 +9,13 @@ from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from rich.filesize import decimal
 
-from primacy.backup import inspection, retention
+from primacy.backup import faults, inspection, retention
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import VERIFIED, Catalog
+from primacy.backup.catalog import Catalog
 from primacy.backup.clock_steps import described, steps_in
 from primacy.backup.restoring import plan_restore
 from primacy.backup.state import announce_change
@@ -209,23 +210,32 @@ def verify(  # noqa: PLR0913 - one parameter per option.
         base = catalog.whole_bases[-1].id  # A restore would avoid it.
     try:
         plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
-        point, summary = inspection.verify(
-            archive, plan, found.restorer(), scratch, progress_printer()
+        point, verdict = inspection.verify(
+            archive,
+            plan,
+            found.restorer(),
+            scratch,
+            progress_printer(),
+            look_up=found.live_look_up(),
         )
     except PrimacyError:  # The cluster then lists the archive, and reports what is missing.
         run_to_end(_announce(found))
         raise
     try:
-        archive.write(VERIFIED + plan.base.id, [summary.encode()])
+        faults.record(archive, plan.base.id, verdict)
         run_to_end(_announce(found))
     except Unavailable as error:
         complain(f"warning: the verification was not recorded: {error.what}")
-    position = str(point.position)
+    position, summary = str(point.position), verdict.summary
     time = format_time(point.time_s or 0)
     if as_json:
-        echo_json({"backup": plan.base.id, "position": position, "time": time, "check": summary})
-    else:
-        echo(f"Verified backup {plan.base.id} and the log up to {position} ({time}): {summary}.")
+        facts = {"backup": plan.base.id, "position": position, "time": time, "check": summary}
+        echo_json({**facts, "findings": msgspec.to_builtins(verdict.findings)})
+        return
+    echo(f"Verified backup {plan.base.id} and the log up to {position} ({time}): {summary}.")
+    where = "the live database too" if verdict.is_confirmed else "the restored data"
+    for each in verdict.findings:
+        complain(printable(f"warning: in {where}, {each.message}. {each.remedy}"))
 
 
 @app.command()

@@ -147,7 +147,9 @@ class PostgresAdapter:
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
         from primacy.engines.postgresql.backup.source import PostgresBackupSource
 
-        return PostgresBackupSource(_without_credentials(config, node))
+        return PostgresBackupSource(
+            _without_credentials(config, node), lambda: postgres_settings(config, node)
+        )
 
     def restorer(self, config: Config | None) -> Restorer:
         from primacy.engines.postgresql.backup.restorer import PostgresRestorer

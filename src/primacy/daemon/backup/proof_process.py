@@ -50,13 +50,15 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
         adapter = backup_adapter(config.cluster.engine)
         own = reader_for(config, node)
         sample = take_sample(own)
-        position, is_exact = adapter.backup_source(config, node).position_of(sample.position)
+        source = adapter.backup_source(config, node)
+        position, is_exact = source.position_of(sample.position)
         _wait_until_archived(archive, position)
     except (PrimacyError, OSError) as error:
         return replace(proof, obstacle=reason_of(error)[:REASON_MAX])
     taken = ArchivedSample(node=node, position=position, sample=sample if is_exact else None)
     engine = cast(ComparableRestorer, adapter.restorer(config))
-    prover = Prover(archive, engine, cast(Callable[[Any], Reader], type(own)), lambda _: None)
+    reader = cast(Callable[[Any], Reader], type(own))
+    prover = Prover(archive, engine, reader, source.look_up, lambda _: None)
     try:
         summary = prover.prove(base, taken, config.state_dir(node) / SCRATCH)
     except (PrimacyError, OSError) as error:

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from itertools import takewhile
 
-from primacy.backup import inspection, retention
+from primacy.backup import faults, inspection, retention
 from primacy.backup.archive import Archive
 from primacy.backup.catalog import DONOR, VERIFIED, Catalog
 from primacy.backup.listing import LISTED_MAX, LISTING_KEY, ListedBackup, Listing
@@ -68,6 +68,7 @@ class Upkeep:
                 catalog = await in_thread(self._archive.catalog)
                 url = self._publisher.state.url
                 self._publisher.update(proofs=await read_proofs(self._store, url))
+                await self._publish_faults(catalog)
                 self._consider(catalog)
                 await self._publish_listing(catalog)
                 seen = version
@@ -99,6 +100,13 @@ class Upkeep:
         if taken_s != self._newest[0]:
             self._newest = taken_s, self._clock.now_s()
         return max(self._clock.wall_s() - taken_s, self._clock.now_s() - self._newest[1])
+
+    async def _publish_faults(self, catalog: Catalog) -> None:
+        stored = catalog.objects.get(faults.FAULTS)
+        if stored is None or await cluster_level(self._store) < Level.V6:
+            self._publisher.update(faults=())
+        else:
+            self._publisher.update(faults=await in_thread(faults.recorded_findings, self._archive))
 
     async def _publish_listing(self, catalog: Catalog) -> None:
         if await cluster_level(self._store) < Level.V4:

@@ -52,6 +52,13 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
         found += [*_restore_points(evidence, now_s), *_lost_restore(evidence)]
         found += _unreplicated(evidence, state)
         yield from found or [_proof(evidence, state) or _verification(state, now_s)]
+        yield from map(_shared_fault, state.faults)
+
+
+def _shared_fault(fault: Finding) -> Finding:
+    message = f"a test restore has found a fault that the live database has too: {fault.message}"
+    remedy = f"{fault.remedy} The next proof, or `primacy backup verify`, then clears this."
+    return Finding("", fault.status, message, remedy, fault.is_problem)
 
 
 def _archiving(state: BackupState, now_s: float) -> Iterator[Finding]:

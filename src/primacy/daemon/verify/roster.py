@@ -1,17 +1,29 @@
 """Decides which replicas can take part in a comparison now."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.records import read_prefix
-from primacy.model import NodeId
+from primacy.model import Member, NodeId
 from primacy.replication.records import NODES_PREFIX, NodeStatus, PrimaryRecord
+from primacy.replication.suspicion import COPIES_PREFIX, CopyRecord, has_vote
 
 
 async def read_statuses(store: Store) -> dict[NodeId, NodeStatus]:
     statuses = await read_prefix(store, NODES_PREFIX, NodeStatus)
     return {status.node: status for status in statuses.values()}
+
+
+async def has_new_copy(store: Store, nodes: Collection[NodeId]) -> bool:
+    """Whether one of these nodes has a copy that gets its vote only through a comparison."""
+    records = await read_prefix(store, COPIES_PREFIX, CopyRecord)
+    copies = {NodeId(node): record for node, record in records.items()}
+    return any(
+        not has_vote(Member(node, status.incarnation), copies, {})
+        for node, status in (await read_statuses(store)).items()
+        if node in nodes and status.incarnation
+    )
 
 
 def compared_nodes(config: Config) -> list[NodeId]:

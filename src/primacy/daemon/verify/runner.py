@@ -14,7 +14,7 @@ from primacy.coordination.jobs import JobRun
 from primacy.daemon.components import Components
 from primacy.daemon.verify.copies import reader_for
 from primacy.daemon.verify.exchange import StoreReplicas
-from primacy.daemon.verify.roster import compared_nodes, obstacles, read_statuses
+from primacy.daemon.verify.roster import compared_nodes, has_new_copy, obstacles, read_statuses
 from primacy.daemon.verify.scanner import Batch, next_batch
 from primacy.daemon.verify.verdicts import judge_differences
 from primacy.errors import Corrupt
@@ -37,7 +37,8 @@ SAVE_EVERY_S = 2.0
 JUDGE_WITHIN_S = 60.0
 """Verdicts wait a little, since a node that is being replaced shows no further differences."""
 BUSY_LOAD = 0.7
-"""Above this load per processor, a background comparison works for `BUSY_SHARE` of the time."""
+"""Above this load per processor, a background comparison works for `BUSY_SHARE` of the time,
+unless a new copy is waiting for its vote."""
 BUSY_SHARE = 0.03
 PAUSE_MAX_S = 60.0
 
@@ -127,7 +128,7 @@ class Runner:
         self._add(batch, findings)
         await self._report(tables)
         if not progress.is_scanned:
-            await self._clock.sleep(self._pause_s(batch, self._clock.now_s() - began_s))
+            await self._clock.sleep(await self._pause_s(batch, self._clock.now_s() - began_s))
 
     def _add(self, batch: Batch, findings: Findings) -> None:
         progress = self._progress
@@ -241,9 +242,11 @@ class Runner:
             )
         await self._run.save(progress=msgspec.json.decode(msgspec.json.encode(self._progress)))
 
-    def _pause_s(self, batch: Batch, took_s: float) -> float:
+    async def _pause_s(self, batch: Batch, took_s: float) -> float:
         params = self._run.job.params
         pause_s = batch.size_bytes / (params["mb_s"] * (1 << 20)) - took_s if params["mb_s"] else 0
-        if params["is_background"] and os.getloadavg()[0] > BUSY_LOAD * (os.cpu_count() or 1):
+        is_busy = os.getloadavg()[0] > BUSY_LOAD * (os.cpu_count() or 1)
+        nodes = compared_nodes(self._config)
+        if params["is_background"] and is_busy and not await has_new_copy(self._store, nodes):
             pause_s = max(pause_s, min(took_s / BUSY_SHARE, PAUSE_MAX_S))
         return max(pause_s, 0.0)

@@ -24,7 +24,7 @@ from primacy.errors import Unavailable
 MESSAGES_MAX = 1000
 STEPS_BETWEEN_LOOKS = 10_000
 
-_STRUCTURE = "*** in database main ***"
+STRUCTURE = "*** in database main ***"
 _INDEX = re.compile(r"(?:row \d+ missing from|wrong # of entries in) index (.*)", re.DOTALL)
 _ORDINARY_INDEXES = """
 SELECT list.name FROM sqlite_schema AS t, pragma_index_list(t.name) AS list
@@ -50,6 +50,11 @@ def lacks_database(path: Path) -> str:
     return "" if is_there else f"the database file {path} is missing or empty"
 
 
+def ordinary_indexes(connection: apsw.Connection) -> set[str]:
+    """The indexes whose entries depend on no function or collation that could change."""
+    return {name for (name,) in connection.execute(_ORDINARY_INDEXES)}
+
+
 def _find_damage(path: Path, settings: StorageSettings, stop: threading.Event) -> str:
     if missing := lacks_database(path):
         return missing
@@ -66,10 +71,10 @@ def _find_damage(path: Path, settings: StorageSettings, stop: threading.Event) -
 def _first_damage(connection: apsw.Connection) -> str:
     check_constraints(connection, are_checked=False)
     connection.execute("BEGIN")
-    indexes = {name for (name,) in connection.execute(_ORDINARY_INDEXES)}
+    indexes = ordinary_indexes(connection)
     for (message,) in connection.execute(f"PRAGMA integrity_check({MESSAGES_MAX})"):
-        if message.startswith(_STRUCTURE):
-            return str(message.removeprefix(_STRUCTURE).strip().partition("\n")[0])
+        if message.startswith(STRUCTURE):
+            return str(message.removeprefix(STRUCTURE).strip().partition("\n")[0])
         if (match := _INDEX.fullmatch(message)) and match[1] in indexes:
             return str(message)
     return ""

@@ -16,6 +16,7 @@ import pymysql
 
 from primacy.engines.archiving import (
     BaseInfo,
+    Checked,
     Chunk,
     LoggedTransaction,
     LogPoint,
@@ -28,7 +29,7 @@ from primacy.engines.archiving import (
 from primacy.engines.installations import program_version, series_name, short_version
 from primacy.engines.lending import lent
 from primacy.engines.mariadb import variables
-from primacy.engines.mariadb.backup import summary
+from primacy.engines.mariadb.backup import checks, summary
 from primacy.engines.mariadb.backup.frames import read_frames
 from primacy.engines.mariadb.backup.mbstream import unpack_mbstream
 from primacy.engines.mariadb.backup.relay_log import RelayLog
@@ -44,7 +45,7 @@ from primacy.engines.mariadb.option_names import bare
 from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.process import program_path
-from primacy.engines.programs import Owner, Sandbox, run_blocking
+from primacy.engines.programs import Owner, Sandbox, is_lack_of_host, run_blocking
 from primacy.engines.seed import Report
 from primacy.engines.unpacking import BaseReader
 from primacy.errors import Corrupt, Rejected, Unavailable
@@ -53,14 +54,7 @@ from primacy.replication.upgrade import series_of
 from primacy.runtime.files import sync_tree
 
 IDLE_POLLS_MAX = 300
-_TABLES = (
-    "SELECT TABLE_SCHEMA AS db, TABLE_NAME AS name FROM information_schema.TABLES"
-    " WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED')"
-    " AND TABLE_SCHEMA NOT IN ('mysql', 'sys', 'performance_schema', 'primacy')"
-)
-_NEEDS_PLUGIN = re.compile(
-    r"plugin|shared library|Unknown storage engine|is not loaded|is not defined|keyring", re.I
-)
+_STATEMENT = re.compile(r"Query: '.*")
 _NO_SETTINGS = (
     "an earlier release took this backup and did not record the server's settings, so the log was"
     " replayed with the defaults. If the cluster had others, such as innodb_ft_min_token_size,"
@@ -126,7 +120,7 @@ class MariaDbRestorer:
                 replace(info, settings=periods), chunks, target, output, report
             )
         except (Corrupt, Unavailable) as error:
-            if not _NEEDS_PLUGIN.search(error.what):
+            if not checks.NEEDS_PLUGIN.search(error.what):
                 raise
             hint = library_hint(periods, f"{self.product.lower()}.settings.plugin_load_add")
             raise Rejected(f"the data needs a plugin: {error.what}", hint=hint) from error
@@ -181,17 +175,9 @@ class MariaDbRestorer:
         sync_tree(output)
         return warnings
 
-    def check(self, output: Path, report: Report) -> str:
+    def check(self, output: Path, report: Report) -> Checked:
         with self._server(output.absolute()) as server:
-            sql = server.sql
-            tables = rows(sql, _TABLES)
-            for table in tables:
-                name = ".".join(f"`{str(each).replace('`', '``')}`" for each in table.values())
-                report(f"checking {name}")
-                for row in rows(sql, f"CHECK TABLE {name}"):
-                    if str(row["Msg_type"]).lower() == "error":
-                        raise Corrupt(f"{name} is damaged: {row['Msg_text']}", hint=_EARLIER_POINT)
-        return f"{len(tables)} table{'s' * (len(tables) != 1)}"
+            return checks.check_tables(server.sql, report)
 
     def keep_own_tables(self) -> None:
         """Only a new cluster replaces them."""
@@ -274,10 +260,12 @@ class MariaDbRestorer:
             idle_polls = idle_polls + 1 if _is_idle(sql) else 0
             if applier is None or applier.sql_running != "Yes" or idle_polls > IDLE_POLLS_MAX:
                 reason = (applier and applier.sql_error) or "the log ended"
-                raise Corrupt(
-                    f"replay stopped at sequence {applied} instead of {last}: {reason}",
-                    hint=_EARLIER_POINT,
-                )
+                what = f"replay stopped at sequence {applied} instead of {last}: {reason}"
+                # MySQL's own error only refers to its log. The statement could contain any text.
+                messages = _STATEMENT.sub("", f"{reason}\n{server.program.output()}")
+                if is_lack_of_host(messages):
+                    raise Unavailable(what, hint="Free disk space beside the output, or memory.")
+                raise Corrupt(what, hint=_EARLIER_POINT)
             report(f"replaying the binary log: sequence {applied} of {last}")
             server.pause()
         rows(sql, "STOP REPLICA")

@@ -90,9 +90,13 @@ class ScratchServer:
                 f"GRANT ALL ON *.* TO {name};\n"
             )
             socket = private / "db.sock"
-            sandbox = Sandbox((private,), variables.environment(self.values))
+            # The system's temporary directory may be in memory, and too small for a sort.
+            sorts = Path(stack.enter_context(tempfile.TemporaryDirectory(".tmp", dir=data.parent)))
+            (private / "tmp").symlink_to(sorts)  # The option would split a path at its colons.
+            sandbox = Sandbox((private, sorts), variables.environment(self.values))
             argv = [*self._command(private), f"--datadir={data}", f"--socket={socket}"]
-            owner = stack.enter_context(lent(self.owner, program_path(argv[0]), data, private))
+            program = program_path(argv[0])
+            owner = stack.enter_context(lent(self.owner, program, data, private, sorts))
             check_access(argv[0], data, owner, advised=data.parent)
             argv += ["--user=root"] * (owner is None and os.geteuid() == 0)
             server = stack.enter_context(start_blocking(argv, data, owner=owner, sandbox=sandbox))
@@ -114,7 +118,7 @@ class ScratchServer:
             argv.append(f"--plugin-dir={self._own_plugins(private / 'plugins')}")
         argv += [f"--{name}={text}" for name, text in (self.configured or {}).items()]
         argv += [*_OPTIONS, *self.options]
-        argv += [f"--init-file={private}/start.sql", f"--tmpdir={private}"]
+        argv += [f"--init-file={private}/start.sql", f"--tmpdir={private}/tmp"]
         return [*argv, f"--secure-file-priv={private}"]
 
     def _own_plugins(self, directory: Path) -> Path:

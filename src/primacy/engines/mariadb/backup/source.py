@@ -1,7 +1,7 @@
 """Takes base backups of the local MariaDB server, and reads and retains its binary log."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -9,9 +9,18 @@ from typing import IO
 
 import pymysql
 
-from primacy.engines.archiving import CHUNK_BYTES, BaseInfo, LogPoint, LogPurged, Settings
+from primacy.engines.archiving import (
+    CHUNK_BYTES,
+    BaseInfo,
+    Fault,
+    LogPoint,
+    LogPurged,
+    Presence,
+    Settings,
+)
 from primacy.engines.lending import lent
 from primacy.engines.mariadb.accounts import MAINTENANCE, Login, client_file, login
+from primacy.engines.mariadb.backup import checks
 from primacy.engines.mariadb.backup.log_reader import LogReader
 from primacy.engines.mariadb.backup.recording import read_settings
 from primacy.engines.mariadb.binlog.files import binary_logs
@@ -104,6 +113,11 @@ class MariaDbBackupSource:
 
     def _is_unsaved(self, engine: str) -> bool:
         return engine == "MEMORY"
+
+    def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
+        with self._connect(LONG_STATEMENT_S) as sql:
+            rows(sql, "SET SESSION lock_wait_timeout = 1")
+            return checks.look_up(sql, faults)
 
     def position_of(self, text: str) -> tuple[Position, bool]:
         sequence, is_exact = self._sequence_in(text)

@@ -1,59 +1,116 @@
-"""Checks restored tables and indexes with PostgreSQL's extension amcheck, which it installs."""
+"""Checks tables and indexes with the library of PostgreSQL's extension amcheck.
 
+Its functions are declared as temporary ones, so that a live database is left as it was.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
-from primacy.engines.archiving import encodable
+from primacy.engines.archiving import Fault, Presence, encodable
 from primacy.engines.postgresql.backup.scratch import ScratchServer
-from primacy.errors import Corrupt
+from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.errors import Corrupt, Unavailable
+from primacy.model import NodeId
+
+FAULTS_MAX = 20
 
 _IS_AVAILABLE = "SELECT count(*) AS result FROM pg_available_extensions WHERE name = 'amcheck'"
-_CHECK = """
-SET lock_timeout = '1s';
-DROP EXTENSION IF EXISTS amcheck CASCADE;
-CREATE EXTENSION amcheck SCHEMA pg_catalog;
-CREATE FUNCTION pg_temp.fault(relation regclass, method name) RETURNS text LANGUAGE plpgsql
-SET exit_on_error = off AS $$
+_FUNCTIONS = """
+SET check_function_bodies = off;
+CREATE FUNCTION pg_temp.bt_index_check(regclass, bool) RETURNS void
+LANGUAGE c STRICT AS '$libdir/amcheck';
+CREATE FUNCTION pg_temp.verify_heapam(regclass, bool, bool, text, int8, int8,
+  OUT int8, OUT int4, OUT int4, OUT msg text) RETURNS SETOF record LANGUAGE c AS '$libdir/amcheck';
+DO $$ BEGIN
+  IF current_setting('server_version_num')::int >= 180000 THEN
+    CREATE FUNCTION pg_temp.gin_index_check(regclass) RETURNS void
+    LANGUAGE c STRICT AS '$libdir/amcheck';
+  END IF;
+END $$;
+CREATE FUNCTION pg_temp.fault(relation regclass, method name, with_toast bool) RETURNS text
+LANGUAGE plpgsql SET exit_on_error = off AS $$
 DECLARE fault text;
 BEGIN
   CASE method
-  WHEN 'btree' THEN PERFORM bt_index_check(relation, true);
-  WHEN 'gin' THEN PERFORM gin_index_check(relation);
-  ELSE SELECT msg INTO fault FROM verify_heapam(relation, true, true);
+  WHEN 'btree' THEN PERFORM pg_temp.bt_index_check(relation, true);
+  WHEN 'gin' THEN PERFORM pg_temp.gin_index_check(relation);
+  ELSE SELECT msg INTO fault
+    FROM pg_temp.verify_heapam(relation, true, with_toast, 'none', NULL, NULL);
   END CASE;
-  RETURN coalesce(relation || ' is damaged: ' || fault, '');
+  RETURN coalesce(fault, '');
 EXCEPTION
-  WHEN data_corrupted OR index_corrupted THEN RETURN relation || ' is damaged: ' || SQLERRM;
+  WHEN data_corrupted OR index_corrupted THEN RETURN SQLERRM;
   WHEN OTHERS THEN RETURN NULL;
 END $$;
-WITH results AS MATERIALIZED (
-  SELECT relkind, c.oid::regclass::text AS name, pg_temp.fault(c.oid, amname) AS fault
-  FROM pg_class c JOIN pg_am ON pg_am.oid = relam LEFT JOIN pg_index ON indexrelid = c.oid
-  WHERE c.oid >= 16384 AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'primacy'
-    AND (relkind IN ('r', 'm') AND amname = 'heap' OR relkind = 'i' AND indisvalid
-      AND relnamespace <> 'pg_toast'::regnamespace
-      AND (amname = 'btree' OR amname = 'gin' AND to_regproc('gin_index_check') IS NOT NULL)))
-SELECT count(*) FILTER (WHERE fault = '' AND relkind = 'i') || '_'
-  || count(*) FILTER (WHERE fault IS NULL) || '_'
-  || encode(textsend(coalesce(min(name) FILTER (WHERE fault IS NULL), '')), 'hex') || '_'
-  || encode(textsend(coalesce(max(fault), '')), 'hex') AS result FROM results
 """
 """The fault is NULL after an error that is no damage, such as a missing library or the lock of a
 prepared transaction. With `exit_on_error`, no error could be caught."""
 
+_SORTS_DIFFERENTLY = """
+EXISTS (SELECT FROM pg_collation WHERE oid = ANY (indcollation::oid[])
+  AND CASE WHEN collversion IS NOT NULL THEN collversion <> pg_collation_actual_version(oid) END)
+OR 100 = ANY (indcollation::oid[]) AND EXISTS (SELECT FROM pg_database
+  WHERE datname = current_database()
+  AND datcollversion <> pg_database_collation_actual_version(oid))
+"""
+"""Whether this host has another version of a collation than the one that built an index."""
+
+_CHECK = f"""
+SET lock_timeout = '1s';
+{_FUNCTIONS}
+WITH results AS MATERIALIZED (
+  SELECT c.oid, relfilenode, relkind, c.oid::regclass::text AS name,
+    CASE WHEN {_SORTS_DIFFERENTLY} THEN NULL ELSE pg_temp.fault(c.oid, amname, true) END AS fault
+  FROM pg_class c JOIN pg_am ON pg_am.oid = relam LEFT JOIN pg_index ON indexrelid = c.oid
+  WHERE c.oid >= 16384 AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'primacy'
+    AND (relkind IN ('r', 'm') AND amname = 'heap' OR relkind = 'i' AND indisvalid
+      AND relnamespace <> 'pg_toast'::regnamespace
+      AND (amname = 'btree' OR amname = 'gin' AND to_regproc('pg_temp.gin_index_check') > 0))),
+faults AS (
+  SELECT *, CASE WHEN relkind <> 'i' THEN 'table'
+    WHEN fault ~ 'lacks matching index tuple' AND EXISTS (SELECT FROM pg_depend
+      WHERE (classid, objid, refclassid) = ('pg_class'::regclass, oid, 'pg_proc'::regclass))
+    THEN 'outdated' ELSE 'index' END AS kind
+  FROM results WHERE fault <> ''),
+lines (line) AS MATERIALIZED (
+(SELECT concat_ws('_', kind, oid, relfilenode, encode(textsend(name), 'hex'),
+  encode(textsend(left(fault, 300)), 'hex'))
+ FROM faults ORDER BY kind = 'outdated', name LIMIT {FAULTS_MAX})
+UNION ALL
+SELECT concat_ws('_', 'counts', count(*) FILTER (WHERE fault = '' AND relkind = 'i'),
+  count(*) FILTER (WHERE fault IS NULL),
+  encode(textsend(coalesce(min(name) FILTER (WHERE fault IS NULL), '')), 'hex')) FROM results)
+SELECT concat(line) AS result FROM lines
+"""
+"""An index is `outdated` if a function of the user's no longer gives the values that it holds.
+Single-user mode prints the name `result` only for a column that the last step computes."""
+
+_LOOK_UP = f"""
+BEGIN;
+{_FUNCTIONS}
+SELECT ARRAY(SELECT pg_temp.fault(c.oid, amname, false)
+  FROM pg_class c JOIN pg_am ON pg_am.oid = relam WHERE c.oid = {{}} AND relfilenode = {{}})
+"""
+"""It is never committed. TOAST values are left out, since damaged ones could crash the server."""
+
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class Outcome:
     indexes: int = 0
     skipped: int = 0
     is_available: bool = True
     first_skipped: str = ""
+    faults: tuple[Fault, ...] = ()
 
-    def __add__(self, other: "Checked") -> "Checked":
-        return Checked(
+    def __add__(self, other: "Outcome") -> "Outcome":
+        return Outcome(
             self.indexes + other.indexes,
             self.skipped + other.skipped,
             self.is_available and other.is_available,
             self.first_skipped or other.first_skipped,
+            self.faults + other.faults,
         )
 
     def __str__(self) -> str:
@@ -64,17 +121,63 @@ class Checked:
         return passed + f", {self.skipped} could not be checked ({named})" * bool(self.skipped)
 
 
-def check(server: ScratchServer, database: str) -> Checked:
-    """Raises `Corrupt` if a table or an index is damaged."""
+def check(server: ScratchServer, database: str) -> Outcome:
+    """Raises `Corrupt` if a value cannot be read."""
     if server.query(database, _IS_AVAILABLE) == ["0"]:
-        return Checked(is_available=False)
-    indexes, skipped, *texts = server.query(database, " ".join(_CHECK.split()))[0].split("_")
-    name, fault = (bytes.fromhex(each).decode(errors="replace") for each in texts)
-    if fault:
-        raise Corrupt(
-            f"in database {database}, {fault}",
-            hint="Check it in the cluster too. If it is an index, run REINDEX there.",
-        )
-    return Checked(
-        int(indexes), int(skipped), first_skipped=name and encodable(f"{database}.{name}")
+        return Outcome(is_available=False)
+    rows = [each.split("_") for each in server.query(database, " ".join(_CHECK.split()))]
+    [(_, indexes, skipped, name)] = [each for each in rows if each[0] == "counts"]
+    return Outcome(
+        int(indexes),
+        int(skipped),
+        first_skipped=name and encodable(f"{database}.{_text(name)}"),
+        faults=tuple(_fault(database, each) for each in rows if each[0] != "counts"),
     )
+
+
+def _text(encoded: str) -> str:
+    return bytes.fromhex(encoded).decode(errors="replace")
+
+
+def _fault(database: str, row: Sequence[str]) -> Fault:
+    kind, oid, file_node = row[:3]
+    name, reason = map(_text, row[3:])
+    subject = (database, oid, file_node)
+    where = f"{name} of database {encodable(database)}"
+    reindex = f"In that database, run REINDEX INDEX CONCURRENTLY {name}."
+    if kind == "outdated":
+        # The function may depend on a setting, such as the time zone, that only a live server has.
+        message = f"the index {where} does not match its function's results: {reason}"
+        repair = f"Make sure that the function is immutable. {reindex}"
+        return Fault(subject, message, repair, is_advice=True, is_conclusive=False)
+    message = f"the {kind} {where} fails amcheck: {reason}"
+    if kind == "index":
+        return Fault(subject, message, reindex)
+    if "toast" in reason:
+        raise Corrupt(message, hint="Check that the cluster can read all values of that table.")
+    return Fault(subject, message, "Copy its rows to a new table, and check them.")
+
+
+async def look_up(settings: PostgresSettings, faults: Sequence[Fault]) -> list[Presence]:
+    """Ask the primary, because a standby cannot declare a function."""
+    primary = await _primary(settings)
+    presences = []
+    for fault in faults:
+        database, oid, file_node = fault.subject
+        with peer_pool(settings, primary, database) as sql:
+            results = await sql.value(_LOOK_UP.format(int(oid), int(file_node)), within_s=None)
+        if not results:
+            presences.append(Presence.REPLACED)
+        elif results[0] is None and fault.is_conclusive:
+            raise Unavailable(f"it is locked or cannot be checked on {primary}", hint="Try again.")
+        else:
+            presences.append(Presence.PRESENT if results[0] else Presence.ABSENT)
+    return presences
+
+
+async def _primary(settings: PostgresSettings) -> NodeId:
+    for node in (settings.node, *settings.others):
+        with suppress(Unavailable), peer_pool(settings, node) as sql:
+            if not await sql.value("SELECT pg_is_in_recovery()"):
+                return node
+    raise Unavailable("no primary answers", hint="See `primacy status`.")

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from primacy.engines.archiving import (
     BaseInfo,
+    Checked,
     Chunk,
     LoggedTransaction,
     LogPoint,
@@ -129,10 +130,10 @@ class PostgresRestorer:
         sync_tree(output)
         return prepared_warnings(others, _PREPARED_OUTCOME)
 
-    def check(self, output: Path, report: Report) -> str:
+    def check(self, output: Path, report: Report) -> Checked:
         server = self._server(output)
         tables = 0
-        checked = amcheck.Checked()
+        checked = amcheck.Outcome()
         try:
             has_checksums = server.control()["Data page checksum version"] != "0"
             if has_checksums:
@@ -148,7 +149,7 @@ class PostgresRestorer:
                 raise
             raise Corrupt(error.what, hint=_OLDER_BACKUP) from error
         checksums = ", valid page checksums" * has_checksums
-        return f"{tables} table{'s' * (tables != 1)}{checksums}, {checked}"
+        return Checked(f"{tables} table{'s' * (tables != 1)}{checksums}, {checked}", checked.faults)
 
     def keep_own_tables(self) -> None:
         """A restore leaves them in any case."""

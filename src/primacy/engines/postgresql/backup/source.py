@@ -1,8 +1,9 @@
 """Takes base backups of the local server, reads its WAL, and retains WAL with a slot."""
 
+import asyncio
 import secrets
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
@@ -10,8 +11,17 @@ from typing import IO, Any
 import msgspec
 import psycopg
 
-from primacy.engines.archiving import CHUNK_BYTES, BaseInfo, LogPoint, LogPurged, Settings
+from primacy.engines.archiving import (
+    CHUNK_BYTES,
+    BaseInfo,
+    Fault,
+    LogPoint,
+    LogPurged,
+    Presence,
+    Settings,
+)
 from primacy.engines.postgresql import risks, unlogged
+from primacy.engines.postgresql.backup import amcheck
 from primacy.engines.postgresql.backup import parameters as replayed
 from primacy.engines.postgresql.backup.base_stream import BaseStream
 from primacy.engines.postgresql.backup.chunks import Header, WalChunk
@@ -59,7 +69,11 @@ class PostgresBackupSource:
 
     can_pause = True
 
-    def __init__(self, settings: PostgresSettings) -> None:
+    def __init__(
+        self, settings: PostgresSettings, with_credentials: Callable[[], PostgresSettings]
+    ) -> None:
+        """Only `look_up` needs credentials, since it may connect to another node."""
+        self._with_credentials = with_credentials
         self._settings = settings
         self._programs = Programs(settings)
         self._wal = Wal(settings, self._programs)
@@ -138,6 +152,9 @@ class PostgresBackupSource:
             with self._connect(dbname=name) as sql:
                 found += [each for (each,) in sql.execute(risks.UNLOGGED)]
         return sorted(found)
+
+    def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
+        return asyncio.run(amcheck.look_up(self._with_credentials(), faults))
 
     def position_of(self, text: str) -> tuple[Position, bool]:
         return self._wal.history().position(parse_lsn(text)), True

@@ -5,6 +5,7 @@ The records pass through a short scratch log, so they get the same checks as on 
 
 import io
 import math
+import re
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ import apsw
 
 from primacy.engines.archiving import (
     BaseInfo,
+    Checked,
     Chunk,
     LoggedTransaction,
     LogPoint,
@@ -25,15 +27,16 @@ from primacy.engines.archiving import (
     prepared_warnings,
 )
 from primacy.engines.seed import Report
+from primacy.engines.sqlite.backup.checks import find_faults
 from primacy.engines.sqlite.export import make_plain
 from primacy.engines.sqlite.functions import register_functions
 from primacy.engines.sqlite.storage import images
 from primacy.engines.sqlite.storage.applier import Applier
-from primacy.engines.sqlite.storage.connection import StorageSettings, check_constraints
+from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.failures import ApplyFailed
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.engines.unpacking import BaseReader
-from primacy.errors import Corrupt
+from primacy.errors import Corrupt, PrimacyError, Rejected, Unavailable
 from primacy.model import Position
 from primacy.replication.gtid import GtidSet
 from primacy.replication.log.log import Log, LogLimits
@@ -50,6 +53,8 @@ STATEMENTS_MAX = 10_000
 _LIMITS = LogLimits(file_bytes=16 << 20, cache_bytes=4 << 20)
 _VERBS = {images.Insert: "INSERT INTO", images.Update: "UPDATE", images.Delete: "DELETE FROM"}
 _FINISHING = "finishing"
+_ERRORS_OF_HOST = (apsw.IOError, apsw.FullError, apsw.NoMemError, apsw.CantOpenError)
+_NEEDS_FUNCTION = re.compile(r"unknown function|no such (function|collation|module|tokenizer)")
 _HINT = "If the schema uses sqlite.functions or sqlite.extensions, add the cluster's --config."
 
 
@@ -86,7 +91,7 @@ class SqliteRestorer:
         except (ApplyFailed, apsw.Error) as error:
             reason = error.what if isinstance(error, ApplyFailed) else error
             what = f"the log after {reached.position} cannot be replayed: {reason}"
-            raise Corrupt(what, hint=self._hint) from error
+            raise self._failure(what, error) from error
         report("syncing the file")
         warnings = prepared_warnings(_prepared(output), "their changes are not included")
         (output.parent / _FINISHING).touch()
@@ -109,7 +114,7 @@ class SqliteRestorer:
     def _finish(self, output: Path) -> None:
         make_plain(output, keep_site=True, keep_shard=True)
 
-    def check(self, output: Path, report: Report) -> str:
+    def check(self, output: Path, report: Report) -> Checked:
         report("running PRAGMA integrity_check")
         tables = (
             "SELECT count(*) FROM sqlite_schema WHERE type='table' AND name NOT GLOB 'sqlite_*'"
@@ -118,19 +123,20 @@ class SqliteRestorer:
         try:
             with closing(apsw.Connection(str(output))) as database:
                 register_functions(database, self._settings.functions, self._settings.extensions)
-                check_constraints(database, are_checked=False)  # A client can bypass them.
-                verdict = database.execute("PRAGMA integrity_check(5)").get
+                faults = tuple(find_faults(database))
                 count = database.execute(tables).get
         except apsw.Error as error:
-            raise Corrupt(
-                f"the restored file cannot be checked: {error}", hint=self._hint
-            ) from error
-        if verdict != "ok":
-            raise Corrupt(
-                f"the restored file fails PRAGMA integrity_check: {verdict}",
-                hint="Check the node from which the backup was taken.",
-            )
-        return f"{count} table{'s' * (count != 1)} passed the integrity check"
+            raise self._failure(f"the restored file cannot be checked: {error}", error) from error
+        outcome = "checked" if faults else "passed the integrity check"
+        return Checked(f"{count} table{'s' * (count != 1)} {outcome}", faults)
+
+    def _failure(self, what: str, error: BaseException) -> PrimacyError:
+        """Blame the backup only for what neither this host nor a missing function explains."""
+        causes = (error, error.__cause__)
+        if any(isinstance(each, _ERRORS_OF_HOST) for each in causes):
+            return Unavailable(what, hint="Check the disk and the free memory of this host.")
+        kind = Rejected if _NEEDS_FUNCTION.search(what) else Corrupt
+        return kind(what, hint=self._hint)
 
     def commits(self, chunks: Iterator[Chunk]) -> Iterator[LogPoint]:
         for chunk in chunks:

@@ -5,6 +5,7 @@ A base backup is the database file, and a chunk is a run of unchanged log record
 
 import asyncio
 import shutil
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -12,17 +13,27 @@ from typing import IO
 
 import apsw
 
-from primacy.engines.archiving import BaseInfo, LogPoint, LogPurged, Settings, SourceDamaged
+from primacy.engines.archiving import (
+    BaseInfo,
+    Fault,
+    LogPoint,
+    LogPurged,
+    Presence,
+    Settings,
+    SourceDamaged,
+)
+from primacy.engines.sqlite.backup import checks
 from primacy.engines.sqlite.check import find_damage
 from primacy.engines.sqlite.client import ControlClient
 from primacy.engines.sqlite.control import RoleNow, Shown
 from primacy.engines.sqlite.directory import LOG_NAME, database_in
+from primacy.engines.sqlite.functions import register_functions
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_copy
 from primacy.engines.sqlite.storage.failures import is_damage
 from primacy.engines.sqlite.storage.file_copy import RESERVE_BYTES
-from primacy.errors import Unavailable
+from primacy.errors import Corrupt, Unavailable
 from primacy.model import Epoch, Position
 from primacy.replication.gtid import GtidSet
 from primacy.replication.log.copying import LogCopier
@@ -99,6 +110,17 @@ class SqliteSource:
 
     def unlogged_tables(self) -> list[str]:
         return []
+
+    def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
+        path = database_in(self._settings.layout.data, self._settings.database)
+        storage = self._settings.storage
+        try:
+            with closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as live:
+                live.set_busy_timeout(storage.busy_timeout_ms)
+                register_functions(live, storage.functions, storage.extensions)
+                return checks.look_up(live, faults)
+        except (apsw.Error, Corrupt) as error:  # Damage to this file says nothing about a backup.
+            raise Unavailable(f"{path} cannot be checked: {error}", hint=_CHECK_DISK) from error
 
     def position_of(self, text: str) -> tuple[Position, bool]:
         epoch, index = map(int, text.split("/"))

@@ -6,7 +6,6 @@ from contextlib import ExitStack, contextmanager
 import apsw
 
 from primacy.engines.sqlite.storage.connection import check_constraints
-from primacy.engines.sqlite.storage.schema import SITE
 
 _OPTIONS = {
     "trigger": apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER,
@@ -29,9 +28,3 @@ def suspended(connection: apsw.Connection, keywords: Collection[str]) -> Iterato
             restore.callback(check_constraints, connection, are_checked=True)
             check_constraints(connection, are_checked=False)
         yield
-
-
-def accept_merged_rows(connection: apsw.Connection) -> None:
-    """Call it before an integrity check. At a linked site, a violated CHECK is not corruption."""
-    if connection.table_exists("main", SITE):
-        check_constraints(connection, are_checked=False)

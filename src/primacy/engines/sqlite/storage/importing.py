@@ -17,11 +17,11 @@ from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.connection import (
     VALUE_BYTES_MAX,
     StorageSettings,
+    check_constraints,
     open_copy,
     open_writer,
     set_flag,
 )
-from primacy.engines.sqlite.storage.enforcement import accept_merged_rows
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.prepare import check_program
 from primacy.engines.sqlite.storage.recorder import AUTOMERGE_ROWID
@@ -39,6 +39,9 @@ _WITH_ACTIONS = """
 SELECT DISTINCT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name)
 WHERE t.type = 'table' AND t.rootpage AND (
     on_delete NOT IN ('NO ACTION', 'RESTRICT') OR on_update NOT IN ('NO ACTION', 'RESTRICT'))"""
+_WITH_CHECKS = (
+    "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage AND sql LIKE '%CHECK%'"
+)
 _ORDINARY = 0
 _VIRTUAL = 2
 
@@ -61,7 +64,6 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
         with closing(open_writer(target, settings, rules=rules, vfs="unix")) as copy:
             set_flag(copy, "foreign_keys", 0)
             set_flag(copy, "writable_schema", 1)  # So that shadow tables can be checked too.
-            accept_merged_rows(copy)
             problems = list(_problems(copy, rules, report))
             if problems := problems or _repair(copy, baseline, report, warnings):
                 listed = "".join(f"\n  - {each}" for each in problems)
@@ -73,6 +75,7 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
                 copy.execute(f"UPDATE {schema.SITE} SET origin = 0")
             changed, doubts = version_checks.compare(copy, baseline, report)
             warnings += [*_roll_back_prepared(copy), *doubts, *_warnings(copy), *_actions(copy)]
+            warnings += _violated_checks(copy)
     except (apsw.Error, UnicodeDecodeError) as error:
         raise Rejected(
             f"{source} cannot be imported: {error}",
@@ -163,6 +166,7 @@ def _check_table(copy: apsw.Connection, rules: Authorizer, name: str) -> str:
     """Prepare each kind of write, which also compiles triggers and indexes, and read every row."""
     table = quoted(name)
     columns = [quoted(column) for (column,) in copy.execute(_COLUMNS, (name, _ORDINARY))]
+    check_constraints(copy, are_checked=True)
     for sql in (
         f"INSERT INTO {table} DEFAULT VALUES",
         f"UPDATE {table} SET {', '.join(f'{each} = {each}' for each in columns)}",
@@ -170,6 +174,7 @@ def _check_table(copy: apsw.Connection, rules: Authorizer, name: str) -> str:
     ):
         check_program(copy, rules, sql, ())
     deque(copy.execute(f"SELECT * FROM {table}"), maxlen=0)
+    check_constraints(copy, are_checked=False)  # A violation is no damage, and gets a warning.
     verdict = copy.execute(f"PRAGMA quick_check({table})").fetchall()[0][0]
     return "" if verdict == "ok" else f"PRAGMA quick_check reports: {verdict}"
 
@@ -202,6 +207,13 @@ def _actions(copy: apsw.Connection) -> Iterator[str]:
             " table deletes or changes their rows. To turn that off, add foreign_keys=off to the"
             " URL, or run PRAGMA foreign_keys = OFF on each connection"
         )
+
+
+def _violated_checks(copy: apsw.Connection) -> Iterator[str]:
+    check_constraints(copy, are_checked=True)
+    for (name,) in list(copy.execute(_WITH_CHECKS)):
+        if copy.execute(f"PRAGMA quick_check({quoted(name)})").get != "ok":
+            yield f"table {name} has rows that violate a CHECK constraint; they are kept"
 
 
 def _warnings(copy: apsw.Connection) -> Iterator[str]:

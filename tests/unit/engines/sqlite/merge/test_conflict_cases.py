@@ -205,7 +205,9 @@ def test_check_constraint_binds_local_writes_only(make_sites, tmp_path):
     with pytest.raises(Exception, match="CHECK"):
         a.run("UPDATE t SET v = 2")
     assert import_file(a.paths[0], tmp_path / "copy.db", a.settings, lambda _: None) == []
-    assert "passed" in SqliteRestorer(a.settings).check(tmp_path / "copy.db", lambda _: None)
+    assert (
+        "passed" in SqliteRestorer(a.settings).check(tmp_path / "copy.db", lambda _: None).summary
+    )
 
 
 def test_shared_origin_is_detected(make_sites):

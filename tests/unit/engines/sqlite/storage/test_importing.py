@@ -69,6 +69,15 @@ def test_first_primary_starts_from_the_copy_and_never_without_it(tmp_path, capsy
         b.make_empty(seed)
 
 
+def test_row_that_violates_a_check_is_kept_with_a_warning(tmp_path, capsys):
+    script = """CREATE TABLE fine(a CHECK (a > 0)); CREATE TABLE old(a UNIQUE CHECK (a > 0));
+        PRAGMA ignore_check_constraints = ON; INSERT INTO old VALUES (-1)"""
+    assert init(tmp_path, script) == 0
+    warnings = [each for each in capsys.readouterr().err.splitlines() if "CHECK" in each]
+    assert ["table old has rows" in each for each in warnings] == [True]
+    assert in_copy(tmp_path, "SELECT a FROM old") == -1
+
+
 def in_copy(directory, sql):
     with closing(apsw.Connection(str(directory / "primacy.seed"))) as copy:
         return copy.execute(sql).get

@@ -1,0 +1,75 @@
+"""Runs CHECK TABLE on restored data, and on the live tables that have failed it there."""
+
+import re
+from collections.abc import Sequence
+
+from primacy.engines.archiving import Checked, Fault, Presence
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.programs import is_lack_of_host
+from primacy.engines.seed import Report
+from primacy.errors import Corrupt, Unavailable
+
+NEEDS_PLUGIN = re.compile(
+    r"plugin|shared library|Unknown storage engine|is not loaded|is not defined|keyring", re.I
+)
+_TABLES = (
+    "SELECT TABLE_SCHEMA AS db, TABLE_NAME AS name FROM information_schema.TABLES"
+    " WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED')"
+    " AND TABLE_SCHEMA NOT IN ('mysql', 'sys', 'performance_schema', 'primacy')"
+)
+_DAMAGED_PAGES = re.compile(r"[BR]-tree of|entries, should be|marked as corrupt")
+"""Each node builds its own pages. The check would also disable such an index on a live server."""
+_LOCKED = "Lock wait timeout"
+_MISSING = re.compile(r"doesn't exist$|Unknown database")
+
+
+def check_tables(sql: Connection, report: Report) -> Checked:
+    """Raises `Corrupt` if the pages of a table are damaged."""
+    names = [_quoted(table["db"], table["name"]) for table in rows(sql, _TABLES)]
+    skipped, faults = [], []
+    for name in names:
+        report(f"checking {name}")
+        if not (complaints := _complaints(sql, name)):
+            continue
+        message = f"the table {name} fails CHECK TABLE: {'; '.join(complaints)}"
+        said = "\n".join(complaints).replace(name.replace("`", ""), "").replace(name, "")
+        if is_lack_of_host(said):
+            raise Unavailable(message, hint="Check the free disk space and memory of this host.")
+        if _DAMAGED_PAGES.search(said):
+            raise Corrupt(message, hint="Check the node from which the backup was taken.")
+        if NEEDS_PLUGIN.search(said) or _LOCKED in said:
+            skipped.append(f"{name}: {complaints[0]}")
+        else:
+            repair = f"Rebuild it with ALTER TABLE {name} FORCE, load it again, or drop it."
+            faults.append(Fault((name,), message, repair))
+    summary = f"{len(names)} table{'s' * (len(names) != 1)}"
+    if skipped:
+        summary += f", {len(skipped)} could not be checked ({skipped[0]})"
+    return Checked(summary, tuple(faults))
+
+
+def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:
+    presences = []
+    for fault in faults:
+        complaints = _complaints(sql, *fault.subject)
+        if any(_LOCKED in each for each in complaints):
+            raise Unavailable("that table is locked", hint="Try again.")
+        if any(map(_MISSING.search, complaints)):
+            presences.append(Presence.REPLACED)
+        else:
+            presences.append(Presence.PRESENT if complaints else Presence.ABSENT)
+    return presences
+
+
+def _quoted(*names: object) -> str:
+    return ".".join(f"`{str(each).replace('`', '``')}`" for each in names)
+
+
+def _complaints(sql: Connection, name: str) -> list[str]:
+    """All messages about a table that has failed. InnoDB gives its reasons as warnings."""
+    messages = [
+        (str(row["Msg_type"]).lower(), str(row["Msg_text"]))
+        for row in rows(sql, f"CHECK TABLE {name}")
+    ]
+    has_failed = any(kind == "error" for kind, _ in messages)
+    return [text for _, text in messages] if has_failed else []

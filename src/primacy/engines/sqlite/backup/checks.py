@@ -1,0 +1,86 @@
+"""Runs `integrity_check` on a restored file, and on the live one if it has found a fault."""
+
+import re
+from collections.abc import Sequence
+
+import apsw
+
+from primacy.engines.archiving import Fault, Presence
+from primacy.engines.sqlite.check import STRUCTURE, ordinary_indexes
+from primacy.engines.sqlite.storage.connection import check_constraints
+from primacy.engines.sqlite.storage.images import quoted
+from primacy.errors import Corrupt
+
+_ALL_MESSAGES = (1 << 31) - 1
+"""One outdated index gives a message for each row, which must not hide the next index."""
+_INDEX = re.compile(
+    r"(?:row \d+ (?:missing from|values differ from)|wrong # of entries in|non-unique entry in)"
+    r" index (.*)",
+    re.DOTALL,
+)
+_VIRTUAL_TABLES = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND NOT rootpage"
+_FULL_TEXT = re.compile(r"\bUSING\s+[\"'`\[]?fts\d", re.IGNORECASE)
+_OTHER_CONTENT = re.compile(r"\bcontent\s*=", re.IGNORECASE)
+
+
+def find_faults(database: apsw.Connection) -> list[Fault]:
+    """Return one fault for each object. Raises `Corrupt` if the file's structure is damaged."""
+    check_constraints(database, are_checked=False)  # A client can bypass them.
+    database.execute("BEGIN")
+    ordinary = ordinary_indexes(database)
+    faults: dict[tuple[str, ...], Fault] = {}
+    others: dict[str, None] = {}
+    for (message,) in database.execute(f"PRAGMA integrity_check({_ALL_MESSAGES})"):
+        if message.startswith(STRUCTURE):
+            first = message.removeprefix(STRUCTURE).strip().partition("\n")[0]
+            raise Corrupt(
+                f"the file fails PRAGMA integrity_check: {first}",
+                hint="Check the node from which the backup was taken.",
+            )
+        if match := _INDEX.fullmatch(message):
+            name = match[1]
+            if (name,) not in faults:
+                text = f"the index {name} fails PRAGMA integrity_check: {message}"
+                repair = f"Run REINDEX {quoted(name)}."
+                faults[name,] = Fault((name,), text, repair, is_advice=name not in ordinary)
+        elif message != "ok":
+            others[message] = None
+    for name, sql in list(database.execute(_VIRTUAL_TABLES)) if others else ():
+        messages = [each for (each,) in database.execute(f"PRAGMA integrity_check({quoted(name)})")]
+        if messages != ["ok"]:
+            faults[name,] = _of_virtual_table(name, sql, messages[0])
+            others = {each: None for each in others if each not in messages}
+    database.execute("COMMIT")
+    return [*faults.values(), *map(_of_rows, others)]
+
+
+def _of_virtual_table(name: str, sql: str, message: str) -> Fault:
+    """An index on another table's text is out of date whenever its application lets it be."""
+    table = quoted(name)
+    repair = "Create it again from its rows."
+    if _FULL_TEXT.search(sql):
+        repair = (
+            "If it is meant to index all of its content, run"
+            f" INSERT INTO {table} ({table}) VALUES ('rebuild')."
+        )
+    text = f"the table {name} fails PRAGMA integrity_check: {message}"
+    is_conclusive = not _OTHER_CONTENT.search(sql)
+    return Fault((name,), text, repair, is_advice=True, is_conclusive=is_conclusive)
+
+
+def _of_rows(message: str) -> Fault:
+    """An example is a NULL in a NOT NULL column. Any later write may have corrected it."""
+    text = f"PRAGMA integrity_check reports: {message}"
+    return Fault(("", message), text, "Correct those rows.", is_advice=True, is_conclusive=False)
+
+
+def look_up(database: apsw.Connection, faults: Sequence[Fault]) -> list[Presence]:
+    live = {each.subject for each in find_faults(database)}
+    names = {name for (name,) in database.execute("SELECT name FROM sqlite_schema")}
+
+    def presence(fault: Fault) -> Presence:
+        if fault.subject in live:
+            return Presence.PRESENT
+        return Presence.ABSENT if fault.subject[0] in names else Presence.REPLACED
+
+    return list(map(presence, faults))
