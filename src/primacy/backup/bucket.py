@@ -1,5 +1,6 @@
 """An archive's objects in S3, Google Cloud Storage or Azure Blob Storage."""
 
+import html
 import re
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,6 +30,11 @@ _ENCRYPTION = re.compile(r"sse_.*|encryption_key")
 _ALIASES = {"endpoint_url": "endpoint", "endpoint_url_s3": "endpoint", "base_url": "endpoint"}
 _STATUS = re.compile(r"status code: (\d{3})")
 _TRANSIENT_CODES = re.compile(r"<Code>(RequestTimeout|OperationAborted|IncompleteBody)</Code>")
+_WANTS_CHECKSUM = re.compile(r"status code: 400.*(Content-?MD5|x-amz-checksum)", re.I | re.S)
+_CHECKSUM = "checksum_algorithm"
+_MESSAGE = re.compile(r'<Message>([^<\n]+)|"(?:message|error_description)": *"([^"\n]+)')
+"""Azure continues on further lines with the id and the time of the request."""
+_SECRET = re.compile(r"(?i:\b(?:credential|signature|sig|token)=)\S+|\bA[KS]IA\w{16}\b")
 _RETRIES = {"max_retries": 2, "retry_timeout": timedelta(seconds=2)}
 """The library repeats only quick failures, which saves a long listing from starting again."""
 
@@ -75,6 +81,19 @@ class Bucket:
         return bytes(obstore.get_range(self.store(timeout_s), name, start=0, length=count))
 
     def put(self, name: str, file: IO[bytes], timeout_s: float, *, replace: bool) -> None:
+        """A bucket with Object Lock demands checksums, which some other stores would refuse."""
+        try:
+            self._put(name, file, timeout_s, replace=replace)
+        except BaseError as error:
+            if self._location.scheme != "s3" or not _WANTS_CHECKSUM.search(str(error)):
+                raise
+            with self._lock:
+                if _CHECKSUM not in map(_setting, self._config):
+                    self._config[_CHECKSUM] = "sha256"
+                    self._stores.clear()
+            self._put(name, file, timeout_s, replace=replace)
+
+    def _put(self, name: str, file: IO[bytes], timeout_s: float, *, replace: bool) -> None:
         is_large = file.seek(0, 2) > SINGLE_UPLOAD_BYTES_MAX
         file.seek(0)
         data = iter(lambda: file.read(1 << 20), b"") if is_large else file.read()
@@ -144,7 +163,7 @@ def _stored(found: Any) -> Stored:
     return Stored(found["size"], found["last_modified"].timestamp())
 
 
-def has_timed_out(error: Exception) -> bool:
+def has_timed_out(error: BaseException) -> bool:
     return "TimedOut" in str(error)
 
 
@@ -152,8 +171,14 @@ def has_answered(error: Exception) -> bool:
     return bool(_STATUS.search(str(error)))
 
 
-def summary(error: Exception) -> str:
-    """Leave out query strings and response bodies, which can contain signatures and key ids."""
+def may_be_unsupported(error: BaseException | None) -> bool:
+    """Whether the store's answer is one of those that it could give to an unknown header."""
+    status = _STATUS.search(str(error))
+    return status is not None and status[1] in ("400", "405", "501")
+
+
+def summary(error: BaseException) -> str:
+    """Quote only the message of a response, since the rest can contain signatures and key ids."""
     code = re.search(r"<Code>(\w+)</Code>", str(error))
     line = re.split(r"[\n<{]", str(error))[0]
     line = re.sub(r"\?\S*| in [\d.]+.?s\b|, after \d+ retries.*?(?= - )", "", line)
@@ -162,4 +187,8 @@ def summary(error: Exception) -> str:
     )
     cause = re.search("Connection refused|dns error|UnknownIssuer", str(error))
     detail = "(timed out)" if has_timed_out(error) else f"({cause[0]})" if cause else ""
-    return f"{line[:300].rstrip()} {code[1] if code else detail}".rstrip(" .:")
+    text = f"{line[:300].rstrip()} {code[1] if code else detail}".rstrip(" .:")
+    if message := _MESSAGE.search(str(error)):
+        quoted = _SECRET.sub("...", html.unescape(message[1] or message[2]))
+        text += f' ("{"".join(filter(str.isprintable, quoted))[:300].rstrip(" .")}")'
+    return text

@@ -66,6 +66,15 @@ def choose_parent(catalog: Catalog, node: str, now_s: float, full_every_s: float
     return next((each for each in reversed(related) if each.node == node), related[-1])
 
 
+def is_second_copy_due(catalog: Catalog, now_s: float, every_s: float) -> bool:
+    """Whether the backups all descend from one full backup, which is no longer new.
+
+    One damaged object could ruin them all. That is so in a new archive, and after damage.
+    """
+    origins = {each.full_s or each.time_s for each in catalog.sound_bases}
+    return len(origins) == 1 and now_s - min(origins) >= every_s / 2
+
+
 def read_index(archive: Archive, base: Base) -> Index:
     name = base.part_name(0)
     try:

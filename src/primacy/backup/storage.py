@@ -6,16 +6,17 @@ that a request that hangs is soon replaced, and doubles until it suits the link.
 
 import io
 import itertools
+import secrets
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TypeVar
 
 from obstore.exceptions import BaseError
 
-from primacy.backup.bucket import Bucket, has_answered, has_timed_out, summary
+from primacy.backup.bucket import Bucket, has_answered, has_timed_out, may_be_unsupported, summary
 from primacy.backup.directory import PAGE_OBJECTS, STAGING, Directory, Stored
 from primacy.backup.location import Location
 from primacy.backup.parallel import in_order
@@ -143,7 +144,23 @@ class Storage:
             file.seek(0)
             self._backend.put(name, file, timeout_s, replace=replace)
 
-        self._request("", transfer, file.seek(0, io.SEEK_END))
+        try:
+            self._request("", transfer, file.seek(0, io.SEEK_END))
+        except Unavailable as error:
+            if replace or not may_be_unsupported(error.__cause__) or not self._is_writable():
+                raise
+            raise Unavailable(
+                f"the storage of the archive {self.url} does not support conditional writes, which"
+                f" create an object only if it does not exist: {summary(error.__cause__ or error)}",
+                hint="Choose a storage that does; see docs/guides/backups.md.",
+            ) from error
+
+    def _is_writable(self) -> bool:
+        with suppress(Unavailable):
+            self.put(probe := STAGING + secrets.token_hex(8), io.BytesIO())
+            self.delete(probe)
+            return True
+        return False
 
     def delete(self, name: str) -> None:
         self.delete_all([name])

@@ -21,7 +21,7 @@ from primacy.config import (
     parse,
     port_keys,
 )
-from primacy.config.backup import NEW_CLUSTER_PROVE_EVERY_S
+from primacy.config.backup import NEW_CLUSTER_BACKUP
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.config.verify import NEW_CLUSTER_EVERY_S
@@ -108,7 +108,7 @@ def rendered(options: InitOptions) -> str:
         "verify": {"every_s": NEW_CLUSTER_EVERY_S},
         "backup": {
             "url": None if options.backup is None else parse_location(options.backup).url,
-            "prove_every_s": None if options.backup is None else NEW_CLUSTER_PROVE_EVERY_S,
+            **({} if options.backup is None else NEW_CLUSTER_BACKUP),
         },
         "notify": {"command": list(options.notify_command) or None},
         "durability": _durability(options),

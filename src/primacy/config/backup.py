@@ -10,7 +10,8 @@ from primacy.config.base import Section
 from primacy.config.problems import Problem
 from primacy.errors import Rejected
 
-NEW_CLUSTER_PROVE_EVERY_S = 7 * 86_400
+NEW_CLUSTER_BACKUP = {"prove_every_s": 7 * 86_400, "full_every_s": 6 * 86_400}
+"""What `primacy up` and `primacy init` set. The defaults are those of earlier releases."""
 
 
 class Backup(Section):
@@ -22,7 +23,9 @@ class Backup(Section):
     every_s: Annotated[float, Field(ge=1, le=366 * 86_400)] = 86_400.0
     """Seconds between base backups."""
     full_every_s: Annotated[float, Field(ge=0, le=366 * 86_400)] = 30 * 86_400.0
-    """Seconds between the base backups that share no block with earlier ones; 0 means all."""
+    """Seconds between the base backups that share no block with earlier ones; 0 means all.
+    If it is less than the retention period, one damaged object cannot ruin all backups.
+    `primacy up` and `primacy init` set it to six days."""
     log_every_s: Annotated[float, Field(ge=0.1, le=60)] = 1.0
     """Seconds between uploads of the log. Losing every node loses about this much."""
     retention_days: Annotated[float, Field(ge=0, le=36_600)] = 7.0
@@ -38,6 +41,11 @@ class Backup(Section):
     min_free_mb: Annotated[int, Field(ge=0, le=1 << 30)] = 1024
     """With less free disk space, a node stops retaining log for an archive that is behind, which
     can leave a gap in the archive. With 0 it retains the log until the disk is full."""
+
+    @property
+    def keeps_two_copies(self) -> bool:
+        """Whether the archive should always have two base backups that share no object."""
+        return self.full_every_s < self.retention_days * 86_400
 
     def problems(self, *, has_databases: bool) -> Iterator[Problem]:
         if not self.url:

@@ -8,7 +8,7 @@ from typing import Any
 
 from primacy.backup.location import parse_location
 from primacy.config import DEFAULT_ENGINE, NODES_MAX
-from primacy.config.backup import NEW_CLUSTER_PROVE_EVERY_S
+from primacy.config.backup import NEW_CLUSTER_BACKUP
 from primacy.config.engines import engine_named
 from primacy.config.verify import NEW_CLUSTER_EVERY_S
 from primacy.daemon.backup.restored import restored_settings, restored_tables
@@ -100,7 +100,7 @@ class ClusterOptions:
         if not engine_named(engine).is_builtin:
             defaults["cluster"] |= {"on_left_behind": "refuse", "minor_updates": "automatic"}
         if self.requested().get("backup", {}).get("url"):
-            defaults["backup"] = {"prove_every_s": NEW_CLUSTER_PROVE_EVERY_S}
+            defaults["backup"] = dict(NEW_CLUSTER_BACKUP)
         if self.store_only:
             defaults["nodes"] = {name: {"database": False} for name in self.names}
         tables = restored_tables(self.source)

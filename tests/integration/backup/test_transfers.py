@@ -1,5 +1,7 @@
 """Transfers to MinIO through a proxy that adds errors and hangs."""
 
+import base64
+import hashlib
 import io
 import itertools
 import os
@@ -13,10 +15,11 @@ from contextlib import ExitStack
 import msgspec
 import pytest
 from tests.integration.backup.faulty_proxy import proxied
-from tests.integration.backup.object_stores import minio
+from tests.integration.backup.object_stores import SECRET, minio
 from tests.integration.backup.test_server_engines import admin, cli, sql, start
 from tests.integration.postgresql.conftest import eventually
 
+from primacy.backup.bucket import SINGLE_UPLOAD_BYTES_MAX
 from primacy.backup.restoring import partial_directory
 from primacy.backup.segments import Segment
 from primacy.backup.sharing import read_index
@@ -89,6 +92,36 @@ def test_objects_are_deleted_in_bulk(bucket):
     bucket.storage.delete_all([*names, "parts/id/absent"])
     assert len(bucket.requests) == 1
     assert not bucket.storage.list()
+
+
+def test_bucket_with_object_lock_holds_an_archive(server, tmp_path):
+    endpoint = server[0].partition("endpoint=")[2]
+    rule = "<DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention>"
+    lock = f"<ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>{rule}</Rule>"
+    put_signed(f"{endpoint}/locked", "", "x-amz-bucket-object-lock-enabled: true")
+    put_signed(
+        f"{endpoint}/locked?object-lock=",
+        f"<ObjectLockConfiguration>{lock}</ObjectLockConfiguration>",
+    )
+    url = server[0].replace("backups", "locked")
+    for size in (10, SINGLE_UPLOAD_BYTES_MAX + 1):
+        storage = storage_of(Backup(url=url, credentials_file=str(server[1])), tmp_path)
+        storage.put("log/x", io.BytesIO(bytes(size)))
+        storage.put("log/x", io.BytesIO(), replace=False)
+        assert storage.stat("log/x").size_bytes == size
+        storage.delete_all(["log/x", "log/absent"])
+        assert not storage.list()
+
+
+def put_signed(url, body, *headers):
+    digest = base64.b64encode(hashlib.md5(body.encode()).digest()).decode()
+    headers += (
+        f"Content-MD5: {digest}",
+        f"x-amz-content-sha256: {hashlib.sha256(body.encode()).hexdigest()}",
+    )
+    argv = ["curl", "--silent", "--fail-with-body", "--noproxy", "*", "--request", "PUT", url]
+    argv += ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"test:{SECRET}", "--data-raw", body]
+    subprocess.run([*argv, *(word for each in headers for word in ("--header", each))], check=True)
 
 
 def test_credentials_file_replaces_the_environment_and_the_url_wins(server, tmp_path, monkeypatch):

@@ -15,9 +15,11 @@ from primacy.backup.directory import Directory
 from primacy.backup.downloading import LostPart
 from primacy.backup.location import parse_location
 from primacy.backup.restoring import plan_restore
+from primacy.backup.sharing import is_second_copy_due
 from primacy.backup.splitting import BLOCK_BYTES
 from primacy.backup.storage import Storage
 from primacy.backup.uploading import remove_unfinished
+from primacy.config.backup import NEW_CLUSTER_BACKUP, Backup
 from primacy.engines.archiving import Target
 from primacy.errors import Conflict, Corrupt
 
@@ -100,6 +102,23 @@ def test_a_full_backup_is_taken_when_it_is_due_and_later_ones_descend_from_it(da
     first, second = database.backup(node="a"), database.backup(node="b", full_every_s=2)
     third, fourth = database.backup(node="b", full_every_s=2), database.backup(node="a")
     assert [list(each.shared) for each in (second, third, fourth)] == [[first.id], [], [third.id]]
+
+
+def test_new_cluster_always_has_two_backups_that_share_no_object(archive, database, monkeypatch):
+    """A day is one second of the log here. Only the first day has a single backup."""
+    settings = Backup(**NEW_CLUSTER_BACKUP)
+    assert settings.keeps_two_copies
+    assert not Backup().keeps_two_copies
+    monkeypatch.setattr(retention, "DAY_S", 1)
+    full_count = 0
+    for day in range(30):
+        is_due = is_second_copy_due(archive.catalog(), database.primary.wall_s() + 1, 1)
+        base = database.backup(full_every_s=0 if is_due else settings.full_every_s / 86_400)
+        full_count += not base.shared
+        database.prune(*retention.period(archive.catalog(), settings.retention_days, 1e9))
+        used_by_all = set.intersection(*(set(e.part_names) for e in archive.catalog().bases))
+        assert bool(used_by_all) == (day == 0)
+    assert (full_count, len(archive.catalog().bases)) == (6, 8)
 
 
 def test_a_backup_of_the_same_node_is_preferred(database):

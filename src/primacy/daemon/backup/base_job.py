@@ -15,7 +15,7 @@ from primacy.backup.archive import Archive
 from primacy.backup.catalog import BASE_FORMAT, SHARING_FORMAT, Base
 from primacy.backup.parallel import spawn
 from primacy.backup.pins import publish
-from primacy.backup.sharing import choose_parent
+from primacy.backup.sharing import choose_parent, is_second_copy_due
 from primacy.backup.state import BackupState, announce_change, read_state
 from primacy.backup.storage import RETRY_FOR_S
 from primacy.backup.uploading import Upload, new_base_id, remove_unfinished, upload_base
@@ -221,8 +221,7 @@ class _Attempt:
         gate, parent = FeatureGate(directory), None
         version = SHARING_FORMAT if gate.allows(Level.V5) else BASE_FORMAT
         if version == SHARING_FORMAT and not self._run.job.params.get("full"):
-            every_s = config.backup.full_every_s
-            parent = choose_parent(archive.catalog(), self._node, _CLOCK.wall_s(), every_s)
+            parent = self._parent(archive)
         with scratch_directory(directory / SCRATCH) as scratch:
             upload = Upload(
                 id=ident,
@@ -234,6 +233,12 @@ class _Attempt:
                 progress=self._on_progress,
             )
             return upload_base(archive, source, upload, _CLOCK)
+
+    def _parent(self, archive: Archive) -> Base | None:
+        settings, catalog, now_s = self._config.backup, archive.catalog(), _CLOCK.wall_s()
+        if settings.keeps_two_copies and is_second_copy_due(catalog, now_s, settings.every_s):
+            return None
+        return choose_parent(catalog, self._node, now_s, settings.full_every_s)
 
     def _on_progress(self, count: int) -> None:
         self._done_bytes = count
