@@ -204,7 +204,8 @@ def test_check_constraint_binds_local_writes_only(make_sites, tmp_path):
     assert a.execute(ROWS) == [(1, 1, 1)]
     with pytest.raises(Exception, match="CHECK"):
         a.run("UPDATE t SET v = 2")
-    assert import_file(a.paths[0], tmp_path / "copy.db", a.settings, lambda _: None) == []
+    warnings = import_file(a.paths[0], tmp_path / "copy.db", a.settings, lambda _: None)
+    assert warnings == ["table t has rows that violate a CHECK constraint; they are kept"]
     assert (
         "passed" in SqliteRestorer(a.settings).check(tmp_path / "copy.db", lambda _: None).summary
     )
