@@ -254,7 +254,7 @@ def _settings(
         seed=config.seed_path,
         bind_host="*" if own.listen == "::" else own.listen or own.host,
         network=network,
-        delays_s=NodeMap(config, lambda each: each.delay_s, data_only=True),
+        delay_s=own.delay_s,
         port=own.database_port,
         cluster_secret=secret,
         unix_user=mariadb.user,

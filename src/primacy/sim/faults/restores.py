@@ -95,8 +95,7 @@ class RestoreFaults:
                 self._staged.add(record.attempt)
                 node.engine.seeds.add(record.attempt)
         elif not record.first_epoch:
-            ahead = 3 * (len(self._staged) % 2 == 0)  # As if the archive were newer than the store.
-            await store.txn(protocol.switch_txn(view, record, view.epoch + ahead))
+            await store.txn(protocol.switch_txn(view, record))
 
     def _archive(self, view: StoreView, record: RestoreRecord) -> None:
         end = record.stopped_at
