@@ -22,7 +22,7 @@ from tls import WORKLOADS, connect, measure
 import primacy
 from primacy.backup.state import read_state
 from primacy.cli.archive_options import CATCH_UP_S
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.local.cluster import Cluster
 from primacy.runtime import loops
 

@@ -25,7 +25,7 @@ from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.jobs import Jobs
 from primacy.daemon.services import PROGRAM
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.daemon.verify.request import compare_now, request_comparison
 from primacy.local.cluster import Cluster
 from primacy.runtime.processes import find_processes

@@ -11,7 +11,7 @@ from primacy.config import ENGINES, load, parse
 from primacy.config.changes import refusals
 from primacy.config.presets import PRESETS
 from primacy.daemon.agent_wiring import policy
-from primacy.daemon.store_access import roster
+from primacy.daemon.store.access import roster
 from primacy.daemon.tags import tag_url
 from primacy.local.options import merged
 

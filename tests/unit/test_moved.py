@@ -1,4 +1,4 @@
-"""Names from the manual of release 0.1.0 can be imported from their old modules."""
+"""Names can be imported from the modules that held them in earlier releases."""
 
 from importlib import import_module
 

@@ -23,7 +23,7 @@ from primacy.cluster.control.requests import ControlContext, Report, ignore_prog
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.config import ENGINES
 from primacy.daemon.doctor.checks import examiner
-from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
 

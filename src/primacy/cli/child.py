@@ -24,9 +24,9 @@ import primacy
 from primacy.cli.format import Json, complain, complain_json, printable
 from primacy.cli.terminal import has_terminal, save_terminal
 from primacy.clock import SystemClock
-from primacy.engines.guardchild import become_subreaper, resign_as_subreaper
-from primacy.engines.guardcommand import IS_LINUX, POLL_S, Leftovers
-from primacy.engines.guardwitness import GUARD_MODULE
+from primacy.engines.guard.child import become_subreaper, resign_as_subreaper
+from primacy.engines.guard.command import IS_LINUX, POLL_S, Leftovers
+from primacy.engines.guard.witness import GUARD_MODULE
 from primacy.errors import Rejected
 from primacy.runtime.process_tree import descendants, kill_together, signal_each
 from primacy.runtime.processes import ProcessName, children, family, process_start_time

@@ -11,7 +11,7 @@ from primacy.config import Config
 from primacy.config.live import adopt_nodes
 from primacy.coordination.api import Store
 from primacy.daemon.config_sync import parsed
-from primacy.daemon.store_access import singles_of
+from primacy.daemon.store.access import singles_of
 from primacy.errors import PrimacyError
 from primacy.replication.records import CONFIG_KEY, ConfigRecord, decoded
 

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from primacy.config import Config
 from primacy.config.loader import environment
-from primacy.daemon.programs import output_of
+from primacy.daemon.diagnostics.programs import output_of
 from primacy.daemon.tags import tagged
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.errors import Rejected, Unavailable

@@ -24,32 +24,33 @@ from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer
 from primacy.coordination.guarantees import DeclaredStore
-from primacy.daemon import adoption, twins
+from primacy.daemon import adoption
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.agent_tasks import twins
+from primacy.daemon.agent_tasks.allowed_clients import AllowedClientsFile
+from primacy.daemon.agent_tasks.failed_start import restart_for_new_settings
+from primacy.daemon.agent_tasks.feature_sync import sync_feature_level
+from primacy.daemon.agent_tasks.job_resumer import resume_jobs
+from primacy.daemon.agent_tasks.registry_publisher import publish_services
+from primacy.daemon.agent_tasks.router_supervisor import RouterSupervisor
+from primacy.daemon.agent_tasks.service_supervisor import supervise_services
+from primacy.daemon.agent_tasks.witness import WitnessTasks
 from primacy.daemon.agent_wiring import agent_of, hooks_of, policy, store_server
-from primacy.daemon.allowed_clients import AllowedClientsFile
 from primacy.daemon.backup import restored
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
 from primacy.daemon.doctor.monitor import Monitor
 from primacy.daemon.drill.fault import serve_drills
 from primacy.daemon.event_log import event_sink, flush_log
-from primacy.daemon.external_store import announce, join
-from primacy.daemon.failed_start import restart_for_new_settings
-from primacy.daemon.feature_sync import sync_feature_level
 from primacy.daemon.host_monitor import reporting_host_errors
-from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import Halt, ProcessLifecycle, pid_file, until_signal
 from primacy.daemon.membership.follower import NodeFollower, removal_file, stop_services
-from primacy.daemon.registry_publisher import publish_services
-from primacy.daemon.router_supervisor import RouterSupervisor
-from primacy.daemon.service_supervisor import supervise_services
-from primacy.daemon.store_member import first_error, report_older_disk, run_member
+from primacy.daemon.store.external import announce, join
+from primacy.daemon.store.member import first_error, report_older_disk, run_member
 from primacy.daemon.upgrade.update_schedule import schedule_updates
 from primacy.daemon.upgrade.worker import serve_upgrades
 from primacy.daemon.verify.schedule import Schedule
 from primacy.daemon.verify.store_digests import publish_digests
-from primacy.daemon.witness import WitnessTasks
 from primacy.engines.layout import Layout
 from primacy.engines.sqlite.users import mark_users_outdated
 from primacy.errors import Rejected

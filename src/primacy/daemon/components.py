@@ -61,7 +61,7 @@ def store_client(
 ) -> AbstractAsyncContextManager[DeclaredStore]:
     """Create the store client of the agent or router that runs on node `near`."""
     if config.store.url:
-        from primacy.daemon.external_store import external_store
+        from primacy.daemon.store.external import external_store
 
         return external_store(config)
     attempt_s = config.lease_ttl_s / ATTEMPTS_PER_LEASE

@@ -37,7 +37,7 @@ from primacy.daemon.config_check.exchange import ask
 from primacy.daemon.config_check.records import UNFIT, verdict
 from primacy.daemon.config_sync import PREVIOUS, parsed, take_over
 from primacy.daemon.links.control import check_site, is_site
-from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import Conflict, Unavailable
 from primacy.model import NodeId, Revision
 from primacy.replication.records import (

@@ -11,7 +11,7 @@ from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.jobs import Job, Jobs, Report, Step
 from primacy.daemon.membership.request import refresh_file
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import Rejected
 
 JOB_KINDS: dict[str, str] = {

@@ -18,7 +18,7 @@ from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock import Claim
 from primacy.daemon.backup.access import in_thread, open_archive, own_archive, reason_of
 from primacy.daemon.components import Components
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.seed import Report
 from primacy.errors import NotFound, PrimacyError, Rejected, Unavailable
 from primacy.model import Revision

@@ -2,7 +2,7 @@
 
 A service does work that must stay out of the agent's process, where it could delay lease renewal.
 To add one, write a module with `async def serve(parts, port)` and list it in `SERVICES`. The
-coroutine is cancelled on SIGTERM. `daemon/service_supervisor.py` keeps the processes running.
+coroutine is cancelled on SIGTERM. `agent_tasks/service_supervisor.py` keeps the processes running.
 """
 
 import argparse
@@ -71,7 +71,7 @@ SERVICES: dict[str, Service] = {
         is_on_demand=False,  # It records history for clients that fail over from other nodes.
     ),
     "gateway": Service(
-        module="primacy.daemon.gateway",
+        module="primacy.daemon.libsql",
         is_enabled=lambda config, _: config.serves_http,
         sections=("sqlite",),
         port=lambda config, node: config.node(node).http_port,

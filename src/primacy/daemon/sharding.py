@@ -8,7 +8,7 @@ from primacy.config import Config
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, Step
 from primacy.daemon.components import Components
-from primacy.daemon.store_access import store_of, store_url
+from primacy.daemon.store.access import store_of, store_url
 from primacy.runtime.features import Level
 from primacy.sharding.map.url import ShardedUrl, map_key
 

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlencode
 
 from primacy.config import Config
 from primacy.coordination.records import read, read_prefix
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.installations import series_name, short_version
 from primacy.engines.mariadb import installation as mariadb
 from primacy.engines.postgresql import programs as postgresql

@@ -43,7 +43,7 @@ from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.drill.connections import open_connection
 from primacy.daemon.membership import records
 from primacy.daemon.preflight import check_run
-from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.deploy import remote, remote_commands
 from primacy.deploy.servers import server_of
 from primacy.engines.sqlite.users import User

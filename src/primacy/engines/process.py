@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from primacy.clock import Clock
-from primacy.engines.guard_supervisor import GuardSupervisor, attach, guard_spec, start_guard
+from primacy.engines.guard.supervisor import GuardSupervisor, attach, guard_spec, start_guard
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Address, Finding
 from primacy.runtime.activity import ProgressWatch, activity

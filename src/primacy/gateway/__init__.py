@@ -1,1 +1,1 @@
-"""Serves other systems' protocols: libSQL's Hrana here, and etcd and PostgreSQL in subpackages."""
+"""Serves the protocols of other systems: those of libSQL, etcd and PostgreSQL."""

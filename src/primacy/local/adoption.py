@@ -15,7 +15,7 @@ from primacy.daemon.adoption import copying, run
 from primacy.daemon.adoption.api import Finding, SourceUrl, source_for
 from primacy.daemon.adoption.cutover import POLL_S
 from primacy.daemon.adoption.records import read_copy
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.seed import Report
 from primacy.errors import Rejected, Unavailable
 from primacy.local.cluster import Cluster

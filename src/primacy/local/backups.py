@@ -6,7 +6,7 @@ from contextlib import suppress
 from primacy.backup.state import read_state
 from primacy.clock import SystemClock
 from primacy.config import Config
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.seed import Report
 from primacy.errors import PrimacyError
 

@@ -18,7 +18,7 @@ from primacy.cluster.control import requests
 from primacy.cluster.view import StoreView
 from primacy.config import Config, load
 from primacy.daemon.adapter import adapter_for
-from primacy.daemon.store_access import roster, store_of, store_url
+from primacy.daemon.store.access import roster, store_of, store_url
 from primacy.daemon.tags import tag_url, tags
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.backups import wait_for_archive

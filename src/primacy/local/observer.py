@@ -11,7 +11,7 @@ from primacy.cluster.view_builder import Records
 from primacy.config import load
 from primacy.coordination.api import Change, Store
 from primacy.coordination.embedded.client import StoreClient
-from primacy.daemon.external_store import external_store
+from primacy.daemon.store.external import external_store
 from primacy.errors import PrimacyError, Unavailable
 from primacy.local.nodes import LocalCluster
 from primacy.model import NodeId, Revision

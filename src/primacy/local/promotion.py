@@ -16,7 +16,7 @@ from primacy.config import Config
 from primacy.daemon.membership.promotion import Promotion, move_primary, plan_promotion, publish
 from primacy.daemon.membership.recover import recover
 from primacy.daemon.membership.request import refresh_file
-from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import PrimacyError
 from primacy.local.shutdown import shut_down
 from primacy.textfile import read_text

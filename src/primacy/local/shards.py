@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from primacy.coordination.api import Store
 from primacy.daemon.sharding import sharded_url
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import NotFound, Rejected
 from primacy.local import gateway
 from primacy.local.cluster import run_blocking

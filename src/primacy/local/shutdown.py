@@ -9,7 +9,7 @@ from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.control.status_reader import read_statuses
 from primacy.config import Config
-from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.local.processes import node_parts, stop_node
 from primacy.local.programs import run

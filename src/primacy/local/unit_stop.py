@@ -32,7 +32,7 @@ def _switch_over(path: Path, node: str, agent_unit: str) -> None:
     import asyncio
 
     from primacy.config import load
-    from primacy.daemon.systemd_units import launcher_socket
+    from primacy.daemon.systemd.units import launcher_socket
     from primacy.local.shutdown import hand_over
 
     config = load(path)

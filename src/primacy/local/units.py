@@ -15,7 +15,7 @@ from functools import cached_property
 from pathlib import Path
 
 import primacy
-from primacy.daemon.systemd_units import UnitPaths, agent_unit, guard_unit
+from primacy.daemon.systemd.units import UnitPaths, agent_unit, guard_unit
 from primacy.errors import Unavailable
 from primacy.local.nodes import GONE_WITHIN_S, LocalCluster
 from primacy.model import NodeId

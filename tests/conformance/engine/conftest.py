@@ -20,7 +20,7 @@ from tests.conformance.engine.sqlite import SqliteHarness
 from tests.integration.mariadb.conftest import folder_for_all
 from tests.integration.mysql.conftest import SMALL, mysql_settings
 
-from primacy.engines import guardclient
+from primacy.engines.guard import client as guardclient
 
 
 async def mariadb(root: Path) -> Harness:

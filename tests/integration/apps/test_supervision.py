@@ -11,8 +11,8 @@ from tests.polling import until
 
 from primacy.clock import SystemClock
 from primacy.config import load
+from primacy.daemon.agent_tasks.service_supervisor import supervise_services
 from primacy.daemon.components import Components
-from primacy.daemon.service_supervisor import supervise_services
 from primacy.local.processes import processes_under, send
 from primacy.runtime.ports import PortBlocks
 

@@ -14,7 +14,7 @@ from tests.polling import until
 from primacy.backup.state import announce_change
 from primacy.daemon.backup.engines import backup_adapter
 from primacy.daemon.backup.proof_process import prove
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.archiving import Fault, Presence
 
 pytestmark = [

@@ -24,7 +24,7 @@ from primacy.backup.state import read_state
 from primacy.cli.main import exit_code_of
 from primacy.config.backup import Backup
 from primacy.daemon.backup.access import storage_of
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import Rejected
 
 pytestmark = pytest.mark.integration

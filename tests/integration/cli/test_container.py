@@ -18,7 +18,7 @@ import yaml
 
 import primacy
 from primacy.clock import SystemClock
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.local.readiness import cluster_problems, read_view
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]

@@ -4,7 +4,7 @@ import pytest
 from tests.integration.cli.systemd_sandbox import systemd_world
 from tests.polling import until
 
-from primacy.daemon.systemd_units import BACK_OFF
+from primacy.daemon.systemd.units import BACK_OFF
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 

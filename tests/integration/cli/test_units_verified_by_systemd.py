@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from primacy.daemon.systemd_units import UnitPaths, agent_unit, guard_unit
+from primacy.daemon.systemd.units import UnitPaths, agent_unit, guard_unit
 from primacy.model import NodeId
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]

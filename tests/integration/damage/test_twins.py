@@ -10,7 +10,7 @@ import tomlkit
 from tests.polling import until
 
 from primacy.clock import SystemClock
-from primacy.daemon.twins import NEW_FOR_S
+from primacy.daemon.agent_tasks.twins import NEW_FOR_S
 from primacy.local.cluster import local_cluster, run_blocking
 from primacy.local.processes import kill_all, processes_under
 

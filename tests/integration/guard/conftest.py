@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from primacy.engines import guard_supervisor, guardclient
-from primacy.engines.guard_supervisor import guard_spec
-from primacy.engines.guardchild import GuardSpec
+from primacy.engines.guard import client as guardclient
+from primacy.engines.guard import supervisor as guard_supervisor
+from primacy.engines.guard.child import GuardSpec
+from primacy.engines.guard.supervisor import guard_spec
 
 STUBBORN = ("/bin/sh", "-c", "trap '' TERM HUP; sleep 100000 & wait; sleep 100000")
 """Uses /bin/sh, because other users may not be able to run the virtual environment's Python."""

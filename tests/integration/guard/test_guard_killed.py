@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 import primacy
-from primacy.engines.guard_supervisor import guard_spec
-from primacy.engines.guardchild import GuardSpec, StartRefused, fork_database
+from primacy.engines.guard.child import GuardSpec, StartRefused, fork_database
+from primacy.engines.guard.supervisor import guard_spec
 from primacy.runtime.page import PageState, close_page
 from primacy.runtime.processes import ProcessName, Watched, watch
 
@@ -32,7 +32,7 @@ CAP_IPC_LOCK = struct.pack("<5I", 0x02000001, 1 << 14, 0, 0, 0)
 GUARD_AS_PLAIN_USER = f"""
 import ctypes, os, sys
 import encodings.ascii  # Loaded before the drop: the interpreter may lie where only root reads.
-from primacy.engines.guard import main
+from primacy.engines.guard.__main__ import main
 os.setgroups([])
 os.setresgid({PLAIN_UID}, {PLAIN_UID}, {PLAIN_UID})
 os.setresuid({PLAIN_UID}, {PLAIN_UID}, {PLAIN_UID})

@@ -7,8 +7,8 @@ import uvloop
 from tests.integration.guard.test_guard_supervisor import in_s
 from tests.integration.runtime.test_launcher import launcher
 
-from primacy.engines.guard_supervisor import attach, start_guard
-from primacy.engines.guardchild import GuardSpec
+from primacy.engines.guard.child import GuardSpec
+from primacy.engines.guard.supervisor import attach, start_guard
 from primacy.errors import Rejected
 from primacy.model import Epoch
 from primacy.runtime.page import PageReader, PageState

@@ -17,9 +17,9 @@ import uvloop
 from tests.polling import eventually
 
 from primacy.clock import SystemClock
-from primacy.engines.guard_supervisor import GuardSupervisor, attach, start_guard
-from primacy.engines.guardchild import GuardSpec
-from primacy.engines.guardclient import Client, GuardState, confirmed_state
+from primacy.engines.guard.child import GuardSpec
+from primacy.engines.guard.client import Client, GuardState, confirmed_state
+from primacy.engines.guard.supervisor import GuardSupervisor, attach, start_guard
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, OutcomeUnknown, Rejected
 from primacy.model import Epoch
@@ -273,8 +273,8 @@ AGENT = """
 import asyncio, sys
 from pathlib import Path
 from primacy.clock import SystemClock
-from primacy.engines.guardchild import read_spec
-from primacy.engines.guard_supervisor import start_guard
+from primacy.engines.guard.child import read_spec
+from primacy.engines.guard.supervisor import start_guard
 from primacy.model import Epoch
 
 async def main():

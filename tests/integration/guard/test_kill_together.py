@@ -16,8 +16,8 @@ from tests import servers
 from tests.polling import eventually
 
 from primacy.clock import SystemClock
-from primacy.engines.guard_supervisor import GuardSupervisor, start_guard
-from primacy.engines.guardchild import GuardSpec
+from primacy.engines.guard.child import GuardSpec
+from primacy.engines.guard.supervisor import GuardSupervisor, start_guard
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.local.processes import is_running
 from primacy.model import Epoch

@@ -17,8 +17,8 @@ import pytest
 from tests.ports import free_addresses
 
 from primacy.clock import SystemClock
-from primacy.engines import guardclient
 from primacy.engines.api import Observation
+from primacy.engines.guard import client as guardclient
 from primacy.engines.mariadb.accounts import MAINTENANCE, Login, login
 from primacy.engines.mariadb.connection import Row, Session, Target, rows
 from primacy.engines.mariadb.engine import MariaDbEngine

@@ -18,7 +18,7 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.config import load
 from primacy.config.sections import PORT_OFFSETS, PORTS_PER_NODE
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import Unavailable
 from primacy.local.cluster import run_blocking
 from primacy.local.network import Loopback

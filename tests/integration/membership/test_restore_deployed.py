@@ -11,7 +11,7 @@ import pytest
 from tests.integration.membership.hosts import PRIMACY, Hosts, wait_for
 
 import primacy
-from primacy.daemon.store_access import singles_of
+from primacy.daemon.store.access import singles_of
 from primacy.errors import Unavailable
 from primacy.local.cluster import run_blocking
 from primacy.local.network import Namespaces, why_no_namespaces

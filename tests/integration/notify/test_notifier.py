@@ -15,7 +15,7 @@ from primacy.daemon.components import Components
 from primacy.daemon.config_apply import ConfigChange, distribute
 from primacy.daemon.config_sync import parsed, replace_config
 from primacy.daemon.notify.notifier import Notifier
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.runtime.features import FeatureGate, Level
 
 pytestmark = pytest.mark.integration

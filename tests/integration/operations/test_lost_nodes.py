@@ -28,7 +28,7 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.config import load
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import PrimacyError
 from primacy.local.cluster import run_blocking
 from primacy.local.shards import local_shards

@@ -22,7 +22,7 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.coordination.api import Delete, Put, Txn, absent
 from primacy.coordination.embedded.client import StoreClient
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.sqlite.privileges import account_for
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.net.proxy import Ends

@@ -15,8 +15,8 @@ import primacy
 import primacy.driver as db
 from primacy.clock import SystemClock
 from primacy.driver.aio import AsyncConnection
-from primacy.engines import guardclient
 from primacy.engines.api import Branch, Observation
+from primacy.engines.guard import client as guardclient
 from primacy.engines.sqlite.engine import SqliteEngine
 from primacy.engines.sqlite.settings import SqliteSettings, Timing
 from primacy.model import Epoch, NodeId

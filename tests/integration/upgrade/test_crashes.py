@@ -21,7 +21,7 @@ from tests.polling import until
 from primacy.clock import SystemClock
 from primacy.cluster.restore import read_view
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.daemon.upgrade.request import Proposal, create_upgrade
 from primacy.engines.installations import program_version
 from primacy.errors import OutcomeUnknown, Unavailable

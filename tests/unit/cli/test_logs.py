@@ -14,7 +14,7 @@ from tests.ports import free_ports
 from primacy.cli.commands import logs as command
 from primacy.cli.main import exit_code_of
 from primacy.config import ENGINES, load
-from primacy.daemon.logs import log_path, read_log
+from primacy.daemon.diagnostics.logs import log_path, read_log
 from primacy.errors import Rejected, Unavailable
 from primacy.runtime import log_tail
 from primacy.runtime.log_tail import read_after, read_last

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from primacy.config import Config, load
-from primacy.daemon import report
+from primacy.daemon.diagnostics import report
 from primacy.engines.mariadb.accounts import ADMIN, login, replication_account, write_secrets
 from primacy.model import NodeId
 from primacy.security.redaction import REMOVED, SECRET_MIN, Redactor, secret_lines

@@ -12,14 +12,14 @@ import pytest
 
 from primacy.cli.main import exit_code_of
 from primacy.config import Config, load
-from primacy.daemon.systemd_install import (
+from primacy.daemon.systemd.install import (
     installed_files,
     plan_install,
     refuse_while_running,
     unit_paths,
     write_units,
 )
-from primacy.daemon.systemd_units import UnitPaths, agent_unit, guard_unit, masked_by
+from primacy.daemon.systemd.units import UnitPaths, agent_unit, guard_unit, masked_by
 from primacy.errors import Conflict, Rejected
 from primacy.model import NodeId
 

@@ -24,7 +24,7 @@ from primacy.daemon.doctor.results import DAY_S
 from primacy.daemon.drill.run import check_policy, judge
 from primacy.daemon.notify.records import Readiness
 from primacy.daemon.restore import job as restore_job
-from primacy.daemon.store_access import configured_durability, roster
+from primacy.daemon.store.access import configured_durability, roster
 from primacy.errors import Rejected
 from primacy.local.options import merged
 from primacy.model import Finding

@@ -9,9 +9,9 @@ import pytest
 
 from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.clock import SystemClock
+from primacy.daemon.agent_tasks.router_supervisor import RouterSupervisor
 from primacy.daemon.components import Components, router_digest, router_pid_file
 from primacy.daemon.lifecycle import pid_file
-from primacy.daemon.router_supervisor import RouterSupervisor
 from primacy.model import NodeId
 from primacy.telemetry import Event
 

@@ -5,7 +5,7 @@ import asyncio
 from primacy.clock import SystemClock
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
-from primacy.daemon.witness import WitnessTasks
+from primacy.daemon.agent_tasks.witness import WitnessTasks
 from primacy.model import NodeId
 from primacy.replication.records import (
     OUTCOMES_PREFIX,

@@ -15,7 +15,7 @@ from primacy.config import Config
 from primacy.coordination.api import Delete, Put, Txn, unchanged
 from primacy.coordination.records import read, read_prefix
 from primacy.daemon.app_router import FILE_NAME, RouterFile, run_app_router
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import Conflict, NotFound, Rejected
 from primacy.replication.records import APP_ROUTERS_PREFIX, AppRouterRecord, encoded
 from primacy.routing.remote.protocol import key_of

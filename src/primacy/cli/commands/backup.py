@@ -36,7 +36,7 @@ from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.daemon.backup.request import create_backup
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.archiving import Target
 from primacy.errors import PrimacyError, Rejected, Unavailable
 

@@ -19,7 +19,7 @@ from primacy.clock import SystemClock
 from primacy.cluster.control.status_reader import poll_members
 from primacy.config import Config, path_of
 from primacy.config.loader import HOST_DIRECTORY
-from primacy.daemon.store_access import singles_of, store_of
+from primacy.daemon.store.access import singles_of, store_of
 from primacy.deploy.certificates import restore_access
 from primacy.deploy.logins import is_deployed
 from primacy.errors import PrimacyError, Rejected, Unavailable

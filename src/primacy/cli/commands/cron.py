@@ -18,7 +18,7 @@ from primacy.cli.signals import run_until_terminated
 from primacy.cli.store_option import OpeningStore, StoreOption, chosen_store
 from primacy.clock import SystemClock
 from primacy.coordination.recipes.cron import Schedule, Tick, claimed_ticks
-from primacy.engines.guardcommand import Leftovers
+from primacy.engines.guard.command import Leftovers
 
 COMMAND_CLASS = RunsCommand
 

@@ -17,7 +17,7 @@ from primacy.config import Config
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.drill.probe import Probe
 from primacy.daemon.drill.run import DrillRun, check_ready
-from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import Rejected
 from primacy.local.engines import local_engine
 from primacy.local.setup import is_local

@@ -12,7 +12,7 @@ from primacy.cli.progress import progress_printer
 from primacy.config import Config
 from primacy.coordination.records import read
 from primacy.daemon.adapters.sqlite import export_settings
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.api import Progress
 from primacy.engines.sqlite.export import check_target, export_database
 from primacy.errors import Rejected, Unavailable

@@ -25,7 +25,7 @@ from primacy.clock import SystemClock
 from primacy.coordination.acquisition import FIRST_CONTACT_S
 from primacy.coordination.holding import HeldLock, LockOptions, hold
 from primacy.coordination.lock_backend import LockBackend
-from primacy.engines.guardcommand import Leftovers
+from primacy.engines.guard.command import Leftovers
 from primacy.errors import Conflict, LeaseLost, OutcomeUnknown, Rejected, Unavailable
 from primacy.runtime.processes import ProcessName, family, own_name, process_start_time
 

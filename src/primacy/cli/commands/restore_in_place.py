@@ -22,7 +22,7 @@ from primacy.daemon.membership.request import refresh_file
 from primacy.daemon.restore import request
 from primacy.daemon.restore.job import goal_of
 from primacy.daemon.restore.orders import Preview
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import PrimacyError, Rejected
 
 ROLES_REVERT = (

@@ -11,7 +11,7 @@ from primacy.config import Config
 from primacy.coordination.jobs import Jobs, Report
 from primacy.coordination.records import read
 from primacy.daemon.restore.request import preview_rollback
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import PrimacyError
 from primacy.replication.records import NODES_PREFIX, NodeStatus
 

@@ -12,7 +12,7 @@ from primacy.config import Config, ConfigRejected, path_of
 from primacy.daemon.adapter import adapter_for, new_host_problems
 from primacy.daemon.apparmor_rules import change_rules, plan_removal, plan_rules
 from primacy.daemon.preflight import check_bundle
-from primacy.daemon.systemd_install import (
+from primacy.daemon.systemd.install import (
     DEV_NULL,
     UNIT_DIR,
     Plan,

@@ -22,7 +22,7 @@ from primacy.cli.options import JsonOption, loaded, run_to_end
 from primacy.config import Config
 from primacy.config.loader import path_of
 from primacy.daemon.adapter import adapter_for
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.daemon.tags import tag_url, tagged
 from primacy.driver.connection import Connection
 from primacy.driver.target import target_of

@@ -12,7 +12,7 @@ from primacy.cli.format import complain, console, echo, echo_json, table, when
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.config import Config
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.security import tokens

@@ -18,7 +18,7 @@ from primacy.clock import SystemClock
 from primacy.config import Config, path_of
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.daemon.membership.request import refresh_file
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.daemon.upgrade import request
 from primacy.daemon.upgrade.job import job_steps
 from primacy.daemon.upgrade.request import Proposal

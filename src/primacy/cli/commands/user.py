@@ -14,7 +14,7 @@ from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.embedded.access import Grants
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.sqlite.users import User
 from primacy.errors import NotFound, Rejected
 from primacy.security import users

@@ -19,7 +19,7 @@ from primacy.config.live import NodeMap
 from primacy.config.mariadb import BinlogServer
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext, upgraded_node
 from primacy.daemon.adapters.cache_sizes import buffer_pool_mb
-from primacy.daemon.programs import output_of, start_problem
+from primacy.daemon.diagnostics.programs import output_of, start_problem
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.installations import read_installations

@@ -9,7 +9,7 @@ from pathlib import Path
 from primacy.config import Config, Problem
 from primacy.config.mariadb import BinlogServer
 from primacy.daemon.adapters.mariadb import MariaDbAdapter, is_installed
-from primacy.daemon.programs import output_of
+from primacy.daemon.diagnostics.programs import output_of
 from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.mariadb.installation import Version
 from primacy.engines.mariadb.settings import Programs

@@ -14,7 +14,7 @@ from primacy.config import Config, Problem
 from primacy.config.live import NodeMap
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext, upgraded_node
 from primacy.daemon.adapters.cache_sizes import postgresql_caches
-from primacy.daemon.programs import output_of, start_problem
+from primacy.daemon.diagnostics.programs import output_of, start_problem
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.directory import MARK_NAME

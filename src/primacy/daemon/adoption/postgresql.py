@@ -24,7 +24,7 @@ from primacy.clock import Clock
 from primacy.config import Config
 from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.daemon.adoption.api import Finding, Replica, Source, SourceUrl, about
-from primacy.daemon.programs import output_of
+from primacy.daemon.diagnostics.programs import output_of
 from primacy.engines.directory import Mark, new_incarnation
 from primacy.engines.postgresql import catalog, risks
 from primacy.engines.postgresql.config_file import (

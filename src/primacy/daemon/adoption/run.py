@@ -14,7 +14,7 @@ from primacy.daemon.adoption import copying
 from primacy.daemon.adoption.api import Finding, Source, SourceUrl, source_for
 from primacy.daemon.adoption.cutover import POLL_S, Coordinator
 from primacy.daemon.adoption.records import NodeReport, read_copy, read_reports, read_request
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.engines.seed import Report
 from primacy.errors import NotFound, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId

@@ -6,7 +6,7 @@ from primacy.config import Config
 from primacy.coordination.api import Delete, Txn
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.daemon.backup.base_job import POLL_S, active_job, request_backup
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.errors import Unavailable
 
 START_WITHIN_S = 90.0

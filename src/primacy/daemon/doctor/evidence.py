@@ -18,7 +18,7 @@ from primacy.coordination.jobs import Job, unfinished_jobs
 from primacy.coordination.records import read, read_prefix
 from primacy.daemon.membership.records import files_seen
 from primacy.daemon.notify.records import LEDGER_KEY, READINESS_PREFIX, Ledger, Readiness
-from primacy.daemon.store_access import roster, singles_of
+from primacy.daemon.store.access import roster, singles_of
 from primacy.errors import OutcomeUnknown, Unavailable
 from primacy.model import NodeId
 from primacy.multiprimary.records import LinkStatus

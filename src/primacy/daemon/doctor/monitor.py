@@ -10,6 +10,7 @@ from primacy.cluster.diagnostics import REPORT_KEY, VITALS_PREFIX, Outdated, Rep
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.records import read
+from primacy.daemon.agent_tasks.releases import outdated_processes
 from primacy.daemon.components import Components
 from primacy.daemon.doctor.checks import examine
 from primacy.daemon.doctor.evidence import read_evidence
@@ -17,7 +18,6 @@ from primacy.daemon.doctor.restarts import Restarts
 from primacy.daemon.doctor.results import HOUR_S
 from primacy.daemon.doctor.start_watch import StartWatch
 from primacy.daemon.doctor.usage import UsageMeter, own_version
-from primacy.daemon.releases import outdated_processes
 from primacy.daemon.task_failures import TaskFailures, noted_failures
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.layout import Layout

@@ -4,7 +4,7 @@ from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.daemon.doctor.checks import results
 from primacy.daemon.doctor.evidence import read_evidence
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.model import Finding
 from primacy.web.sessions import examine_stored_code
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from primacy.config import Config, ConfigRejected, Problem, load
 from primacy.daemon.adapter import adapter_for
-from primacy.daemon.programs import DOES_NOT_RUN
+from primacy.daemon.diagnostics.programs import DOES_NOT_RUN
 from primacy.errors import PrimacyError
 from primacy.security.inspection import tls_problems
 

@@ -30,7 +30,7 @@ from primacy.coordination.api import LEASE_TTL_MAX_S, Put, Txn, absent
 from primacy.coordination.records import read
 from primacy.daemon.drill.probe import Probe
 from primacy.daemon.membership.records import is_healthy
-from primacy.daemon.store_access import configured_durability
+from primacy.daemon.store.access import configured_durability
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import (

@@ -17,7 +17,7 @@ from primacy.coordination.api import Delete, Op, Put, Store, Txn, unchanged
 from primacy.coordination.records import read
 from primacy.daemon.links.credentials import Credentials, credentials_of, stored_url
 from primacy.daemon.links.engines import check_engine, site_engine
-from primacy.daemon.store_access import configured_durability, store_of
+from primacy.daemon.store.access import configured_durability, store_of
 from primacy.engines.api import ProgressSink
 from primacy.errors import NotFound, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.multiprimary.api import LinkStopped

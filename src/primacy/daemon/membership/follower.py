@@ -27,7 +27,7 @@ from primacy.daemon.config_sync import is_node_change, parsed, take_over
 from primacy.daemon.lifecycle import ProcessLifecycle, RunningProcess, read_pid_file
 from primacy.daemon.membership import records
 from primacy.daemon.membership.change import JOB_GROUP, REMOVED_PREFIX
-from primacy.daemon.store_access import singles_of
+from primacy.daemon.store.access import singles_of
 from primacy.errors import PrimacyError
 from primacy.replication.records import CONFIG_KEY, ConfigRecord, decoded, encoded
 from primacy.runtime.files import replace_file

@@ -9,7 +9,7 @@ from primacy.config.sections import PORTS_PER_NODE
 from primacy.daemon.membership.change import Table
 from primacy.daemon.membership.records import reachable_members
 from primacy.daemon.membership.request import refresh_file
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 
 
 async def describe_nodes(config: Config, path: Path) -> dict[str, Any]:

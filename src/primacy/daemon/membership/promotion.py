@@ -26,7 +26,7 @@ from primacy.daemon.config_sync import is_node_change, parsed
 from primacy.daemon.membership import records
 from primacy.daemon.membership.change import JOB_GROUP, checked, update_table
 from primacy.daemon.membership.checks import require_raft
-from primacy.daemon.store_access import roster
+from primacy.daemon.store.access import roster
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import (

@@ -6,7 +6,7 @@ from primacy.config import Config
 from primacy.consensus.membership import Target
 from primacy.coordination.api import Store
 from primacy.coordination.records import read, read_prefix
-from primacy.daemon.store_access import singles_of
+from primacy.daemon.store.access import singles_of
 from primacy.model import NodeId, Revision
 from primacy.replication.records import (
     CONFIG_SEEN_PREFIX,

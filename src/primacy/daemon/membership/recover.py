@@ -28,7 +28,7 @@ from primacy.daemon.membership.change import JOB_GROUP, Table, checked, edited, 
 from primacy.daemon.membership.checks import require_raft
 from primacy.daemon.membership.follower import removal_file, stop_services
 from primacy.daemon.membership.steps import NODE_PREFIXES
-from primacy.daemon.store_access import singles_of
+from primacy.daemon.store.access import singles_of
 from primacy.engines.layout import Layout
 from primacy.engines.node_state import NodeStateFile
 from primacy.errors import Conflict, Rejected

@@ -22,7 +22,7 @@ from primacy.daemon.links.control import check_site, is_site
 from primacy.daemon.membership import checks, records
 from primacy.daemon.membership.change import JOB_GROUP, JOB_KIND, NodeChange, checked
 from primacy.daemon.membership.steps import job_steps
-from primacy.daemon.store_access import singles_of, store_of
+from primacy.daemon.store.access import singles_of, store_of
 from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.replication.records import (
     CONFIG_KEY,

@@ -28,7 +28,7 @@ from primacy.coordination.jobs import Job, JobRun, Step
 from primacy.coordination.records import read
 from primacy.daemon.membership import checks, records
 from primacy.daemon.membership.change import REMOVED_PREFIX, NodeChange, checked, edited
-from primacy.daemon.store_access import roster, singles_of
+from primacy.daemon.store.access import roster, singles_of
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication import records as keys

@@ -17,7 +17,7 @@ from primacy.daemon import orders
 from primacy.daemon.components import Components
 from primacy.daemon.notify.channels import Channels
 from primacy.daemon.notify.records import TRIALS_PREFIX, Message, Subject, Trial
-from primacy.daemon.store_access import singles_of, store_of
+from primacy.daemon.store.access import singles_of, store_of
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId
 from primacy.replication.records import decoded

@@ -14,7 +14,7 @@ from primacy.config import Config
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, JobRun
 from primacy.daemon.agent_wiring import policy
-from primacy.daemon.store_access import roster
+from primacy.daemon.store.access import roster
 from primacy.daemon.upgrade.steps import Steps
 from primacy.errors import Conflict, Rejected
 from primacy.model import NodeId

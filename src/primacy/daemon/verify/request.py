@@ -10,7 +10,7 @@ from primacy.cluster.features import cluster_level
 from primacy.config import Config
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.jobs import Job, Jobs
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.daemon.verify.store_digests import with_members
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.replication.records import encoded

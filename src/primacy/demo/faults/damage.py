@@ -10,7 +10,7 @@ from primacy.cluster.control.diverged import dismiss
 from primacy.cluster.control.requests import ControlContext
 from primacy.config import load
 from primacy.coordination.api import Put, Txn
-from primacy.daemon.store_access import roster
+from primacy.daemon.store.access import roster
 from primacy.demo.database import PAYMENT
 from primacy.demo.faults.context import HEALED_WITHIN_S, FaultContext
 from primacy.demo.faults.primary import hand_over

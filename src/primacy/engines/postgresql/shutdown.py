@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from primacy.clock import Clock, SystemClock
-from primacy.engines.guard_supervisor import attach
+from primacy.engines.guard.supervisor import attach
 from primacy.engines.postgresql import backends
 from primacy.engines.postgresql.settings import PostgresLayout
 from primacy.errors import PrimacyError

@@ -14,9 +14,9 @@ from primacy.daemon.components import Components
 from primacy.daemon.service_port import REPLACED_WITHIN_S, ServicePort
 from primacy.driver.aio import AsyncConnection
 from primacy.driver.target import Target
-from primacy.gateway.app import Gateway
-from primacy.gateway.pool import Login, Pool
-from primacy.gateway.relay import Relay
+from primacy.gateway.libsql.app import Gateway
+from primacy.gateway.libsql.pool import Login, Pool
+from primacy.gateway.libsql.relay import Relay
 from primacy.net.allowed import FILE_NAME, AllowedClients
 from primacy.net.network import Admit
 from primacy.runtime.descriptors import allow_open_files

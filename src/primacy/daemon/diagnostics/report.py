@@ -28,10 +28,10 @@ from primacy.cluster.control.status import answer_of
 from primacy.cluster.control.status_reader import READ_WITHIN_S, read_snapshot
 from primacy.config import Config
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.diagnostics.programs import output_of
 from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.event_log import LOG_NAME, OLDER_LOG_NAME
-from primacy.daemon.programs import output_of
-from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.runtime.page import PageReader, boottime_ns

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from primacy.cluster import features
 from primacy.coordination.api import Store
+from primacy.daemon.agent_tasks.releases import router_level
 from primacy.daemon.components import Components
 from primacy.daemon.lifecycle import read_pid_file
-from primacy.daemon.releases import router_level
 from primacy.engines.layout import Layout
 from primacy.errors import PrimacyError
 from primacy.runtime.features import NEWEST_LEVEL, FeatureGate, declared_level

@@ -21,8 +21,8 @@ import msgspec
 
 import primacy
 from primacy.clock import SystemClock
-from primacy.engines.guardchild import GuardSpec, StartRefused, read_spec
-from primacy.engines.guardclient import ANSWER_BYTES_MAX, Client, GuardState, confirmed_state
+from primacy.engines.guard.child import GuardSpec, StartRefused, read_spec
+from primacy.engines.guard.client import ANSWER_BYTES_MAX, Client, GuardState, confirmed_state
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch
 from primacy.runtime.files import replace_file

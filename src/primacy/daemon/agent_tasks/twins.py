@@ -11,7 +11,7 @@ from contextlib import suppress
 from primacy.coordination.api import Store
 from primacy.daemon.components import Components
 from primacy.daemon.lifecycle import Halt, ProcessLifecycle
-from primacy.daemon.store_access import singles_of
+from primacy.daemon.store.access import singles_of
 from primacy.engines.layout import Layout
 from primacy.engines.node_state import NodeStateFile
 from primacy.errors import PrimacyError

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
-from primacy.engines.guardchild import (
+from primacy.engines.guard.child import (
     Forked,
     GuardSpec,
     StartRefused,

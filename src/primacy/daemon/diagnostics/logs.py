@@ -4,8 +4,8 @@ from pathlib import Path
 
 from primacy.config import Config
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.diagnostics.report import known_secrets
 from primacy.daemon.event_log import LOG_NAME
-from primacy.daemon.report import known_secrets
 from primacy.errors import NotFound, Rejected
 from primacy.runtime.log_tail import read_after, read_last
 from primacy.security.redaction import Redactor

@@ -16,11 +16,11 @@ from starlette.types import Receive, Scope, Send
 
 from primacy import driver
 from primacy.driver.retry import RETRYABLE
-from primacy.gateway import messages as m
-from primacy.gateway.idempotency import run_once
-from primacy.gateway.messages import HttpError, Json
-from primacy.gateway.pool import Login, Pool
-from primacy.gateway.relay import Call, Relay, Reply
+from primacy.gateway.libsql import messages as m
+from primacy.gateway.libsql.idempotency import run_once
+from primacy.gateway.libsql.messages import HttpError, Json
+from primacy.gateway.libsql.pool import Login, Pool
+from primacy.gateway.libsql.relay import Call, Relay, Reply
 from primacy.net.allowed import HINT, AllowedClients, refusal_for
 from primacy.net.proxy import Ends
 

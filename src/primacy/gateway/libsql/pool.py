@@ -17,8 +17,8 @@ from primacy import driver
 from primacy.clock import Clock
 from primacy.driver.aio import AsyncConnection
 from primacy.errors import Rejected
-from primacy.gateway.messages import HttpError
-from primacy.gateway.stream import Stream
+from primacy.gateway.libsql.messages import HttpError
+from primacy.gateway.libsql.stream import Stream
 from primacy.sqlwire.protocol import ConnectionState
 
 STREAMS_MAX = 256

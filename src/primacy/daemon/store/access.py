@@ -17,7 +17,7 @@ from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.url import EMBEDDED
-from primacy.daemon.external_store import AgentView, external_store, external_url
+from primacy.daemon.store.external import AgentView, external_store, external_url
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.net.tls import Tls

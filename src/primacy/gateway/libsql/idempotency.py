@@ -14,8 +14,8 @@ from primacy import driver
 from primacy.driver.aio import AsyncConnection
 from primacy.driver.retry import RETRYABLE, Attempts, claim_async
 from primacy.errors import Rejected
-from primacy.gateway.messages import HttpError, Json, Request, invalid
-from primacy.gateway.stream import Stream, is_read_only_begin
+from primacy.gateway.libsql.messages import HttpError, Json, Request, invalid
+from primacy.gateway.libsql.stream import Stream, is_read_only_begin
 from primacy.sqlwire import receipts
 from primacy.sqlwire.commands import Control, control_of, pragma_of
 

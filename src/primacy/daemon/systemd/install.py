@@ -1,4 +1,4 @@
-"""Write and remove a node's systemd units, whose text comes from `systemd_units`.
+"""Write and remove a node's systemd units, whose text comes from `units.py`.
 
 Removal reverses exactly what the installation did. Neither changes unit files written by others,
 and neither starts or stops a service.
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import primacy
 from primacy.config import Config
-from primacy.daemon.systemd_units import (
+from primacy.daemon.systemd.units import (
     NEEDRESTART_RULE,
     UnitPaths,
     agent_unit,

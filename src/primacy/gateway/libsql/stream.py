@@ -9,9 +9,9 @@ import msgspec
 from primacy import driver
 from primacy.driver.aio import AsyncConnection
 from primacy.driver.scripts import statements_in
-from primacy.gateway import alter_column
-from primacy.gateway import messages as m
-from primacy.gateway.messages import Json, encode_error, encode_value, invalid
+from primacy.gateway.libsql import alter_column
+from primacy.gateway.libsql import messages as m
+from primacy.gateway.libsql.messages import Json, encode_error, encode_value, invalid
 from primacy.sqlwire.keywords import blanks_end
 from primacy.sqlwire.protocol import Value
 

@@ -1,0 +1,1 @@
+"""Background tasks of the agent, beside the failover loop in `primacy.cluster`."""

@@ -1,0 +1,1 @@
+"""Connects a node or a command to the cluster's store, which is embedded or external."""

@@ -1,0 +1,1 @@
+"""Generates and installs systemd units."""

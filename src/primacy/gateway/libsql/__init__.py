@@ -1,0 +1,1 @@
+"""Serves the Hrana protocol of libSQL over HTTP, in front of the SQLite engine."""
