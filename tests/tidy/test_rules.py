@@ -4,8 +4,10 @@ import ast
 import re
 import tomllib
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).parents[2]
@@ -63,6 +65,20 @@ def body_length(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     after_docstring = node.body[1:] if ast.get_docstring(node) else node.body
     first = after_docstring[0] if after_docstring else node.body[0]
     return (node.end_lineno or first.lineno) - first.lineno + 1
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    graph = grimp.build_graph("primacy", exclude_type_checking_imports=True, cache_dir=None)
+    modules = graph.modules - {"primacy"}  # The package imports its functions when they are called.
+    imports = {name: graph.find_modules_directly_imported_by(name) for name in modules}
+    assert set(TopologicalSorter(imports).static_order()) >= modules
+
+
+def test_every_benchmark_is_described() -> None:
+    described = set(
+        re.findall(r"^\| `(\w+\.py)`", (ROOT / "benchmarks/README.md").read_text(), re.M)
+    )
+    assert described == {path.name for path in BENCHMARKS}
 
 
 def test_every_module_has_docstring() -> None:
@@ -209,7 +225,7 @@ def test_the_lock_file_pins_every_dependency_with_hashes() -> None:
 GOES_ON_AFTER_A_GROUP = {
     "src/primacy/daemon/backup/archiver.py": "each attempt runs in a task of its own",
     "src/primacy/daemon/agent.py": "the process ends with it",
-    "src/primacy/daemon/store_member.py": "each life of the store is a task of its own",
+    "src/primacy/daemon/store/member.py": "each life of the store is a task of its own",
     "src/primacy/demo/runner.py": "the end of a demo",
     "src/primacy/cluster/control/rolling_restart.py": "raises the error, and its task ends with it",
     "src/primacy/engines/sqlite/server/replica.py": "its task ends with it",

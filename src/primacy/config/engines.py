@@ -1,9 +1,8 @@
 """The engine registry: one entry for each database engine.
 
-This is the only place above `primacy.sharding` that maps an engine to its code. Code that differs
-between engines reads a field of `Config.engine` instead of comparing names. An entry names classes
-and functions as `module:name`, so that a process imports only the engine it uses. An engine with
-settings of its own also has a typed field in `Config`.
+This is the only place above `primacy.sharding` that maps an engine to its code. An entry names
+classes and functions as `module:name`, so that a process imports only the engine it uses. An engine
+with settings of its own also has a typed field in `Config`.
 """
 
 import importlib.util

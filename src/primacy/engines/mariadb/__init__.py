@@ -1,1 +1,19 @@
-"""The MariaDB engine, and the code that the MySQL engine shares with it."""
+"""The MariaDB engine, and the code that the MySQL engine shares with it.
+
+Start at `base_engine`. By subject, the modules are:
+
+- Assembly: base_engine, engine, components, dialect, settings, errors, notices.
+- The server's process: lifecycle, directory, config_file, option_names, installation, tls, server,
+  connection, node_number.
+- Observation: observe, activity, audit, data_checks, local_objects, schema_watch, damage.
+- The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock.
+- Replicas: follower, replica, blockers, stalled_receiver, overruling, continuity, gtid, binlog/.
+- Rejoining: former_primary, diverged, errant, harmless_writes, rewinder, rewind_checks,
+  xa_recovery.
+- Repairs of a running server: upkeep, drift, headroom, table_repair, system_tables, accounts,
+  account_repair, password_hashes.
+- Scheduled events: event_scheduler, event_statements, event_states.
+- Copies: clone, imported_tablespaces, seed, in_place, variables, backup/.
+- Upgrades: upgrader, upgrade_step.
+- Linked sites: sites/.
+"""
