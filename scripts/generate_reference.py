@@ -10,6 +10,7 @@ import itertools
 import json
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args, get_origin
@@ -23,6 +24,9 @@ from primacy.config import Config
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
+PARAMETERS_HEADER = "\n| Parameter | Default | Description |\n| --- | --- | --- |"
+COMMON_OPTION_USES_MIN = 10
+"""An option that this many commands share is described only once."""
 PUBLIC_MODULES = [
     "primacy",
     "primacy.driver",
@@ -39,20 +43,40 @@ def row(*cells: str) -> str:
     return "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
 
 
-def command_lines(command: Any, path: str) -> Iterator[str]:
-    yield f"\n{'###' if path.count(' ') > 1 else '##'} {path}\n"
-    yield inspect.cleandoc(command.help or "").replace("\b", "")
-    parameters = [each for each in command.params if not getattr(each, "hidden", False)]
-    if parameters:
-        yield "\n| Parameter | Default | Description |\n| --- | --- | --- |"
-    for parameter in parameters:
-        names = [name if name.startswith("-") else name.upper() for name in parameter.opts]
-        default = f"`{parameter.default}`" if parameter.default else ""
-        text = parameter.help or ""
-        yield row(f"`{', '.join(names)}`", "required" if parameter.required else default, text)
+def commands(command: Any, path: str) -> Iterator[tuple[str, Any]]:
+    yield path, command
     for name, child in getattr(command, "commands", {}).items():
         if not child.hidden:
-            yield from command_lines(child, f"{path} {name}")
+            yield from commands(child, f"{path} {name}")
+
+
+def parameter_rows(command: Any) -> dict[str, str]:
+    """Map the table row of each visible parameter to the parameter's first name."""
+    rows = {}
+    for parameter in command.params:
+        if getattr(parameter, "hidden", False):
+            continue
+        names = [name if name.startswith("-") else name.upper() for name in parameter.opts]
+        default = f"`{parameter.default}`" if parameter.default else ""
+        default = "required" if parameter.required else default
+        rows[row(f"`{', '.join(names)}`", default, parameter.help or "")] = names[0]
+    return rows
+
+
+def command_lines(root: Any, program: str) -> Iterator[str]:
+    listed = dict(commands(root, program))
+    uses = Counter(line for command in listed.values() for line in parameter_rows(command))
+    common = [line for line, count in uses.most_common() if count >= COMMON_OPTION_USES_MIN]
+    yield "\n## Common options\n\nEach command names those of these options that it takes."
+    yield from (PARAMETERS_HEADER, *common)
+    for path, command in listed.items():
+        yield f"\n{'###' if path.count(' ') > 1 else '##'} {path}\n"
+        yield inspect.cleandoc(command.help or "").replace("\b", "")
+        rows = parameter_rows(command)
+        if own := [line for line in rows if line not in common]:
+            yield from (PARAMETERS_HEADER, *own)
+        if names := [f"`{name}`" for line, name in rows.items() if line in common]:
+            yield f"\n[Common options](#common-options): {', '.join(names)}."
 
 
 def field_docstrings(model: type[BaseModel]) -> dict[str, str]:
