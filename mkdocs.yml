@@ -36,8 +36,6 @@ nav:
       - guides/changes.md
       - guides/read-scaling.md
       - guides/sessions.md
-      - guides/sessions-mysql.md
-      - guides/sessions-check.md
       - guides/testing.md
   - Coordination:
       - guides/locks.md
@@ -68,6 +66,7 @@ nav:
       - guides/maintaining-hosts.md
       - guides/membership.md
       - guides/upgrading.md
+      - upgrade-notes.md
       - guides/database-upgrades.md
       - guides/dashboard.md
       - guides/notifications.md
@@ -105,5 +104,9 @@ nav:
       - reference/notifications.md
       - reference/compatibility.md
       - reference/connection-state.md
+      - reference/sessions.md
+      - reference/locks.md
+      - reference/conflicts.md
+      - reference/hosts.md
       - glossary.md
   - internals/README.md

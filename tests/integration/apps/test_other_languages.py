@@ -1,7 +1,6 @@
-"""The manual's programs in PHP and Go, which use SQL over HTTP without a client library."""
+"""The example programs in PHP and Go, which use SQL over HTTP without a client library."""
 
 import os
-import re
 import subprocess
 from pathlib import Path
 
@@ -9,13 +8,12 @@ import pytest
 from tests.servers import program
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
-GUIDE = Path(__file__).parents[3] / "docs/guides/libsql.md"
+EXAMPLES = Path(__file__).parents[3] / "examples/http"
 
 
 @pytest.mark.parametrize(("language", "arguments"), [("php", []), ("go", ["run"])])
 def test_the_program_inserts_a_row_and_reports_an_error(cluster, db, tmp_path, language, arguments):
-    [code] = re.findall(rf"```{language}\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    (source := tmp_path / f"order.{language}").write_text(code)
+    source = EXAMPLES / f"order.{language}"
     offline = {"GOPROXY": "off", "GOCACHE": str(tmp_path / "cache")}
     environment = os.environ | offline | {"LIBSQL_URL": cluster.describe()["http_url"]}
 

@@ -36,7 +36,7 @@ def query(site, url, *statements, directory="."):
 
 
 def test_readme_shows_the_commands_of_the_guide():
-    assert blocks_of(ROOT / "README.md")[0].text.endswith(TWO_COMMANDS)
+    assert blocks_of(ROOT / "README.md")[1].text.endswith(TWO_COMMANDS)
 
 
 def test_one_host_is_deployed_through_sudo(site):

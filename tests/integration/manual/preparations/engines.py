@@ -66,12 +66,6 @@ def sessions(reader):
 
 
 @prepares
-def sessions_check(reader):
-    reader.sh("primacy up --engine postgresql --nodes 1")
-    reader.sh("cd .primacy")
-
-
-@prepares
 def diverged(reader):
     """Write to a MariaDB replica, and replay what its agent saves on a scratch server."""
     servers.directory("mariadb")
