@@ -20,6 +20,7 @@ from primacy.replication.records import (
     SERVER_OBJECT,
     SYSTEM_SETTING,
     UNLOGGED_CONTENTS,
+    LocalObject,
     NodeStatus,
 )
 from primacy.replication.suspicion import SuspectRecord
@@ -41,7 +42,8 @@ _KINDS: Mapping[str, tuple[Harm, str]] = {
     ),
     LOGICAL_SLOT: (
         "stranded",
-        'Set postgresql.failover_slots = "all". That needs PostgreSQL 17 (see `primacy upgrade`).',
+        'Set postgresql.failover_slots = "all". Before PostgreSQL 17, no slot can be protected, and'
+        " the slots have to be dropped for `primacy upgrade`.",
     ),
     PHYSICAL_SLOT: ("minor", "Create the physical slot again on the new primary."),
     UNLOGGED_CONTENTS: (
@@ -87,6 +89,30 @@ def left_behind(
         what = f"{UNREPLICATED} ({suspects[target].detail})"
         items.append(LeftBehind(what, "stranded", "Copy the replicas again with `primacy reinit`."))
     return items
+
+
+def slot_name(description: str) -> str:
+    """Return the name in the description of a replication slot, or "" for another object."""
+    kind, _, name = description.rpartition(" ")
+    return name if kind in (FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT) else ""
+
+
+def slots_of(status: NodeStatus) -> dict[str, LocalObject]:
+    return {each.name: each for each in status.local_objects if slot_name(str(each))}
+
+
+def own_slots(
+    nodes: Mapping[NodeId, NodeStatus], primary: NodeId, target: NodeId
+) -> tuple[str, ...]:
+    """Name the slots of `target` that are not copies of those that `primary` last reported."""
+    if primary == target or target not in nodes:
+        return ()
+    originals = slots_of(nodes[primary]) if primary in nodes else {}
+    return tuple(
+        name
+        for name, slot in slots_of(nodes[target]).items()
+        if not slot.is_copy or name not in originals
+    )
 
 
 def lasting(items: Iterable[LeftBehind]) -> list[LeftBehind]:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from primacy.clock import Clock
-from primacy.cluster.left_behind import left_behind
+from primacy.cluster.left_behind import left_behind, own_slots
 from primacy.cluster.upgrade import claim_kind
 from primacy.cluster.view import StoreView
 from primacy.model import Epoch, NodeId
@@ -23,6 +23,7 @@ class StepTimer:
         self.accepted_loss: tuple[NodeId, ...] = ()
         self.may_lose = ""
         self.left_behind: tuple[str, ...] = ()
+        self.own_slots: tuple[str, ...] = ()
         self.actions_s: dict[str, float] = {}
         """The duration of the most recent action of each kind."""
 
@@ -53,6 +54,7 @@ class StepTimer:
         self.left_behind = tuple(
             each.what for each in left_behind(store.nodes, store.suspects, former, node)
         )
+        self.own_slots = own_slots(store.nodes, former, node)
 
     def begin(self, step: str) -> None:
         now_s = self._clock.now_s()
@@ -82,12 +84,13 @@ class StepTimer:
             accepted_loss=self.accepted_loss,
             may_have_lost=self.may_lose,
             left_behind=self.left_behind,
+            own_slots=self.own_slots,
         )
         self.kind = ""
         self.reason = ""
         self.accepted_loss = ()
         self.may_lose = ""
-        self.left_behind = ()
+        self.left_behind = self.own_slots = ()
         self._laps = {}
         return record
 

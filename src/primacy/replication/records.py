@@ -457,6 +457,8 @@ class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Why acknowledged writes may be missing although no operator accepted a loss, or ""."""
     left_behind: tuple[str, ...] = ()
     """The objects of the former primary of which this node had no ready copy."""
+    own_slots: tuple[str, ...] = ()
+    """The replication slots that this node had kept, other than copies of the former primary's."""
 
     @property
     def is_lossless(self) -> bool:

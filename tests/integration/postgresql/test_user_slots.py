@@ -50,11 +50,15 @@ def test_a_slot_is_stranded_only_by_force_and_switching_back_recovers_it(cluster
     admin(cluster, old, CREATE)
     with pytest.raises(Conflict, match="no ready copy of logical slot feed"):
         cluster.switchover()
-    assert "logical slot feed" in command(cluster, "switchover", "--check").stdout
+    check = command(cluster, "switchover", "--check").stdout
+    assert "logical slot feed" in check
+    assert "A switchover is refused" in check
     assert "left behind: logical slot feed" in command(cluster, "switchover", "--force").stdout
     query(cluster.url, "INSERT INTO fed VALUES (41)")
     eventually(lambda: f"`primacy switchover --to {old}`" in findings(cluster))
     assert "n[integer]:41" in admin(cluster, cluster.switchover(old), CHANGES)
+    admin(cluster, old, "SELECT pg_drop_replication_slot('feed')")
+    eventually(lambda: "feed" not in findings(cluster))
 
 
 def test_a_value_from_alter_system_is_named_until_every_node_has_it(cluster):
@@ -76,6 +80,7 @@ def test_the_remedies_protect_a_slot_that_was_stranded_and_created_again(tmp_pat
         query(cluster.url, "CREATE TABLE fed AS SELECT 41 AS n")
         second = cluster.switchover(force=True)
         admin(cluster, second, CREATE)
+        eventually(lambda: "consumers may have missed changes" in findings(cluster))
         eventually(lambda: 'Set postgresql.failover_slots = "all"' in findings(cluster))
         changed = tmp_path / "primacy.toml"
         changed.write_text(cluster.config_path.read_text().replace('"requested"', '"all"'))
@@ -110,6 +115,24 @@ def test_switching_back_does_not_destroy_the_slot_of_a_paused_consumer():
         consume_until_protected(cluster)
         query(cluster.url, "INSERT INTO fed VALUES (42)")
         assert "n[integer]:42" in admin(cluster, cluster.switchover(first), CHANGES)
+
+
+@pytest.mark.soak
+def test_status_says_that_a_forced_switchover_has_destroyed_a_slot_that_had_moved_before():
+    with version_18() as cluster:
+        first = cluster.primary
+        admin(cluster, first, CREATE)
+        turn_on_failover(cluster)
+        consume_until_protected(cluster)
+        query(cluster.url, "CREATE TABLE fed AS SELECT 41 AS n")
+        second = cluster.switchover()
+        command(cluster, "reinit", first, "--yes")  # A new copy has to wait for the consumer.
+        eventually(lambda: f"change of primary to {first}: failover slot feed" in findings(cluster))
+        cluster.switchover(first, force=True)
+        eventually(lambda: "The slot is gone" in findings(cluster))
+        assert f"--to {second}" not in findings(cluster)
+        admin(cluster, first, CREATE)
+        eventually(lambda: "consumers may have missed changes" in findings(cluster))
 
 
 @pytest.mark.soak

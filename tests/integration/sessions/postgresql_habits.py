@@ -28,7 +28,8 @@ CREATE VIEW front AS TABLE children;
 CREATE TABLE marked (n int, mark text DEFAULT set_config('row.mark', 'set', false));
 CREATE UNLOGGED TABLE cache (n int); CREATE UNLOGGED TABLE unused (n int);
 CREATE UNLOGGED TABLE "lock's" (id serial); CREATE UNLOGGED TABLE spare (id serial);
-COMMENT ON TABLE spare IS 'A cache. primacy:disposable';
+COMMENT ON TABLE spare IS 'A cache. primacy:disposable.';
+COMMENT ON TABLE cache IS 'Not primacy:disposable-yet';
 CREATE FUNCTION fill() RETURNS void LANGUAGE sql BEGIN ATOMIC INSERT INTO cache VALUES (1); END;
 CREATE TABLE keyed (id serial, n int); CREATE TABLE shaped (n int); CREATE TABLE gone (n int)
 """

@@ -174,6 +174,12 @@ def test_failover_is_sent_once_with_its_cause():
     assert Timeline(first=given).run(given, 60) == []
 
 
+def test_failover_names_what_it_left_behind():
+    timeline, change = Timeline(), changed(failover(2), left_behind=("logical slot feed",))
+    assert timeline.run(with_history(change), 60) == ["failover"]
+    assert "Left behind: logical slot feed" in timeline.sent[0].subject.message
+
+
 def test_switchover_drill_and_reboot_are_no_failovers():
     assert Timeline().run(with_history(changed(failover(2), kind="switchover")), 60) == []
     assert Timeline().run(with_history(failover(2)), 60, drilled_epoch=1) == []

@@ -53,7 +53,7 @@ def history(
         console().print(
             table(
                 (*HISTORY_COLUMNS[:SHORT_COLUMNS], "details"),
-                [_folded(history_row(each), _sessions(each)) for each in answer.epochs],
+                [_folded(history_row(each), _further_details(each)) for each in answer.epochs],
             )
         )
     elif not changes:
@@ -117,9 +117,6 @@ def history_row(record: EpochAnswer) -> list[str]:
         lost = f"given up: {', '.join(record.accepted_loss)}"
     elif record.may_have_lost:
         lost = f"possible: {record.may_have_lost}"
-    if record.left_behind:
-        left = f"left behind: {named(record.left_behind)}"
-        lost = left if lost == "-" else f"{lost}; {left}"
     return [
         str(record.epoch),
         when(record.at_s),
@@ -132,12 +129,13 @@ def history_row(record: EpochAnswer) -> list[str]:
     ]
 
 
-def _sessions(record: EpochAnswer) -> list[tuple[str, str]]:
+def _further_details(record: EpochAnswer) -> list[tuple[str, str]]:
     counts = {"sessions moved": record.sessions_moved, "sessions ended": record.sessions_ended}
-    return [
+    sessions = [
         (label, ", ".join(f"{count} ({reason})" for reason, count in sorted(by_reason.items())))
         for label, by_reason in counts.items()
     ]
+    return [("left behind", named(record.left_behind)), *sessions]
 
 
 def _folded(row: list[str], more: list[tuple[str, str]]) -> list[str]:

@@ -17,6 +17,11 @@ from primacy.web.sessions import SESSIONS, RouterAnswer, SessionAnswer, Sessions
 COLUMNS = ("router", "user", "database", "client", "port", "server", "state", "would move")
 CAUSES_SHOWN = TABLES_SHOWN = 20
 
+_OUTCOMES = {
+    "destroyed": "A switchover waits for a failover slot's copy, and is refused without it.",
+    "stranded": 'A switchover is refused while cluster.on_left_behind is "refuse".',
+}
+
 
 class Cause(msgspec.Struct, frozen=True, kw_only=True):
     count: int
@@ -138,12 +143,16 @@ def _print_check(check: SwitchoverCheck) -> None:
     if check.emptied_tables:
         more = len(check.emptied_tables) - TABLES_SHOWN
         names = ", ".join(check.emptied_tables[:TABLES_SHOWN])
-        echo(f"tables that would be emptied: {names}" + (f" and {more} more" if more > 0 else ""))
+        echo(
+            f"unlogged data that would be lost: {names}" + (f" and {more} more" if more > 0 else "")
+        )
     for left in check.left_behind:
         fate = "lost" if left.harm == "destroyed" else "left behind"
         echo(f"would be {fate} in a switchover to {' or '.join(left.missing_on)}: {left.what}")
-    for remedy in dict.fromkeys(left.remedy for left in check.left_behind):
-        echo(f"  {remedy}")
+    outcomes = [_OUTCOMES.get(left.harm) for left in check.left_behind]
+    for advice in dict.fromkeys([*outcomes, *(left.remedy for left in check.left_behind)]):
+        if advice:
+            echo(f"  {advice}")
     for warning in check.warnings:
         echo(f"warning: {warning}")
     echo("nothing was changed")

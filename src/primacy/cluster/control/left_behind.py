@@ -1,18 +1,16 @@
-"""Shows in a status what a change of primary would leave behind, or has left behind. No I/O."""
+"""Shows in a status what a change of primary would leave behind. No I/O."""
 
 from collections import defaultdict
 from collections.abc import Iterator
 
 from primacy.cluster.control.answers import LeftBehindAnswer, SlotAnswer
+from primacy.cluster.control.left_slots import left_slot_findings
 from primacy.cluster.control.node_health import is_reporting
 from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.left_behind import SERIOUS, UNREPLICATED, LeftBehind, left_behind, named
 from primacy.model import Finding, NodeId
-from primacy.replication.records import FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT
-
-LOSS_SHOWN_FOR_S = 86_400.0
-"""Afterwards, only the history names what a change of primary has left behind."""
+from primacy.replication.records import FAILOVER_SLOT, LOGICAL_SLOT
 
 
 def left_behind_answers(snapshot: ClusterStatus) -> list[LeftBehindAnswer]:
@@ -68,28 +66,7 @@ def left_behind_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
     for (nodes, remedy), names in groups.items():
         message = f"not protected against a change of primary to {nodes}: {named(names)}"
         yield Finding("database", "warning", message, remedy)
-    yield from _of_past_changes(snapshot)
-
-
-def _of_past_changes(snapshot: ClusterStatus) -> Iterator[Finding]:
-    if snapshot.primary is None or snapshot.primary.node not in snapshot.nodes:
-        return
-    present = {str(each) for each in snapshot.nodes[snapshot.primary.node].local_objects}
-    missing = {
-        what
-        for change in snapshot.history
-        if snapshot.read_at_s - change.wall_s < LOSS_SHOWN_FOR_S
-        for what in change.left_behind
-        if what not in present and what.startswith((FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT))
-    }
-    if missing:
-        yield Finding(
-            "database",
-            "warning",
-            f"a recent change of primary left behind: {named(missing)}",
-            "If the former primary still has the slot, switch back to it. Otherwise the consumer"
-            " needs a new slot and a new copy of the data.",
-        )
+    yield from left_slot_findings(snapshot)
 
 
 def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:

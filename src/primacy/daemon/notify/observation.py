@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
+from primacy.cluster.left_behind import named
 from primacy.cluster.planner.plan_restore import DISCARDED
 from primacy.daemon.doctor.checks import findings, results
 from primacy.daemon.doctor.evidence import Evidence
@@ -120,8 +121,8 @@ def _is_wanted(finding: Finding) -> bool:
 def _subject(finding: Finding, evidence: Evidence) -> Subject:
     """The text leaves the cluster, so it loses the secrets and row values that it may quote."""
     members = evidence.status.members
-    named = _NODE.match(finding.message)
-    node = NodeId(named[1]) if named and named[1] in members else None
+    mention = _NODE.match(finding.message)
+    node = NodeId(mention[1]) if mention and mention[1] in members else None
     clause = re.split(r"[:.] ", finding.message.removeprefix(f"{node}: "))[0]
     words = [word for word in re.split("[ ,]", clause) if word.isalpha() and word not in members]
     redactor = Redactor(())
@@ -178,6 +179,7 @@ def _failovers(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
             message = f"{change.node} was restarted as primary"
         message += f", and writes resumed in epoch {change.epoch}"
         message += ". No acknowledged write was lost" if change.is_lossless else ""
+        message += f". Left behind: {named(change.left_behind)}" if change.left_behind else ""
         message += f". Cause: {cause}" if cause else ""
         remedy = f"See `primacy history`, and look for the cause in the log of {before.node}."
         subject = _subject(Finding("elections", "warning", message, remedy), evidence)

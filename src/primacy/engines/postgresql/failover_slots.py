@@ -19,6 +19,7 @@ from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import NODE_PREFIX, PostgresSettings, node_role
 from primacy.engines.postgresql.slots import Slot
+from primacy.engines.postgresql.user_slots import drop_statement
 from primacy.errors import Unavailable
 from primacy.model import Finding
 
@@ -167,7 +168,7 @@ class FailoverSlots:
                 f" names as the primary's: {listed(names)}",
                 "They may hold changes that their consumers have missed. Read those on"
                 f" {node} with pg_logical_slot_get_changes, and then run there:"
-                f" SELECT pg_drop_replication_slot('{names[0]}')",
+                f" {drop_statement(names)}",
             )
         ]
 

@@ -21,7 +21,7 @@ AND NOT EXISTS (SELECT FROM pg_depend JOIN pg_class t ON t.oid = refobjid WHERE 
   AND classid = 1259 AND refclassid = 1259 AND objid = c.oid AND t.relpersistence = 'u')
 AND NOT EXISTS (SELECT FROM pg_description WHERE objsubid = 0
   AND (classoid = 1259 AND objoid = c.oid OR classoid = 2615 AND objoid = relnamespace)
-  AND strpos(description, '{DISPOSABLE}') > 0)
+  AND description ~ '(^|[^[:alnum:]_-]){DISPOSABLE}($|[^[:alnum:]_-])')
 OFFSET 0
 """
 """Those that are not disposable, without the sequences of unlogged tables.

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from primacy.engines.postgresql.notices import listed
+from primacy.engines.postgresql.notices import NAMES_SHOWN_MAX, listed
 from primacy.engines.postgresql.slots import Slot, is_node_slot
 from primacy.model import Finding, NodeId
 from primacy.replication.records import FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT, LocalObject
@@ -42,14 +42,16 @@ def _kind(slot: Slot, *, marks_all: bool) -> str:
     return FAILOVER_SLOT if slot.is_failover or marks_all else LOGICAL_SLOT
 
 
+def drop_statement(names: Sequence[str]) -> str:
+    """The server allows only lower-case letters, digits and underscores in the names."""
+    calls = (f"pg_drop_replication_slot('{name}')" for name in sorted(names)[:NAMES_SHOWN_MAX])
+    return f"SELECT {', '.join(calls)}"
+
+
 def findings(
     slots: Mapping[str, Slot], still_s: Mapping[str, float], node: NodeId, *, is_standby: bool
 ) -> Iterator[Finding]:
     """Report lost and abandoned slots. `still_s` says for how long each has not moved."""
-
-    def drop(names: list[str]) -> str:
-        return f"on {node} run: SELECT pg_drop_replication_slot('{names[0]}')"
-
     lost, abandoned = [], []
     for name, slot in _permanent(slots).items():
         if is_standby and slot.is_synced:
@@ -66,7 +68,7 @@ def findings(
             "replication slots have lost the WAL or the rows that they need, so their consumers"
             f" cannot resume: {listed(lost)}",
             "Check max_slot_wal_keep_size. Each consumer needs a new slot and a new copy of the"
-            f" data. First, {drop(lost)}",
+            f" data. First, on {node} run: {drop_statement(lost)}",
             is_problem=not is_standby,
         )
     if abandoned:
@@ -80,7 +82,8 @@ def findings(
             "database",
             "warning",
             f"unused replication slots hold back vacuum and retain WAL: {listed(abandoned)}",
-            f"{resume} To discard the unread changes instead, {drop(abandoned)}",
+            f"{resume} To discard the unread changes instead, on {node} run:"
+            f" {drop_statement(abandoned)}",
         )
 
 
