@@ -39,7 +39,7 @@ class RunsCommand(TyperCommand):
             elif word == "--":
                 break
             elif word[:2] == "-w" and self.name == "lock":
-                raise Rejected("there is no option -w", hint="Write --within SECONDS, or -n for 0.")
+                raise Rejected("there is no option -w", hint="Write --timeout SECONDS.")
             elif _is_option(word):
                 is_value = _value_follows(word, valued)
             elif names_left:

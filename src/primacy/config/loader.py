@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from primacy.config.base import Section
 from primacy.config.hosts import host_problems, normalize_hosts
 from primacy.config.node import Node
-from primacy.config.problems import ConfigRejected, Problem
+from primacy.config.problems import ConfigRejected, ConfigUnreadable, Problem
 from primacy.config.rules import cross_problems
 from primacy.config.secret import secret_problems
 from primacy.config.sections import (
@@ -59,9 +59,9 @@ def read_config_text(path: Path, *, bytes_max: int = CONFIG_BYTES_MAX) -> str:
     try:
         return read_text(path, bytes_max=bytes_max)
     except Rejected as error:
-        create = "Create a cluster with `primacy up` or `primacy init`, or give --config"
-        rule = f"{error.what}. {create if isinstance(error, NotFound) else error.hint}"
-        raise ConfigRejected(str(path), (Problem("file", "", rule),)) from error
+        create = "Create a cluster with `primacy up` or `primacy init`, or give --config."
+        hint = create if isinstance(error, NotFound) else error.hint
+        raise ConfigUnreadable(error.what, hint=hint) from error
 
 
 def syntax_problem(text: str, error: Exception) -> Problem:

@@ -29,3 +29,11 @@ class ConfigRejected(Rejected):
             f"{source}: {count}{lines}\nNothing was changed", hint="Correct and retry."
         )
         self.problems = problems
+
+
+class ConfigUnreadable(ConfigRejected):
+    """The configuration file is missing or cannot be read, so it has no mistakes to list."""
+
+    def __init__(self, what: str, *, hint: str) -> None:
+        Rejected.__init__(self, what, hint=hint)
+        self.problems = (Problem("file", "", str(self)),)

@@ -47,10 +47,9 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
         rule = f"this version has: {', '.join(ENGINES)}.{planned}"
         yield Problem("cluster.engine", repr(name), rule)
         return
-    why = engine.acks_problem(acks, replica_count=len(config.active_nodes) - 1)
+    uncounted = sorted(set(config.data_nodes) - set(config.active_nodes))
+    why = engine.acks_problem(acks, replica_count=len(config.active_nodes) - 1, uncounted=uncounted)
     if why and config.data_nodes:
-        if uncounted := sorted(set(config.data_nodes) - set(config.active_nodes)):
-            why += f" (not counting {', '.join(uncounted)}, which cannot acknowledge)"
         yield Problem("durability.acks", repr(acks), why)
     if ack_on not in engine.ack_on:
         kept = " or ".join(sorted(engine.ack_on))

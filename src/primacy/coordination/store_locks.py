@@ -121,7 +121,10 @@ class _Candidate(Candidate):
                 await self._contender.wait_for_predecessor()
 
     async def renew(self) -> None:
-        await self._store.renew(self._lease)
+        try:
+            await self._store.renew(self._lease)
+        except LeaseLost as error:
+            raise self.lost() from error
         if not (await self._store.range(self._contender.key)).items:
             raise self.lost()
 

@@ -87,7 +87,7 @@ class StoreUrl:
             able = ", ".join(name for name, each in SCHEMES.items() if each.cluster_lease_s)
             raise Rejected(
                 f"{self.scheme}:// offers locks and elections, but no transactions or watches",
-                hint=f"Keys and database clusters need one of: {able}.",
+                hint=f"Keys, `primacy cron`, recipes and database clusters need one of: {able}.",
             )
         return lease_s
 

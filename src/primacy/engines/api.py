@@ -253,17 +253,28 @@ class Capabilities:
         """Convert a lag limit in transactions to the engine's position unit."""
         return transactions * (BYTES_PER_TRANSACTION if self.position_unit == "bytes" else 1)
 
-    def acks_problem(self, acks: int | str, *, replica_count: int) -> str:
-        """Return why `acks` is not a valid `durability.acks`, or an empty string if it is."""
+    def acks_problem(
+        self, acks: int | str, *, replica_count: int, uncounted: Sequence[NodeId] = ()
+    ) -> str:
+        """Return why `acks` is not a valid `durability.acks`, or an empty string if it is.
+
+        `uncounted` names the replicas that never acknowledge, which `replica_count` leaves out.
+        """
+        others = ""
+        if uncounted:
+            others = (
+                f", not counting {', '.join(uncounted)} (a replica cannot acknowledge if it has a"
+                " purpose, does not vote or is in the disaster-recovery site)"
+            )
         if self.acks_max is not None and (isinstance(acks, str) or acks > self.acks_max):
             allowed = " or ".join(str(each) for each in range(self.acks_max + 1))
             more = f"; for any number: {self.alternative}" if self.alternative else ""
             return f"{self.name} supports {allowed}{more}"
         if replica_count == 0 and acks != 0:
-            return "one data node has no replica that could acknowledge"
+            return f"one data node has no replica that could acknowledge{others}"
         if isinstance(acks, int) and acks > replica_count:
             replicas = "replica" if replica_count == 1 else "replicas"
-            return f"{replica_count + 1} data nodes have {replica_count} {replicas}"
+            return f"{replica_count + 1} data nodes have {replica_count} {replicas}{others}"
         return ""
 
 

@@ -208,4 +208,4 @@ def shown(record: DurabilityRecord) -> str:
     """Format a record for display, such as `1 of {b, c}`."""
     names = ", ".join(each.node for each in record.members)
     note = " (lossy)" if record.is_lossy else " (degraded)" if record.is_degraded else ""
-    return f"{record.acks} of {{{names}}}{note}"
+    return f"{record.acks} of {{{names}}}{note}" if record.acks else f"no replica{note}"

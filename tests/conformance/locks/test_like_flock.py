@@ -97,7 +97,13 @@ def test_close_leaves_a_service_running_and_frees_the_lock(service, name):
 
 @pytest.mark.parametrize(
     ("options", "code"),
-    [(["-nE", "75"], 75), (["-n"], 1), (["--within=0.001", "-E9"], 9), (["-nE0"], 0)],
+    [
+        (["-nE", "75"], 75),
+        (["-n"], 1),
+        (["--within=0.001", "-E9"], 9),
+        (["--timeout", "0"], 1),
+        (["-nE0"], 0),
+    ],
 )
 def test_exit_code_for_a_taken_lock(service, name, options, code, capfd):
     with primacy.lock(service.url, name, 60):

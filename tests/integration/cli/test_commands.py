@@ -306,6 +306,7 @@ def test_without_a_majority_the_command_is_stopped_and_the_status_says_so(
             _, err = process.communicate(timeout=LINE_WITHIN_S)
         assert process.returncode == 1
         assert "the lock lost was lost and the command stopped" in err
+        assert "`primacy locks break`" in err
         status = shop.run("status", "--json").json()
         assert status["store"]["has_majority"] is False
         assert status["source"] == "c"

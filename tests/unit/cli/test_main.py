@@ -118,7 +118,9 @@ def test_a_missing_file_says_how_to_make_one(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert exit_code_of(["status", "--config", str(tmp_path / "none.toml")]) == 2
-    assert "primacy init" in capfd.readouterr().err
+    error = capfd.readouterr().err
+    assert "none.toml: No such file or directory. Create a cluster with `primacy up`" in error
+    assert "mistake" not in error
 
 
 def test_invalid_ack_count_is_rejected_with_message(

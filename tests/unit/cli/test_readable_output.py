@@ -8,9 +8,12 @@ import pytest
 from rich.console import Console
 from tests.polling import until
 
+from primacy.cli.commands import lab, local
 from primacy.cli.format import table
 from primacy.cli.main import exit_code_of
 from primacy.daemon import event_log
+from primacy.engines.sqlite.server.requests import not_primary
+from primacy.local.group import GroupRecord
 from primacy.telemetry import Event
 
 COLUMNS = ("node", "role", "position", "phi", "doing")
@@ -44,6 +47,35 @@ def test_help_shows_no_type_beside_flags(capsys):
     text = capsys.readouterr().out
     assert "--json" in text
     assert "bool" not in text
+
+
+def test_help_sets_recovery_and_shards_apart_from_routine_commands(capsys):
+    assert exit_code_of(["--help"]) == 0
+    text = capsys.readouterr().out
+    recovery, shards = re.split("Recover from a failure|Shards and sites|Locks and coord", text)[
+        1:3
+    ]
+    names = [re.findall(r"^\W{1,2}([a-z]+)  ", each, re.MULTILINE) for each in (recovery, shards)]
+    assert sorted(names[0]) == ["diverged", "failover", "promote", "recover", "reinit"]
+    assert sorted(names[1]) == ["conflicts", "link", "shard"]
+
+
+def test_down_names_the_site_of_the_nodes(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(local, "read_group", lambda _: GroupRecord(kind="sites", members=["site2"]))
+    monkeypatch.setattr(local, "existing", lambda _: Mock(nodes=["a"]))
+    monkeypatch.setattr(local, "Cluster", Mock())
+    assert exit_code_of(["down", "--dir", str(tmp_path), "--node", "site2", "--kill"]) == 0
+    assert capsys.readouterr().out == "Killed site2/a. The data is kept.\n"
+
+
+def test_compare_explains_its_scenarios(monkeypatch, capsys):
+    monkeypatch.setattr(lab, "_print_detectors", Mock())
+    assert exit_code_of(["compare", "--nodes", "3", "--seeds", "1"]) == 0
+    assert "crash-lowest, crash-highest: the leader crashes" in capsys.readouterr().out
+
+
+def test_write_to_a_replica_names_both_options_that_lead_there():
+    assert "omit --read and --tag" in not_primary(Mock(node="b", leader="a"), 1).hint
 
 
 def test_events_have_utc_dates_and_reach_a_rotated_file(tmp_path, monkeypatch):

@@ -69,3 +69,21 @@ def test_the_bundle_of_another_node_is_named_as_the_only_mistake(command, tmp_pa
     assert "holds the bundle of a. Use --node a here" in error
     assert "certs issue" not in error
     assert "_port" not in error
+
+
+def test_every_limit_on_a_wait_can_be_given_as_timeout():
+    options = dict(commands(typer.main.get_command(application())))
+    limited = {name for name, own in options.items() if {"--within", "--within-s"} & set(own)}
+    assert {"lock", "durability set"} <= limited
+    assert [name for name in limited if "--timeout" not in options[name]] == []
+
+
+def test_configuration_file_given_to_sql_as_a_command_gets_advice(tmp_path, capfd):
+    assert exit_code_of(["sql", "--dir", str(tmp_path), "-c", "east/primacy.toml"]) == 2
+    assert "Name the file with --config." in capfd.readouterr().err
+
+
+def test_cron_is_named_when_its_store_has_no_keys(capfd):
+    line = ["cron", "--store", "redis://127.0.0.1:1/0", "@daily", "report", "--", "true"]
+    assert exit_code_of(line) == 2
+    assert "`primacy cron`" in capfd.readouterr().err

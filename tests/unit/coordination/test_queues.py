@@ -127,3 +127,11 @@ async def test_listing_locks_is_one_read(store):
         listed = await locks.holders()
         assert store.queue_reads == 1
         assert listed == [await locks.holder(name) for name in ("a", "b", "b/1")]
+
+
+async def test_holder_of_a_broken_lock_is_told_that_it_may_have_been_broken(store):
+    locks = StoreLocks(store, SystemClock(), "locks")
+    async with hold(locks, LockOptions("x", ttl_s=8), SystemClock()) as held:
+        await locks.break_lock("x")
+        await held.lost.wait()
+    assert held.lost_reason == "the lock expired or was broken"

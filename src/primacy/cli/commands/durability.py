@@ -24,7 +24,13 @@ app = typer.Typer(help="Show or change the durability policy of a running cluste
 
 WithinOption = Annotated[
     float,
-    typer.Option("--within-s", min=0.0, help="Seconds to wait for the policy to take effect."),
+    typer.Option(
+        "--timeout",
+        "--within-s",
+        min=0.0,
+        help="Seconds for this command to wait until the policy takes effect. This is not a"
+        " setting of the policy.",
+    ),
 ]
 
 

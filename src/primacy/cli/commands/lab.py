@@ -98,6 +98,8 @@ def _print_elections(sizes: list[int], seeds: int, *, as_json: bool) -> None:
     console().print(table(columns, cells))
     echo(
         "\ntime: from the fault to a new leader. leaders: the most able to act at once.\n"
+        "crash-lowest, crash-highest: the leader crashes, and the survivor with the lowest or\n"
+        "the highest id notices first. For Bully, these are the worst and the best case.\n"
         "The theory omits Ring's acknowledgement of each hop, and the pre-vote and first\n"
         "log entry of Raft and Paxos. --json counts each kind of message.\n"
     )

@@ -182,15 +182,20 @@ def down(
 ) -> None:
     """Stop the cluster that `primacy up` started, or one of its nodes. Data is kept."""
     root = _directory(directory)
-    if record := read_group(root):
-        if node is None:
-            down_group(root, record, kill=kill, as_json=as_json)
-            return
-        root, node = member_and_node(root, record, node)
-    _down_cluster(root, node, kill=kill, as_json=as_json)
+    record = read_group(root)
+    if record is None:
+        _down_cluster(root, node, kill=kill, as_json=as_json)
+    elif node is None:
+        down_group(root, record, kill=kill, as_json=as_json)
+    else:
+        member, node = member_and_node(root, record, node)
+        _down_cluster(member, node, kill=kill, as_json=as_json, prefix=f"{member.name}/")
 
 
-def _down_cluster(root: Path, node: str | None, *, kill: bool, as_json: bool) -> None:
+def _down_cluster(
+    root: Path, node: str | None, *, kill: bool, as_json: bool, prefix: str = ""
+) -> None:
+    """`prefix` names the shard or site in messages, since each has nodes of the same names."""
     try:
         processes = existing(root)
     except Rejected:
@@ -219,9 +224,10 @@ def _down_cluster(root: Path, node: str | None, *, kill: bool, as_json: bool) ->
     if as_json:
         echo_json({"stopped": list(running), "config": str(cluster.config_path)})
     elif running:
-        echo(f"{'Killed' if kill else 'Stopped'} {', '.join(running)}. The data is kept.")
+        names = ", ".join(prefix + name for name in running)
+        echo(f"{'Killed' if kill else 'Stopped'} {names}. The data is kept.")
     else:
-        echo(f"{'The cluster' if node is None else f'Node {node}'} is not running.")
+        echo(f"{'The cluster' if node is None else f'Node {prefix}{node}'} is not running.")
 
 
 def _directory(given: Path | None) -> Path:

@@ -71,9 +71,12 @@ def lock(  # noqa: PLR0913 - one parameter per option.
     name: Annotated[str, typer.Argument(help="The lock's name.")],
     command: CommandArgument,
     ttl_s: TtlOption = 5.0,
+    timeout_s: Annotated[
+        float | None,
+        typer.Option("--timeout", min=0.0, help="Seconds to wait for the lock; 0 does not wait."),
+    ] = None,
     within_s: Annotated[
-        float,
-        typer.Option("--within", min=0.0, help="Seconds to wait for the lock; 0 is no limit."),
+        float, typer.Option("--within", min=0.0, help="Like --timeout, except that 0 is no limit.")
     ] = 0.0,
     no_wait: Annotated[
         bool, typer.Option("--no-wait", "-n", help="Do not wait if the lock is taken.")
@@ -85,7 +88,7 @@ def lock(  # noqa: PLR0913 - one parameter per option.
             "-E",
             min=0,
             max=255,
-            help="The exit code if the lock is taken, with --no-wait or --within.",
+            help="The exit code if the lock is taken, with --no-wait or a time limit.",
         ),
     ] = 1,
     leave_running: Annotated[
@@ -104,7 +107,9 @@ def lock(  # noqa: PLR0913 - one parameter per option.
     """Acquire the lock NAME, run COMMAND, and release the lock."""
     opening = chosen_locks(store, config, "locks")
     check_program(command)
-    waits_s = 0.0 if no_wait else within_s or None
+    if timeout_s is None:
+        timeout_s = within_s or None
+    waits_s = 0.0 if no_wait else timeout_s
     leftovers = Leftovers.LEAVE if leave_running else Leftovers.AWAIT
     job = _Job(LockOptions(name, ttl_s, waits_s), command, grace_s, as_json, leftovers)
     work = _locked(opening, job, conflict_exit_code)
@@ -237,7 +242,8 @@ async def _locked(opening: OpeningLocks, job: _Job, conflict_exit_code: int) -> 
             return conflict_exit_code
     if isinstance(outcome, str):
         what = f"the lock {name} was lost and the command stopped: {outcome}"
-        raise LeaseLost(what, hint="Run it again.")
+        hint = "Run it again, unless someone has taken the lock away with `primacy locks break`."
+        raise LeaseLost(what, hint=hint)
     return outcome
 
 

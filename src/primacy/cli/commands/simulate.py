@@ -119,7 +119,7 @@ def shrink(  # noqa: PLR0913 - one parameter per option.
     engine: EngineOption = "mariadb",
     consensus: ConsensusOption = "raft",
     within_s: Annotated[
-        float, typer.Option("--within-s", min=0.0, help="Time limit in real seconds.")
+        float, typer.Option("--timeout", "--within-s", min=0.0, help="Time limit in real seconds.")
     ] = 120.0,
     out: Annotated[
         Path | None, typer.Option("--out", help="Output file. Default: seed-SEED.choices.json.")

@@ -59,7 +59,9 @@ TagOption = Annotated[
 ]
 CommandOption = Annotated[
     list[str] | None,
-    typer.Option("--command", "-c", help="Run this SQL and exit. Can be repeated."),
+    typer.Option(
+        "--command", "-c", help="Run this SQL and exit, as psql's -c does. Can be repeated."
+    ),
 ]
 PasswordFileOption = Annotated[
     Path | None, typer.Option(help="File whose first line is the password.")
@@ -91,6 +93,7 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
         checked_user(new_user)
         echo(user_line(new_user, _new_password(password_file)))
         return
+    _refuse_configuration_files(command or [])
     if url is None and (own := _cluster_with_own_client(config, tag)):
         from primacy.cli.native_clients import ClientOptions, run_client
 
@@ -118,6 +121,12 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
         if connection.in_transaction and not connection.is_aborted:
             complain("the open transaction did not reach a COMMIT and was rolled back")
         connection.close()
+
+
+def _refuse_configuration_files(commands: list[str]) -> None:
+    """In every other command, `-c` names the configuration file."""
+    if any(re.fullmatch(r"\S+\.toml", each) for each in commands):
+        raise Rejected("-c takes SQL in this command", hint="Name the file with --config.")
 
 
 def _cluster_with_own_client(config: Path | None, tag: str) -> Config | None:

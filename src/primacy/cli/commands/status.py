@@ -133,10 +133,12 @@ def headline(answer: ClusterAnswer) -> list[str]:
     if not store.has_majority:
         known = f"; the last known primary is {answer.primary}" if answer.primary else ""
         lines = [f"cluster {answer.cluster}: state unknown{known}"]
-    if record is not None:
+    if record is not None and record.acks:
         members = ", ".join(record.members) or "none"
-        kind = ", degraded" if record.is_degraded else ", lossy" if record.is_lossy else ""
-        lines.append(f"durability: {record.acks} of {{{members}}} must hold a write{kind}")
+        lines.append(f"durability: {record.acks} of {{{members}}} must hold a write")
+    elif record is not None:
+        kind = "degraded" if record.is_degraded else "lossy"
+        lines.append(f"durability: writes wait for no replica ({kind})")
     if answer.policy is not None:
         lines.append(policy_line(answer.policy))
     answering = sum(each.is_reachable for each in store.members)
@@ -154,7 +156,7 @@ def headline(answer: ClusterAnswer) -> list[str]:
         fate = "set aside, none of them acknowledged" if is_safe else "lost"
         lost = f"; {last.lost_count} transactions {fate}" if last.lost_count else ""
         lines.append(f"last change: {when(last.at_s)} UTC, {last.kind} to {last.node}{lost}")
-        if last.cause:
+        if last.cause and answer.primary is not None:  # It does not explain a present outage.
             lines.append(f"cause: {last.cause}")
     lines += [*versions(answer), *comparison(answer), *map(describe, answer.objectives)]
     return [*lines, *placements(answer), *logical_slots(answer)]

@@ -9,6 +9,7 @@ and `OutcomeUnknown` if it was saved but did not take effect in time.
 
 import asyncio
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
@@ -94,7 +95,9 @@ async def set_policy(
     effective = await read_effective_policy(context.store)
     configured = _configured(context)
     record = merged(effective.policy or configured, requested, wall_s=context.clock.wall_s())
-    problems = policy_problems(record, capabilities, context.roster.voting_data_nodes)
+    counted = context.roster.voting_data_nodes
+    uncounted = [node for node in context.roster.data_nodes if node not in counted]
+    problems = policy_problems(record, capabilities, counted, uncounted)
     if record.acks == 0 and await _is_site_with_replicas(context):
         problems.append(_SITE_NEEDS_ACKS)
     if context.roster.ack_sites and record.acks > (most := context.roster.acks_max):
@@ -190,11 +193,16 @@ def merged(base: DurabilityPolicy, requested: PolicyChange, *, wall_s: float) ->
 
 
 def policy_problems(
-    record: DurabilityPolicy, capabilities: Capabilities, data_nodes: tuple[NodeId, ...]
+    record: DurabilityPolicy,
+    capabilities: Capabilities,
+    data_nodes: tuple[NodeId, ...],
+    uncounted: Sequence[NodeId] = (),
 ) -> list[str]:
     """Return every reason why the policy is invalid."""
     problems: list[str] = []
-    why = capabilities.acks_problem(record.acks, replica_count=len(data_nodes) - 1)
+    why = capabilities.acks_problem(
+        record.acks, replica_count=len(data_nodes) - 1, uncounted=uncounted
+    )
     if why:
         problems.append(f"acks = {record.acks}: {why}")
     if record.ack_on and record.ack_on not in capabilities.ack_on:
@@ -241,10 +249,11 @@ def missing(effective: EffectivePolicy, policy: DurabilityPolicy) -> str:
     if status is None or status.policy_revision != effective.policy_mod:
         return f"{primary.node} has not read it yet"
     if policy.acks == 0:
-        return "" if durability.is_lossy else f"{primary.node} still uses {shown(durability)}"
-    if durability.acks != policy.acks:
+        return "" if durability.is_lossy else f"{primary.node} still waits for {shown(durability)}"
+    is_degraded_by_policy = durability.is_degraded and policy.on_timeout == "degrade"
+    if durability.acks != policy.acks and not is_degraded_by_policy:
         need = f"{policy.acks} replica(s) must acknowledge"
-        return f"{primary.node} still uses {shown(durability)}: {need}"
+        return f"{primary.node} still waits for {shown(durability)}: {need}"
     if policy.ack_on and status.ack_on != policy.ack_on:
         return f"{primary.node} still uses ack_on = {status.ack_on}"
     return ""
@@ -264,7 +273,7 @@ def policy_line(answer: PolicyAnswer) -> str:
         else f"set {when(answer.set_at_s or 0.0)} by `primacy durability set`"
     )
     pending = "" if answer.is_in_force else f"; not in force yet: {answer.waits_for}"
-    applied = " once applied" if answer.ack_on == "applied" else ""
+    applied = " once applied" if answer.acks and answer.ack_on == "applied" else ""
     return f"policy: acks {answer.acks}{applied}{fallback} ({source}){pending}"
 
 

@@ -98,8 +98,18 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
             "durability",
             "warning",
             "degraded: no replica acknowledges, so new writes exist only on the primary",
-            "Start or repair a replica. Synchronous replication then resumes by itself.",
+            degraded_remedy(snapshot.durability.primary.node, has_primary=bool(snapshot.primary)),
         )
+
+
+def degraded_remedy(writer: str, *, has_primary: bool) -> str:
+    """Say how to end a degradation, during which only `writer` has received the writes."""
+    if has_primary:
+        return "Start or repair a replica. Synchronous replication then resumes by itself."
+    return (
+        f"Start {writer}, which has the newest writes. If it is gone for good, give them up with"
+        f" `primacy failover --accept-loss {writer}`."
+    )
 
 
 def _of_held_replica(snapshot: ClusterStatus) -> Iterator[Finding]:

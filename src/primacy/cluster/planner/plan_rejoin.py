@@ -26,7 +26,7 @@ from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import follows
 from primacy.cluster.versions import is_newer
 from primacy.cluster.view import View, is_silent
-from primacy.engines.api import ServerState
+from primacy.engines.api import Diverged, ServerState
 from primacy.model import ORIGIN, NodeId
 from primacy.replication.records import DurabilityRecord, PrimaryRecord
 from primacy.replication.suspicion import describe
@@ -94,7 +94,7 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
         return act(
             Start(
                 as_primary=True,
-                reason=f"{found.count} diverged transaction(s) are saved; they are committed, so "
+                reason=f"{_counted(found)} are saved; they are committed, so "
                 "a restart cannot remove them",
             )
         )
@@ -105,17 +105,22 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.state_for_s
     if is_named and not is_settled(view, record) and left_s > 0:
         return wait(
-            f"{found.count} transaction(s) would be truncated, but epoch {record.epoch} "
+            f"{_counted(found)} would be truncated, but epoch {record.epoch} "
             f"has no durability record yet: the server stays down for {left_s:.1f} s more",
             look_again_s=left_s,
         )
     return act(
         Start(
             as_primary=False,
-            reason=f"{found.count} diverged transaction(s) are saved; the uncommitted ones will "
-            "be truncated",
+            reason=f"{_counted(found)} are saved; the uncommitted ones will be truncated",
         )
     )
+
+
+def _counted(found: Diverged) -> str:
+    """Count the application's transactions as `status` does, and primacy's own beside them."""
+    own = f" and {found.own_count} of primacy's own" if found.own_count else ""
+    return f"{found.count - found.own_count} diverged transaction(s){own}"
 
 
 def is_spare(view: View, record: PrimaryRecord) -> bool:
@@ -148,8 +153,7 @@ def plan_diverged(view: View, policy: Policy, record: PrimaryRecord, error: str 
             found=found,
             primary=record.node,
             epoch=record.epoch,
-            reason=f"{found.count} diverged transaction(s) are saved and will be undone without "
-            "a new copy",
+            reason=f"{_counted(found)} are saved and will be undone without a new copy",
         )
     )
 
@@ -174,7 +178,7 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.error_for_s
     if left_s > 0:
         return wait(
-            f"{found.count} diverged transaction(s) are saved; they will be undone once "
+            f"{_counted(found)} are saved; they will be undone once "
             f"this node has left the sync set, at the latest in {left_s:.1f} s",
             look_again_s=left_s,
         )

@@ -123,7 +123,7 @@ def _durability(evidence: Evidence) -> Iterator[Finding]:
     is_degraded = record is not None and record.is_degraded
     remedy = "Make commits wait with `primacy durability set --acks 1`"
     if is_degraded:
-        remedy = "Start or repair a replica"
+        remedy = f"Start {'or repair a replica' if evidence.status.primary else 'the last primary'}"
     elif len(evidence.config.data_nodes) == 1:
         remedy = "Add replicas with `primacy node add NAME=HOST NAME=HOST --acks 1`"
     elif override is not None and evidence.config.acks:

@@ -338,7 +338,13 @@ class BinlogEngine(ReleasedNames, ABC):
         )
         with self.damage.reading_own_files():
             found = await self._save_diverged(branches, known)
-        self._emit("diverged-saved", epoch=found.epoch, count=found.count, path=found.path)
+        self._emit(
+            "diverged-saved",
+            epoch=found.epoch,
+            count=found.count,
+            own_count=found.own_count,
+            path=found.path,
+        )
         return found
 
     @abstractmethod

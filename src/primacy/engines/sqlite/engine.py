@@ -286,7 +286,13 @@ class SqliteEngine(ReleasedNames):
         with self.damage.noticing():
             found = await save_diverged(self._settings, branches)
         self._found = found
-        self._emit("diverged-saved", epoch=found.epoch, count=found.count, path=found.path)
+        self._emit(
+            "diverged-saved",
+            epoch=found.epoch,
+            count=found.count,
+            own_count=found.own_count,
+            path=found.path,
+        )
         return found
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:

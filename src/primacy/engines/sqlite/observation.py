@@ -119,7 +119,9 @@ def _error(shown: Shown, notes: NodeState) -> str | None:
     if notes.unfit:
         return notes.unfit
     upstream = shown.upstream
-    if upstream is not None and upstream.state in (Receiving.DIVERGED, Receiving.PURGED):
+    if upstream is not None and upstream.state is Receiving.DIVERGED:
+        return upstream.reason  # Those who show the error say that the node has diverged.
+    if upstream is not None and upstream.state is Receiving.PURGED:
         return f"{upstream.state.value}: {upstream.reason}"
     return None
 

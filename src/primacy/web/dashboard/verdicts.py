@@ -6,6 +6,7 @@ import msgspec
 
 from primacy.cluster.control.answers import ClusterAnswer, NodeAnswer
 from primacy.cluster.control.display import when
+from primacy.cluster.control.findings import degraded_remedy
 from primacy.model import Finding
 
 
@@ -64,7 +65,8 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
         return Verdict("warn", "Unknown", reason, "Keep every node's data directory as it is.")
     if record.is_degraded:
         reason = f"No replica acknowledges, so recent writes exist only on {record.primary}."
-        return Verdict("bad", "At risk", reason, "Start or repair a replica.")
+        advice = degraded_remedy(record.primary, has_primary=status.primary is not None)
+        return Verdict("bad", "At risk", reason, advice)
     for each in status.findings:
         if each.name in ("backup", "writers") and each.is_problem:
             return Verdict("bad", "At risk", _sentence(each.message), each.remedy)

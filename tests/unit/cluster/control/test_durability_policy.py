@@ -21,7 +21,7 @@ from primacy.cluster.control.durability import (
     show,
 )
 from primacy.cluster.control.requests import ControlContext
-from primacy.cluster.control.roster import Roster
+from primacy.cluster.control.roster import Placement, Roster
 from primacy.cluster.policy import AcksWord, Policy
 from primacy.config import ENGINES
 from primacy.coordination.api import Put, Txn
@@ -190,6 +190,19 @@ STANDINGS = {
 def test_reasons_why_policy_is_not_in_force(standing: EffectivePolicy, why: str) -> None:
     with pytest.raises(AssertionError, match=why):
         raise AssertionError(missing(standing, CONFIGURED))
+
+
+def test_degraded_cluster_follows_a_policy_that_allows_it() -> None:
+    standing = STANDINGS["degraded"][0]
+    assert missing(standing, msgspec.structs.replace(CONFIGURED, on_timeout="degrade")) == ""
+    assert missing(standing, CONFIGURED).startswith("a still waits for no replica (degraded)")
+
+
+async def test_refused_count_names_the_replicas_that_do_not_count() -> None:
+    d = NodeId("d")
+    roster = replace(ROSTER, data_nodes=(A, B, C, d), placements={d: Placement(purpose="backup")})
+    with pytest.raises(Rejected, match=r"2 replicas, not counting d \(.* if it has a purpose"):
+        await set_policy(replace(context(), roster=roster), PolicyChange(acks=3), ENGINES["sqlite"])
 
 
 def test_stored_policy_overrides_configuration_file() -> None:

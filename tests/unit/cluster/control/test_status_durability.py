@@ -26,6 +26,7 @@ from primacy.replication.records import (
     HistoryRecord,
     encoded,
 )
+from primacy.web.dashboard.verdicts import is_data_safe
 
 RECORD = DivergedRecord(
     ident="b-5-120", node=B, epoch=Epoch(5), count=3, path="/x.sql", wall_s=NOW_S - 60
@@ -65,6 +66,34 @@ def test_degraded_cluster_without_primary_names_node_with_the_writes() -> None:
     )
     said = " ".join(problems(well(primary=None, durability=record)))
     assert "a was running without synchronous replicas, so only it is known" in said
+
+
+def test_dead_degraded_primary_is_the_only_node_that_the_advice_names() -> None:
+    record = DurabilityRecord(
+        epoch=Epoch(4), primary=Member(A, LIFE), acks=0, members=(), is_degraded=True
+    )
+    last = HistoryRecord(
+        epoch=Epoch(4), node=A, kind="failover", reason="r", steps_s={}, wall_s=NOW_S
+    )
+    running = answer_of(well(durability=record, last=last, cause="b died"))
+    assert "cause: b died" in headline(running)
+    assert is_data_safe(running).advice.startswith("Start or repair a replica.")
+    dead = answer_of(well(primary=None, durability=record, last=last, cause="b died"))
+    assert "cause: b died" not in headline(dead)
+    (remedy,) = [each.remedy for each in dead.findings if each.message.startswith("degraded")]
+    assert remedy.startswith("Start a, which has the newest writes.")
+    assert is_data_safe(dead).advice == remedy
+
+
+def test_asynchronous_replication_is_described_without_an_empty_set() -> None:
+    record = DurabilityRecord(
+        epoch=Epoch(4), primary=Member(A, LIFE), acks=0, members=(), is_lossy=True
+    )
+    policy = msgspec.structs.replace(CONFIGURED, acks=0, ack_on="applied")
+    assert headline(answer_of(well(durability=record, configured=policy)))[1:3] == [
+        "durability: writes wait for no replica (lossy)",
+        "policy: acks 0; replication is asynchronous (as configured)",
+    ]
 
 
 def test_an_epoch_that_may_lack_writes_says_so() -> None:

@@ -156,6 +156,11 @@ def is_cut_by(view: View) -> bool:
     return not action.as_primary
 
 
+def test_reason_counts_heartbeats_apart_from_diverged_transactions() -> None:
+    reason = plan(back(STOPPED, replace(FOUND, count=6, own_count=5)), FOUR).reason
+    assert reason.startswith("1 diverged transaction(s) and 5 of primacy's own are saved")
+
+
 def test_only_diverged_log_is_truncated() -> None:
     assert is_cut_by(back(STOPPED, FOUND))
     assert not is_cut_by(back(STOPPED, Diverged()))

@@ -177,3 +177,7 @@ def test_a_server_that_answers_and_can_do_nothing_is_stuck(
 ) -> None:
     assert said in stuck(msgspec.structs.replace(BASE, **changes), health_s=1.0)
     assert stuck(msgspec.structs.replace(BASE, disk_stuck_s=0.9), health_s=1.0) == ""
+
+
+def test_error_of_a_diverged_replica_leaves_that_word_to_those_who_show_it() -> None:
+    assert following(Receiving.DIVERGED, reason="why").replication.error == "why"

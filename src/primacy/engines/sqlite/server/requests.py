@@ -100,7 +100,7 @@ def not_primary(state: ServerState, number: int) -> Failure:
         number,
         Branch.NOT_PRIMARY,
         f"{state.node} does not accept writes: it is not the primary",
-        "Write through the URL or port for writes. With `primacy sql`, leave out --read."
+        "Write through the URL or port for writes. With `primacy sql`, omit --read and --tag."
         if state.leader
         else "Connect to the primary (see `primacy status`).",
         leader=state.leader,
