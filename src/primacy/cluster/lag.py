@@ -6,6 +6,8 @@ from primacy.cluster.view import View
 
 SAMPLES_MAX = 3600
 SAMPLE_EVERY_S = 1.0
+SAMPLES_PER_LAG = 400
+"""A long lag is sampled less often, so that `SAMPLES_MAX` covers the longest delay of a replica."""
 
 
 class LagMeter:
@@ -30,7 +32,9 @@ class LagMeter:
         while pending and pending[0][1] <= applied:
             pending.popleft()
         gap = primary.received.sequence - applied
-        is_due = not pending or now_s - pending[-1][0] >= SAMPLE_EVERY_S
+        lag_s = now_s - pending[0][0] if pending else 0.0
+        every_s = max(SAMPLE_EVERY_S, lag_s / SAMPLES_PER_LAG)
+        is_due = not pending or now_s - pending[-1][0] >= every_s
         if gap > 0 and is_due and len(pending) < SAMPLES_MAX:
             pending.append((now_s, primary.received.sequence, gap))
         if not pending:

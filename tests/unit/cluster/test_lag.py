@@ -20,3 +20,14 @@ def test_lag_after_40_seconds_at_100_writes_a_second(backlog, rate, expected):
         view = shown(engine=engine, store=store_view(nodes={A: primary})).view
         measured = meter.measure(view, second)
     assert measured == expected
+
+
+def test_delay_of_several_hours_is_measured_after_its_first_samples_are_applied():
+    meter = LagMeter()
+    delay_s = 4 * 3600
+    for second in range(0, delay_s + 7500, 2):
+        primary = NodeStatus(node=A, received=Position(EPOCH, 1 + second))
+        engine = observation(applied=Position(EPOCH, max(0, second - delay_s)))
+        view = shown(engine=engine, store=store_view(nodes={A: primary})).view
+        lag_s, _ = meter.measure(view, second)
+    assert 0.99 * delay_s < lag_s <= delay_s + 2

@@ -176,8 +176,11 @@ def comparison(answer: ClusterAnswer) -> list[str]:
     if summary is None or not summary.nodes:
         has_copies = sum(each.role != Role.WITNESS.value for each in answer.nodes) > 1
         return ["last compared: never"] if has_copies and answer.store.has_majority else []
+    delayed = {each.node for each in answer.nodes if each.delay_s}
     nodes: dict[str, list[str]] = {}
     for node, result in summary.nodes.items():
+        if node in delayed and not result.compared_at_s:
+            continue  # It is named among what was left out.
         time = f"at {when(result.compared_at_s)} UTC" if result.compared_at_s else "not yet"
         time += "" if result.result in ("equal", "incomplete") else f" ({result.result})"
         nodes.setdefault(time, []).append(node)
@@ -196,7 +199,7 @@ def versions(answer: ClusterAnswer) -> list[str]:
 
 
 def placements(answer: ClusterAnswer) -> list[str]:
-    """One line for the sites, and one for each replica with a purpose."""
+    """One line for the sites, one for each replica with a purpose, and one for each delay."""
     sites: dict[str, list[str]] = {}
     for node in answer.nodes:
         if node.site:
@@ -208,6 +211,9 @@ def placements(answer: ClusterAnswer) -> list[str]:
         if node.purpose:
             delay = f", delay {node.delay_s} s" if node.delay_s else ""
             lines.append(f"tag {node.purpose}: {node.node} at {node.tag_address}{delay}")
+        if node.delay_s and node.behind_s and node.reported_at_s:
+            limit = when(node.reported_at_s - node.behind_s)
+            lines.append(f"{node.node} has applied nothing that was committed after {limit} UTC")
     return lines
 
 
@@ -243,7 +249,7 @@ def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list
         node.state or "-",
         node.health,
         str(node.epoch),
-        _position(node.position),
+        f"applied {node.applied}" if node.delay_s and node.applied else _position(node.position),
         _yes(node.io_thread) if is_replica else "-",
         _yes(node.sql_thread) if is_replica else "-",
         _behind(node),

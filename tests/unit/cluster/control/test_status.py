@@ -8,6 +8,7 @@ import pytest
 
 from primacy.cli.commands.status import COLUMNS, headline, rows
 from primacy.cluster.control.answers import as_json
+from primacy.cluster.control.display import when
 from primacy.cluster.control.node_health import node_problem
 from primacy.cluster.control.status import (
     answer_of,
@@ -37,6 +38,7 @@ from primacy.replication.records import (
     PrimaryRecord,
     encoded,
 )
+from primacy.verification.records import NodeResult, Summary, Unchecked
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 LIFE = Incarnation("life")
@@ -235,6 +237,28 @@ def test_row_values_match_their_columns() -> None:
         "store": "leader",
         "doing": "",
     }
+
+
+def test_delayed_replica_shows_what_it_has_applied_and_awaits_no_comparison() -> None:
+    nodes = {A: primary(), B: replica(B, lag_s=25.0), C: replica(C)}
+    answer = answer_of(well(nodes=nodes))
+    delayed = msgspec.structs.replace(answer.nodes[1], delay_s=25, applied="4/100")
+    summary = Summary(
+        started_at_s=NOW_S,
+        finished_at_s=NOW_S,
+        nodes={
+            A: NodeResult(result="equal", compared_at_s=NOW_S),
+            B: NodeResult(result="incomplete"),
+        },
+        unchecked=(Unchecked(table="node b", reason="it is delayed"),),
+        unchecked_count=1,
+    )
+    answer = msgspec.structs.replace(answer, nodes=[delayed], comparison=summary)
+    assert rows(answer)[0][COLUMNS.index("position")] == "applied 4/100"
+    assert headline(answer)[-2:] == [
+        f"last compared: a at {when(NOW_S)} UTC; left out: node b",
+        f"b has applied nothing that was committed after {when(nodes[B].wall_s - 25)} UTC",
+    ]
 
 
 def test_the_headline_names_primary_epoch_lease_policy_and_store() -> None:
