@@ -1,0 +1,46 @@
+"""Notes about particular releases stand in the upgrade notes, and not in the guides."""
+
+import re
+from pathlib import Path
+
+import pytest
+from tests.releases import COMMITS
+
+DOCS = Path(__file__).parents[2] / "docs"
+VERSIONS = "|".join(map(re.escape, COMMITS))
+RELEASE = re.compile(
+    rf"(?<![\w.])(?:{VERSIONS})(?!\.?\d)|\b[Rr]eleases?\s+(?:before\s+|up\s+to\s+)?0\.\d+"
+)
+
+
+def test_guides_name_no_release() -> None:
+    guides = sorted((DOCS / "guides").glob("*.md"))
+    assert len(guides) > 20
+    named = [
+        f"{page.name}: {each}" for page in guides for each in RELEASE.findall(page.read_text())
+    ]
+    assert not named, "\n".join(["Move these notes to docs/upgrade-notes.md:", *named])
+
+
+@pytest.mark.parametrize(
+    ("text", "is_release"),
+    [
+        ("since 0.3.0.", True),
+        ("from release\n0.3 on", True),
+        ("a release before 0.9.0", True),
+        ("10.0.1.0/24, 10.1.0.2 and 0.1.0.7", False),
+        ("0.2 s with drizzle-kit 0.31", False),
+    ],
+)
+def test_releases_are_told_from_other_numbers(text: str, *, is_release: bool) -> None:
+    assert bool(RELEASE.search(text)) == is_release
+
+
+def test_changelog_links_to_the_notes_for_each_release() -> None:
+    changelog = (DOCS.parent / "CHANGELOG.md").read_text()
+    notes = (DOCS / "upgrade-notes.md").read_text()
+    versions = re.findall(r"^## (\d+\.\d+\.\d+|Unreleased)$", changelog, re.MULTILINE)
+    assert len(versions) >= len(COMMITS)
+    for version in versions[1:]:
+        assert f"## Upgrading from {version}\n" in notes
+        assert f"(docs/upgrade-notes.md#upgrading-from-{version.replace('.', '')})" in changelog
