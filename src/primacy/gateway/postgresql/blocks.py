@@ -112,7 +112,7 @@ class Blocks:
         self._control.execute(statement.sql, None)
         if verb == "ROLLBACK":
             self.is_failed = False
-            self._executor.note_rollback_to_savepoint()
+            self._executor.planner.note_rollback_to_savepoint()
         return verb.encode()
 
     def _begin_explicitly(self, modes: str) -> None:
@@ -183,7 +183,7 @@ class Blocks:
     def apply_settings(self) -> None:
         """Outside a block, let a shard report the new settings. It is tried again if that fails."""
         executor = self._executor
-        if not executor.is_scope_known:
+        if not executor.planner.is_scope_known:
             executor.read_scope()
         elif executor.is_reconfigured:
             executor.is_reconfigured = False

@@ -11,6 +11,7 @@ from primacy.gateway.postgresql.database import Database
 from primacy.gateway.postgresql.errors import SqlError, cancelled, move_position
 from primacy.gateway.postgresql.text import ENGINE, PLANNED_WORDS, Statement
 from primacy.routing.pgwire import messages, queries
+from primacy.routing.pgwire.messages import BackendType, FrontendType
 from primacy.routing.pgwire.queries import Values
 from primacy.sharding.bulk.load import load
 from primacy.sharding.bulk.records import row_writer
@@ -44,17 +45,17 @@ def _input(database: Database, client: Client, width: int) -> Iterator[bytes]:
     link = client.link
     client.flush(queries.copy_response(b"G", width))
     try:
-        while (kind := link.peek()) != ord("c"):
+        while (kind := link.peek()) != FrontendType.COPY_DONE:
             if database.executor.is_cancelled:
                 raise cancelled()
-            if kind == ord("d"):
+            if kind == FrontendType.COPY_DATA:
                 yield link.take_run(keeps_headers=False)
                 continue
             body = link.take_body()
-            if kind == ord("f"):
+            if kind == FrontendType.COPY_FAIL:
                 reason = body[:-1].decode(errors="replace")
                 raise SqlError("57014", f"COPY from stdin failed: {reason}")
-            if kind not in b"HS":
+            if kind not in (FrontendType.FLUSH, FrontendType.SYNC):
                 raise messages.violation(f"unexpected message type {kind:#04x} during COPY")
         link.take_body()
     except (OSError, Corrupt) as error:
@@ -131,7 +132,7 @@ def _write_rows(
     with closing(database.execute_inner(query)) as output:
         client.send(start)
         for rows in map(queries.decode_rows, output.chunks or ()):
-            lines = [pack(100, len(line) + 4) + line for line in map(write, rows)]
+            lines = [pack(BackendType.COPY_DATA, len(line) + 4) + line for line in map(write, rows)]
             _send(database, client, b"".join(lines))
             count += len(rows)
     client.send(queries.COPY_DONE)

@@ -21,7 +21,7 @@ def first_shard_types(executor: GatewayExecutor, shard: str, types: Sequence[int
     first = executor.sessions.map.first_shard
     if shard == first or max(types, default=0) < FIRST_USER_OID:
         return types
-    own, other = executor.translator(shard, first, types)
+    own, other = executor.translator.between(shard, first, types)
     return [own.oid_in(other, each) for each in types]
 
 
@@ -77,7 +77,9 @@ def with_first_shard_oids(
     types = {n: oid for n, oid in _binary_columns(fields, formats).items() if may_differ(oid)}
     if not types:
         return chunks
-    first, own = executor.translator(executor.sessions.map.first_shard, shard, types.values())
+    first, own = executor.translator.between(
+        executor.sessions.map.first_shard, shard, types.values()
+    )
     types = {index: first.oid_in(own, oid) for index, oid in types.items()}
 
     def translated() -> Iterator[bytes]:

@@ -1,34 +1,29 @@
 """Runs one client's statements with the driver's executor, on plans that sessions share."""
 
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import cast
 
 from primacy.driver.connection import monotonic_s
-from primacy.gateway.postgresql import oids
 from primacy.gateway.postgresql.errors import SqlError, cancelled, warning
-from primacy.gateway.postgresql.oids import Types, UnknownType
+from primacy.gateway.postgresql.planning import Loan, Planner
+from primacy.gateway.postgresql.reports import Reports
 from primacy.gateway.postgresql.serializable import OneShardRule
 from primacy.gateway.postgresql.settings import Settings
 from primacy.gateway.postgresql.shard import Reply, Request, WireSession
-from primacy.gateway.postgresql.shared import Schema, Scope, Scopes, SharedRouter
+from primacy.gateway.postgresql.shared import Scopes
+from primacy.gateway.postgresql.translation import Translator
 from primacy.gateway.postgresql.values import Parameter
-from primacy.routing.pgwire import messages
 from primacy.sharding.client.consistent import ConsistentExecutor
 from primacy.sharding.client.maps import MapWatcher
 from primacy.sharding.client.options import Options
 from primacy.sharding.client.settings import ALL, IDENTITY
-from primacy.sharding.map.model import ShardMap
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.router import Statement
 from primacy.sharding.sessions import Result, ShardSession
 from primacy.sharding.sessions.base import pause
 from primacy.sharding.sessions.qualified import qualified
 from primacy.sharding.sessions.results import Parameters, Row
-
-NOTICES_MAX = 1000
-"""So many notices of a statement are remembered, to leave out the other shards' repetitions."""
 
 DUMP_POLL_S = 0.1
 
@@ -57,28 +52,18 @@ class GatewayExecutor(ConsistentExecutor):
         self.begins_at_write = False
         self.is_cancelled = False
         self.is_in_transaction_block = False
-        self.is_scope_known = self.is_reconfigured = False
-        self.state = Settings(self, self._note_setting, self._note_schemas)
+        self.is_reconfigured = False
+        self.planner = Planner(scopes, self.sessions, self.transaction, self._has_old_snapshot)
+        self.router = self.planner.router
+        self.translator = Translator(self.planner, self.sessions, self.ask)
+        self.reports = Reports(send_notice)
+        self.state = Settings(self, self._note_setting, self.planner.note_search_schemas)
         self.one_shard = OneShardRule(self._query_unchecked)
-        self.reporter: WireSession | None = None
-        """The session that has last reported a changed parameter."""
-        self.tags: dict[bytes, bytes] = {}
-        """The command tags that the shards have sent for the planner, by their first words."""
-        self._send_notice = send_notice
-        self._notices: dict[bytes, str] = {}
-        self._notice_lock = threading.Lock()
-        self._scopes = scopes
-        self._scope = Scope(options.query_memory_bytes)
-        self._default_level = self._schemas = ""
-        self._schema: tuple[ShardMap | None, Schema] = None, Schema(None)
-        self._types: dict[str, Types] = {}
-        """Those that the current statement has read."""
-        self._no_router = self.router
-        self._borrowed: SharedRouter | None = None
-        self._keeps_router = self._has_own_search_path = self._is_bookkeeping = False
+        self._default_level = ""
+        self._is_bookkeeping = False
         self._startup = self.state.startup(startup)
         self.sessions.opener = lambda name, url: WireSession(
-            name, url, options.timeout_s, self._startup, self._on_message
+            name, url, options.timeout_s, self._startup, self.reports.on_message
         )
 
     def session(self, shard: str) -> WireSession:
@@ -86,21 +71,9 @@ class GatewayExecutor(ConsistentExecutor):
 
     def adopt_login(self, session: WireSession) -> None:
         """Later connections get the time zone of the first, even if their defaults differ."""
-        self.reporter = session
+        self.reports.reporter = session
         self._startup[b"timezone"] = zone = session.parameters[b"TimeZone"]
         self.state.check_value("timezone", zone.decode().lower())
-
-    def _on_message(self, session: WireSession, kind: int, body: bytes) -> None:
-        if kind == ord("C"):
-            self.tags[body[:-1].partition(b" ")[0]] = body[:-1]
-        elif kind == ord("S"):
-            self.reporter = session
-        else:
-            with self._notice_lock:
-                if len(self._notices) < NOTICES_MAX:
-                    self._notices.setdefault(body, session.name)
-                if self._notices.get(body, session.name) == session.name:
-                    self._send_notice(messages.message(b"N", body))
 
     def cancel(self) -> None:
         self.is_cancelled = True
@@ -118,49 +91,25 @@ class GatewayExecutor(ConsistentExecutor):
     def read_scope(self, shard: str = "") -> None:
         """Call it outside transactions, after a change of the settings."""
         [row] = self.ask(shard or self.anchor(), _SCOPE).rows
-        role, path, self._schemas, self._default_level = row
-        self.release(is_final=True)
-        self._scope = self._scopes.get((self.sessions.url.user, role, path))
-        self._schema = None, Schema(None)
-        self.is_scope_known = True
+        role, search_path, search_schemas, self._default_level = row
+        self.release()
+        self.planner.enter_scope(role, search_path, search_schemas)
         self.is_reconfigured = False
 
     def _note_setting(self, name: str) -> None:
         self.is_reconfigured = True
-        self.is_scope_known &= name not in _SCOPE_SETTINGS
-
-    def _note_schemas(self, schemas: str) -> None:
-        """Until the transaction ends, names may not mean what they do in the shared catalog."""
-        if self.transaction.is_open and (schemas != self._schemas or self._has_own_search_path):
-            self._has_own_search_path = True
-            self.router.forget()
-
-    def note_rollback_to_savepoint(self) -> None:
-        if self._has_own_search_path:
-            self.router.forget()
-
-    @property
-    def is_private(self) -> bool:
-        """Whether the transaction sees another schema than other sessions do."""
-        return self._has_own_search_path or self.transaction.schema_changes is not None
-
-    def schema(self) -> Schema:
-        if self._has_own_search_path or self.transaction.schema_changes is not None:
-            return Schema(None)
-        if self._schema[0] is not self.sessions.map:
-            self._schema = self.sessions.map, self._scope.schema(self.sessions.map)
-        return self._schema[1]
+        self.planner.is_scope_known &= name not in _SCOPE_SETTINGS
 
     def is_current(self, epoch: object) -> bool:
         """Whether a statement that was described for `epoch` would be described alike now."""
-        is_latest = self.is_scope_known and self._maps.current is self.sessions.map
-        return is_latest and epoch is self.schema()
+        is_latest = self.planner.is_scope_known and self._maps.current is self.sessions.map
+        return is_latest and epoch is self.planner.schema()
 
     @property
     def is_settled(self) -> bool:
         """Whether nothing has to be read, ended or checked before the next statement."""
         return (
-            self.is_scope_known
+            self.planner.is_scope_known
             and self._maps.current is self.sessions.map
             and not (
                 self.is_reconfigured or self.transaction.is_open or self.transaction.is_aborted
@@ -169,52 +118,33 @@ class GatewayExecutor(ConsistentExecutor):
             and self.state.lock_holder is None
         )
 
-    def _writable_schema(self) -> Schema:
-        """An old snapshot shows an old catalog, which other sessions must not get."""
-        schema = self.schema()
-        if self.transaction.is_open and self.level in _REPEATABLE:
-            return Schema(None, schema.catalog, dict(schema.types))
-        return schema
+    def _has_old_snapshot(self) -> bool:
+        return self.transaction.is_open and self.level in _REPEATABLE
 
-    def _schema_for_router(self) -> Schema:
-        schema = self._writable_schema()
-        self._keeps_router |= schema.basis is None and schema.catalog is None
-        return schema
-
-    def plan(self, sql: str, parameters: Parameters) -> Statement:
+    def _plan(self, sql: str, parameters: Parameters) -> Statement:
         """Borrows a router, until `release`."""
-        if self._borrowed is None:
-            self.router = self._borrowed = router = self._scope.borrow()
-            router.schema = self._schema_for_router
+        if (router := self.planner.borrow()) is not self.router:
+            self.router = router
             self._effects, self._context = router.effects, router.context
-            if self._has_own_search_path:
-                router.forget()
         self._apply_search_path()
-        return super().plan(sql, parameters)
+        return super()._plan(sql, parameters)
 
     def _apply_search_path(self) -> None:
-        if self._has_own_search_path and self.transaction.is_open:
+        if self.planner.has_own_search_path and self.transaction.is_open:
             self._query_unchecked(self.sessions.map.first_shard, "SELECT")
 
-    def release(self, *, is_final: bool = False) -> None:
+    def release(self) -> None:
         """Give the router back, unless it has a catalog that only this transaction may use."""
-        is_over = is_final or not self.transaction.is_open
-        if (router := self._borrowed) is not None:
-            self._keeps_router |= self.is_private
-            if not self._keeps_router:
-                router.schema = lambda: Schema(None)
-                self._scope.give_back(router)
-            if is_over or not self._keeps_router:
-                self.router, self._borrowed = self._no_router, None
-        if is_over:
+        self.planner.release()
+        self.router = self.planner.router
+        if not self.transaction.is_open:
             self.one_shard.reset()
-            self._keeps_router = self._has_own_search_path = False
 
     def end_statement(self) -> None:
-        if self._borrowed is not None or self._has_own_search_path:
+        if self.planner.loan is not Loan.NONE or self.planner.has_own_search_path:
             self.release()
-        if self._notices or self._types:
-            self._notices, self._types = {}, {}
+        self.reports.end_statement()
+        self.translator.end_statement()
 
     def has_effects(self, plan: Statement) -> bool:
         return self._effects_of(plan) is not None
@@ -289,7 +219,9 @@ class GatewayExecutor(ConsistentExecutor):
         write = self._admit(shard, sql, write=write)
         if type(parameters) is dict and shard != self.sessions.map.first_shard:
             parameters = {
-                name: self.for_shard(shard, each) if isinstance(each, Parameter) else each
+                name: self.translator.for_shard(shard, each)
+                if isinstance(each, Parameter)
+                else each
                 for name, each in parameters.items()
             }
         return super().on_shard(shard, sql, parameters, write=write, stream=stream)
@@ -331,7 +263,7 @@ class GatewayExecutor(ConsistentExecutor):
         """A move ends a snapshot that keeps it waiting, and pg_dump cannot try again."""
         deadline_s = monotonic_s() + self.sessions.timeout_s
         if job := self._maps.current.job:
-            self._send_notice(warning("01000", f"waiting for job {job}, which moves rows"))
+            self.reports.send_notice(warning("01000", f"waiting for job {job}, which moves rows"))
         while job := self._maps.current.job:
             if self.is_cancelled:
                 raise cancelled()
@@ -342,33 +274,3 @@ class GatewayExecutor(ConsistentExecutor):
                     "Run pg_dump again when `primacy jobs` shows that it has ended.",
                 )
             pause(DUMP_POLL_S)
-
-    # Types.
-
-    def types(self, shard: str) -> Types:
-        """Call it before a statement whose parameters may be translated in other threads."""
-        if (found := self._types.get(shard) or self.schema().types.get(shard)) is None:
-            found = Types(self.ask(shard, oids.QUERY).rows)
-            self._writable_schema().types[shard] = self._types[shard] = found
-        return found
-
-    def translator(self, source: str, target: str, used: Iterable[int]) -> tuple[Types, Types]:
-        """The types of two shards, which know the OIDs `used` of `source`."""
-        pair = self.types(source), self.types(target)
-        try:
-            for each in used:
-                pair[0].oid_in(pair[1], each)
-        except UnknownType:  # It may have been created on the shards directly.
-            self._types.clear()
-            self.schema().types.clear()
-            return self.types(source), self.types(target)
-        return pair
-
-    def for_shard(self, shard: str, parameter: Parameter) -> Parameter:
-        if not oids.may_differ(parameter.type):
-            return parameter
-        first, own = self.types(self.sessions.map.first_shard), self.types(shard)
-        data = parameter.data
-        if data and parameter.format:
-            data = first.value_in(own, parameter.type, data)
-        return Parameter(first.oid_in(own, parameter.type), data, parameter.format)

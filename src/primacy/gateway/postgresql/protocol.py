@@ -13,14 +13,16 @@ from primacy.gateway.postgresql.output import ALL_ROWS, Portal
 from primacy.gateway.postgresql.shortcut import FIRST_MESSAGES, Shortcut
 from primacy.gateway.postgresql.text import Signature, Statement, decoded, split
 from primacy.routing.pgwire import messages, queries
+from primacy.routing.pgwire.messages import FrontendType
 from primacy.sharding.query.refusal import refused
 
 REMEMBERED_MAX = 100
 REMEMBERED_BYTES_MAX = 4096
 
 _READY = {status: messages.message(b"Z", status) for status in (b"I", b"T", b"E")}
-_QUERY, _SYNC, _TERMINATE, _FUNCTION_CALL = b"QSXF"
-_COPY_MESSAGES = b"dcf"
+_LAST_MESSAGES = (FrontendType.QUERY, FrontendType.SYNC, FrontendType.FUNCTION_CALL)
+"""They end a request."""
+_COPY_MESSAGES = (FrontendType.COPY_DATA, FrontendType.COPY_DONE, FrontendType.COPY_FAIL)
 """They may still arrive after COPY has failed."""
 
 
@@ -43,15 +45,15 @@ class Conversation:
         self._is_skipping = False
         """An extended query has failed, and its messages are ignored up to the next Sync."""
         self._handlers: dict[int, Callable[[bytes], None]] = {
-            _QUERY: self._query,
-            _SYNC: self._sync,
-            _FUNCTION_CALL: self._function_call,
-            ord("P"): self._parse,
-            ord("B"): self._bind,
-            ord("D"): self._describe,
-            ord("E"): self._execute,
-            ord("C"): self._close,
-            ord("H"): lambda _: client.flush(),
+            FrontendType.QUERY: self._query,
+            FrontendType.SYNC: self._sync,
+            FrontendType.FUNCTION_CALL: self._function_call,
+            FrontendType.PARSE: self._parse,
+            FrontendType.BIND: self._bind,
+            FrontendType.DESCRIBE: self._describe,
+            FrontendType.EXECUTE: self._execute,
+            FrontendType.CLOSE: self._close,
+            FrontendType.FLUSH: lambda _: client.flush(),
         }
 
     def cancel(self) -> None:
@@ -62,13 +64,13 @@ class Conversation:
         """Returns when the client leaves. Raises `Corrupt` if its messages cannot be followed."""
         link = self._client.link
         self._ready()
-        while (kind := link.peek()) != _TERMINATE:
+        while (kind := link.peek()) != FrontendType.TERMINATE:
             if not self._is_busy and kind in FIRST_MESSAGES and self._takes_shortcut():
                 continue
             if (handler := self._handlers.get(kind)) is None and kind not in _COPY_MESSAGES:
                 raise messages.violation(f"invalid frontend message type {kind}")
             body = link.take_body()
-            if handler is None or (self._is_skipping and kind != _SYNC):
+            if handler is None or (self._is_skipping and kind != FrontendType.SYNC):
                 continue
             if not self._is_busy:
                 self._begin_request()
@@ -78,10 +80,10 @@ class Conversation:
                 raise
             except Exception as error:  # noqa: BLE001 - the client gets it.
                 self._fail(error)
-                self._is_skipping = kind not in (_QUERY, _SYNC, _FUNCTION_CALL)
+                self._is_skipping = kind not in _LAST_MESSAGES
                 if self._is_skipping:
                     self._client.flush()
-            if kind in (_QUERY, _SYNC, _FUNCTION_CALL):
+            if kind in _LAST_MESSAGES:
                 self._ready()
 
     def _begin_request(self) -> None:
@@ -121,12 +123,12 @@ class Conversation:
             if executor.is_reconfigured:
                 with suppress(PrimacyError):
                     database.blocks.apply_settings()
-        if executor.reporter is not None:
-            for name, value in executor.reporter.parameters.items():
+        if (reporter := executor.reports.reporter) is not None:
+            for name, value in reporter.parameters.items():
                 if self._reported.get(name) != value:
                     self._reported[name] = value
                     self._send(messages.parameter_status(name, value))
-            executor.reporter = None
+            executor.reports.reporter = None
         self._client.flush(_READY[database.blocks.status])
 
     def _start(self, statement: Statement, *, is_last: bool) -> None:
@@ -134,7 +136,7 @@ class Conversation:
         blocks = self._database.blocks
         if blocks.is_open:
             return
-        if not self._database.executor.is_scope_known:
+        if not self._database.executor.planner.is_scope_known:
             blocks.apply_settings()
         if not is_last and statement.verb not in BLOCK_WORDS:
             blocks.begin(is_implicit=True)
@@ -277,7 +279,7 @@ class Conversation:
         if portal.is_finished and not statement.fields:
             raise SqlError("55000", f'portal "{name.decode(errors="replace")}" cannot be run')
         try:  # A client cannot expect an answer before its next message.
-            is_last = statement.verb == "COPY" or self._client.link.peek() == _SYNC
+            is_last = statement.verb == "COPY" or self._client.link.peek() == FrontendType.SYNC
         except OSError as error:
             raise ClientGone from error
         self._start(statement, is_last=is_last or statement.cannot_be_in_block)

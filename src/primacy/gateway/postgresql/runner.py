@@ -49,7 +49,7 @@ class Runner:
         return executor.run(partial(self._signature, statement))
 
     def _signature(self, statement: Statement) -> Signature:
-        schema = self._executor.schema()
+        schema = self._executor.planner.schema()
         old = statement.signature
         if old is not None and statement.epoch is schema:
             return old
@@ -75,7 +75,7 @@ class Runner:
         first = executor.sessions.map.first_shard
         types = statement.declared
         if shard != first and max(types, default=0) >= FIRST_USER_OID:
-            source, target = executor.translator(first, shard, types)
+            source, target = executor.translator.between(first, shard, types)
             types = tuple(source.oid_in(target, each) for each in types)
         reply = executor.relay_aside(shard, Request(statement.sql, types, is_described=True))
         types = tuple(encoding.first_shard_types(executor, shard, reply.types))
@@ -116,7 +116,7 @@ class Runner:
 
     def _attempt(self, statement: Statement, bind: Bind | None) -> Output:
         executor = self._executor
-        schema = executor.schema()
+        schema = executor.planner.schema()
         if bind is not None and statement.epoch is not schema:
             self._signature(statement)
         literals: Values = {}
@@ -155,8 +155,8 @@ class Runner:
             return self._pass(shard, statement, bind, writes=plan.writes)
         used = [each.type for each in (parameters or {}).values() if may_differ(each.type)]
         for name in executor.sessions.map.shards if used else ():
-            executor.translator(executor.sessions.map.first_shard, name, used)
-        executor.tags.clear()
+            executor.translator.between(executor.sessions.map.first_shard, name, used)
+        executor.reports.tags.clear()
         try:
             return self._output(statement, bind, plan, self._run(statement, plan, sql, parameters))
         except Error as error:
@@ -169,7 +169,7 @@ class Runner:
         bases: Iterable[int] = types
         if max(types) >= FIRST_USER_OID:
             first = executor.sessions.map.first_shard
-            bases = map(executor.translator(first, first, types)[0].base_of, types)
+            bases = map(executor.translator.between(first, first, types)[0].base_of, types)
         formats = queries.each_format(bind.formats, len(types))
         found = map(Parameter, types, bind.values, formats, bases)
         return {str(number): each for number, each in enumerate(found, 1)}
@@ -180,7 +180,7 @@ class Runner:
         is_first = shard == executor.sessions.map.first_shard
         signature = statement.signature
         if bind is not None and signature is not None:
-            is_kept = statement.is_named and not executor.is_private
+            is_kept = statement.is_named and not executor.planner.has_own_schema
             version = executor.sessions.map.schema_version if is_kept else None
             request = Request(statement.sql, signature.types, bind, version)
             if not is_first and any(map(may_differ, signature.types)):
@@ -202,9 +202,9 @@ class Runner:
         self, shard: str, statement: Statement, bind: Bind, request: Request
     ) -> Request:
         executor = self._executor
-        executor.translator(executor.sessions.map.first_shard, shard, request.types)
+        executor.translator.between(executor.sessions.map.first_shard, shard, request.types)
         given = self._parameters(statement, bind).values()
-        parameters = [executor.for_shard(shard, each) for each in given]
+        parameters = [executor.translator.for_shard(shard, each) for each in given]
         own = bind._replace(values=[each.data for each in parameters], encoded=b"")
         return request._replace(types=tuple(each.type for each in parameters), bind=own)
 
@@ -246,7 +246,7 @@ class Runner:
             return f"{verb} {'0 ' * (verb == 'INSERT')}{max(result.rowcount, 0)}".encode()
         if verb in ("SELECT", "VALUES", "TABLE"):
             return b"SELECT "
-        return self._executor.tags.get(verb.encode(), verb.encode())
+        return self._executor.reports.tags.get(verb.encode(), verb.encode())
 
 
 def parameter_value(statement: Statement, bind: Bind | None, number: str) -> object:

@@ -38,7 +38,7 @@ class Settings(SessionState):
         on_change: Callable[[str], None],
         on_schemas: Callable[[str], None],
     ) -> None:
-        """`on_change` gets the name of a changed setting. For `on_schemas`, see `_note_schemas`."""
+        """`on_change` gets the name of a changed setting, and `on_schemas` the search path."""
         super().__init__(executor)
         self._on_change = on_change
         self._on_schemas = on_schemas

@@ -18,6 +18,7 @@ from primacy.gateway.postgresql.errors import Fields, SqlError, given_fields, mo
 from primacy.gateway.postgresql.values import Parameter, loader, text_of, type_of
 from primacy.routing.pgwire import messages, queries
 from primacy.routing.pgwire.blocking import CHUNK_BYTES, TooLong
+from primacy.routing.pgwire.messages import BackendType, FrontendType
 from primacy.routing.pgwire.queries import Bind, Field, Values
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.sessions.base import is_readable
@@ -38,10 +39,8 @@ RESULT_BYTES_MAX = 64 << 20
 COPY_PIECE_BYTES = 16 << 10
 
 _PERCENT = re.compile(r"%(?:%|(?:\(([^)]+)\))?s)")
-
-
-_READY, _COMPLETE, _COLUMNS, _PARSED, _TYPES, _ERROR, _STATUS, _COPY_IN = b"ZCT1tESG"
-_QUERY, _BIND = b"QB"
+_ROWS = (BackendType.DATA_ROW, BackendType.COPY_DATA)
+_REPORTS = (BackendType.ERROR, BackendType.NOTICE, BackendType.PARAMETER_STATUS)
 
 
 class Request(NamedTuple):
@@ -151,7 +150,7 @@ class WireSession(PostgresSession):
             return False
         link.socket.setblocking(False)  # noqa: FBT003 - it takes no keyword.
         try:
-            while link.peek() != _ERROR:
+            while link.peek() != BackendType.ERROR:
                 self._note(link.peek(), link.take_body())
         except (BlockingIOError, ssl.SSLWantReadError):
             return False
@@ -284,7 +283,7 @@ class WireSession(PostgresSession):
         text = sql.encode()
         if request.is_described:
             return messages.parse(b"", text, request.types) + messages.describe(b"") + messages.SYNC
-        return messages.HEADER.pack(_QUERY, len(text) + 5) + text + b"\0"
+        return messages.HEADER.pack(FrontendType.QUERY, len(text) + 5) + text + b"\0"
 
     def _relay(self, sql: str, request: Request) -> Reply:
         """`sql` is the request's statement with the fence."""
@@ -311,13 +310,13 @@ class WireSession(PostgresSession):
                 preparation = messages.close(self._prepared.pop(next(iter(self._prepared))))
             preparation += messages.parse(name, sql.encode(), request.types)
         rest = bind.encoded or bytes(Bind(b"", b"", *bind[2:5]))[7:]
-        header = messages.HEADER.pack(_BIND, len(name) + len(rest) + 6)
+        header = messages.HEADER.pack(FrontendType.BIND, len(name) + len(rest) + 6)
         return b"%b%b\0%b\0%b%b" % (preparation, header, name, rest, queries.EXECUTE_AND_SYNC)
 
     def _copy(self, sql: str, data: CopyInput) -> Result:
         link = self._server.link
         self._send(messages.message(b"Q", sql.encode(), b"\0"), Reply())
-        while self._is_waiting and link.peek() != _COPY_IN:
+        while self._is_waiting and link.peek() != BackendType.COPY_IN_RESPONSE:
             self._note(link.peek(), link.take_body())
         poll = select.poll()
         poll.register(link.socket, select.POLLIN | select.POLLOUT)
@@ -361,7 +360,7 @@ class WireSession(PostgresSession):
         chunks = []
         size = 0
         while self._is_waiting and size < CHUNK_BYTES:
-            if (kind := link.peek()) not in b"Dd":
+            if (kind := link.peek()) not in _ROWS:
                 self._note(kind, link.take_body())
             elif self._answer.tag or self._answer.skipped:
                 link.take_run(keeps_headers=True)
@@ -372,33 +371,33 @@ class WireSession(PostgresSession):
 
     def _note(self, kind: int, body: bytes) -> None:
         answer = self._answer
-        if kind == _READY:
+        if kind == BackendType.READY_FOR_QUERY:
             self._status = body
             self._is_waiting = False
             self._parsing = None
             if self._error is not None or self._was_unreplicated:
                 raise self._failure()
-        elif kind == _COMPLETE and answer.skipped:
+        elif kind == BackendType.COMMAND_COMPLETE and answer.skipped:
             answer.skipped -= 1
-        elif kind == _COMPLETE:
+        elif kind == BackendType.COMMAND_COMPLETE:
             answer.tag = answer.tag or body[:-1]
             if not answer.is_relayed:
                 self._on_message(self, kind, body)
-        elif kind == _COLUMNS:
+        elif kind == BackendType.ROW_DESCRIPTION:
             answer.columns = answer.columns if answer.tag else body
-        elif kind == _PARSED and self._parsing is not None:
+        elif kind == BackendType.PARSE_COMPLETE and self._parsing is not None:
             self._prepared[self._parsing[0]] = self._parsing[1]
-        elif kind == _TYPES:
+        elif kind == BackendType.PARAMETER_DESCRIPTION:
             answer.types = queries.decode_parameter_types(body)
-        elif kind in b"ENS":
+        elif kind in _REPORTS:
             self._note_report(kind, body)
 
     def _note_report(self, kind: int, body: bytes) -> None:
-        if kind == _STATUS:
+        if kind == BackendType.PARAMETER_STATUS:
             self.parameters.update([messages.decode_parameter_status(body)])
         elif (report := messages.decode_report(body)).is_fatal:
             raise ConnectionResetError(report.text)
-        elif kind == _ERROR:
+        elif kind == BackendType.ERROR:
             self._error = queries.decode_notice(body)
             return
         elif report.routine == "SyncRepWaitForLSN":

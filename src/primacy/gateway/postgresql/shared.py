@@ -59,12 +59,16 @@ class SharedRouter(Router):
     def context(self) -> Context | None:
         return self._context
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether it will read the catalog again, even if its schema has one."""
+        return self._context is not None and self._context.is_outdated
+
     def _load_catalog(self, shard_map: ShardMap, shards: Shards) -> Catalog:
         self._ids.forget_columns()
         self._ids.sequences.clear()
         schema = self.schema()
-        is_outdated = self._context is not None and self._context.is_outdated
-        if (catalog := schema.catalog) is None or is_outdated:
+        if (catalog := schema.catalog) is None or self.is_outdated:
             schema.catalog = catalog = super()._load_catalog(shard_map, shards)
         return catalog
 

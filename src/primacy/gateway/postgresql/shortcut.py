@@ -15,11 +15,11 @@ from primacy.gateway.postgresql.shard import Request, WireSession
 from primacy.gateway.postgresql.shared import Route, Schema
 from primacy.gateway.postgresql.text import Statement, decoded, split
 from primacy.routing.pgwire import messages, queries
+from primacy.routing.pgwire.messages import FrontendType
 from primacy.sharding.query.router import generalized
 
-FIRST_MESSAGES = b"QPB"
+FIRST_MESSAGES = (FrontendType.QUERY, FrontendType.PARSE, FrontendType.BIND)
 
-_QUERY, _PARSE, _BIND = FIRST_MESSAGES
 _IDLE = messages.message(b"Z", b"I")
 _ENDINGS = {
     queries.EXECUTE_AND_SYNC: False,
@@ -45,8 +45,8 @@ class Shortcut:
             return False
         request = self._client.link.buffer
         try:
-            read = self._simple if request[0] == _QUERY else self._extended
-            reply = read(request, executor.schema())
+            read = self._simple if request[0] == FrontendType.QUERY else self._extended
+            reply = read(request, executor.planner.schema())
         except PrimacyError:
             return False
         if not reply or self._waiting is None:
@@ -77,9 +77,11 @@ class Shortcut:
         return (description := plain_description(answer[5:rows])) and description + answer[rows:]
 
     def _extended(self, request: bytes, schema: Schema) -> bytes:
-        start = _end(request, 0) if request[0] == _PARSE else 0
+        start = _end(request, 0) if request[0] == FrontendType.PARSE else 0
         end = _end(request, start)
-        if (is_described := _ENDINGS.get(request[end:])) is None or request[start] != _BIND:
+        if (is_described := _ENDINGS.get(request[end:])) is None or request[
+            start
+        ] != FrontendType.BIND:
             return b""
         bind = queries.decode_bind(request[start + 5 : end])
         statements = self._database.statements.items

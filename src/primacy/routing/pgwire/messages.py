@@ -21,6 +21,40 @@ CANCEL_KEY_BYTES = range(8, 261)
 PROTOCOL_3_0 = b"\0\3\0\0"
 
 
+class FrontendType:
+    """The types of a client's messages. They are plain integers, which compare fastest."""
+
+    BIND = ord("B")
+    CLOSE = ord("C")
+    COPY_DATA = ord("d")
+    COPY_DONE = ord("c")
+    COPY_FAIL = ord("f")
+    DESCRIBE = ord("D")
+    EXECUTE = ord("E")
+    FLUSH = ord("H")
+    FUNCTION_CALL = ord("F")
+    PARSE = ord("P")
+    QUERY = ord("Q")
+    SYNC = ord("S")
+    TERMINATE = ord("X")
+
+
+class BackendType:
+    """The types of a server's messages."""
+
+    COMMAND_COMPLETE = ord("C")
+    COPY_DATA = ord("d")
+    COPY_IN_RESPONSE = ord("G")
+    DATA_ROW = ord("D")
+    ERROR = ord("E")
+    NOTICE = ord("N")
+    PARAMETER_DESCRIPTION = ord("t")
+    PARAMETER_STATUS = ord("S")
+    PARSE_COMPLETE = ord("1")
+    READY_FOR_QUERY = ord("Z")
+    ROW_DESCRIPTION = ord("T")
+
+
 class Auth(IntEnum):
     """The authentication requests that are understood."""
 
@@ -137,7 +171,7 @@ def first_request_length(data: bytes) -> int:
     offset = 0
     while offset + HEADER.size <= len(data):
         kind, length = HEADER.unpack_from(data, offset)
-        is_last = kind == ord("S") or (kind == ord("Q") and not offset)
+        is_last = kind == FrontendType.SYNC or (kind == FrontendType.QUERY and not offset)
         offset += length + 1
         if is_last:
             return offset if length >= 4 and offset <= len(data) else 0

@@ -1,0 +1,114 @@
+"""Decides which schema and which router a session plans its statements with. No I/O."""
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+from primacy.gateway.postgresql.shared import Schema, Scope, Scopes, SharedRouter
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.sessions.group import SessionGroup
+from primacy.sharding.transactions.coordinator import Coordinator
+
+
+class Loan(Enum):
+    """What the session has borrowed from its scope."""
+
+    NONE = auto()
+    SHARED = auto()
+    """A router that goes back to the scope after the statement."""
+    PRIVATE = auto()
+    """A router whose catalog only this transaction may use. It is dropped with the transaction."""
+
+
+class Planner:
+    """Owns a session's scope, its view of the schema and its borrowed router. Not thread-safe."""
+
+    def __init__(
+        self,
+        scopes: Scopes,
+        sessions: SessionGroup,
+        transaction: Coordinator,
+        has_old_snapshot: Callable[[], bool],
+    ) -> None:
+        self.loan = Loan.NONE
+        self.router = SharedRouter(0)
+        """Without a loan, it is a blank one that plans nothing."""
+        self.is_scope_known = False
+        self._scopes = scopes
+        self._sessions = sessions
+        self._transaction = transaction
+        self._has_old_snapshot = has_old_snapshot
+        self._blank = self.router
+        self._scope = Scope(0)
+        self._search_schemas = ""
+        self._schema: tuple[ShardMap | None, Schema] = None, Schema(None)
+        self.has_own_search_path = False
+        """Until the transaction ends, names may not mean what they do in the shared catalog."""
+
+    # The scope.
+
+    def enter_scope(self, role: str, search_path: str, search_schemas: str) -> None:
+        """Call it outside transactions, after `release`."""
+        self._scope = self._scopes.get((self._sessions.url.user, role, search_path))
+        self._search_schemas = search_schemas
+        self._schema = None, Schema(None)
+        self.is_scope_known = True
+
+    def note_search_schemas(self, search_schemas: str) -> None:
+        """Call it with the schemas in which names are now looked up, or "" if they are unknown."""
+        is_changed = search_schemas != self._search_schemas or self.has_own_search_path
+        if self._transaction.is_open and is_changed:
+            self.has_own_search_path = True
+            self.router.forget()
+
+    def note_rollback_to_savepoint(self) -> None:
+        if self.has_own_search_path:
+            self.router.forget()
+
+    # The schema.
+
+    @property
+    def has_own_schema(self) -> bool:
+        """Whether the transaction sees another schema than other sessions do."""
+        return self.has_own_search_path or self._transaction.schema_changes is not None
+
+    def schema(self) -> Schema:
+        if self.has_own_search_path or self._transaction.schema_changes is not None:
+            return Schema(None)
+        if self._schema[0] is not (shard_map := self._sessions.map):
+            self._schema = shard_map, self._scope.schema(shard_map)
+        return self._schema[1]
+
+    def writable_schema(self) -> Schema:
+        """An old snapshot shows an old catalog, which other sessions must not get."""
+        schema = self.schema()
+        if self._has_old_snapshot():
+            return Schema(None, schema.catalog, dict(schema.types))
+        return schema
+
+    # The router.
+
+    def borrow(self) -> SharedRouter:
+        """Call it each time before planning. The router stays borrowed until `release`."""
+        if self.loan is Loan.NONE:
+            self.loan = Loan.SHARED
+            self.router = self._scope.borrow()
+            self.router.schema = self.writable_schema
+            if self.has_own_search_path:
+                self.router.forget()
+        may_read_catalog = self.schema().catalog is None or self.router.is_outdated
+        if self.has_own_schema or (may_read_catalog and self._has_old_snapshot()):
+            self.loan = Loan.PRIVATE
+        return self.router
+
+    def release(self) -> None:
+        """Call it when a statement has been planned or has ended, and after a transaction."""
+        if self.loan is Loan.SHARED and self.has_own_schema:
+            self.loan = Loan.PRIVATE
+        is_over = not self._transaction.is_open
+        if self.loan is Loan.SHARED:
+            self.router.schema = lambda: Schema(None)
+            self._scope.give_back(self.router)
+        if self.loan is Loan.SHARED or is_over:
+            self.loan, self.router = Loan.NONE, self._blank
+        if is_over:
+            self.has_own_search_path = False
