@@ -58,8 +58,8 @@ _EXISTING = f"""
 SELECT n.nspname || '.' || relname, stxname || CASE WHEN EXISTS (SELECT FROM pg_trigger
     WHERE tgrelid = stxrelid AND tgname = '{_TRIGGER}' AND tgenabled IN ('O', 'A'))
     THEN '' ELSE ' without its trigger' END, format(
-    'DROP STATISTICS %s.%I; DROP TRIGGER IF EXISTS {_TRIGGER} ON %s',
-    stxnamespace::regnamespace, stxname, stxrelid::regclass)
+    'DROP STATISTICS %s.%I; DROP TRIGGER IF EXISTS {_TRIGGER} ON %I.%I',
+    stxnamespace::regnamespace, stxname, n.nspname, relname)
 FROM pg_statistic_ext s JOIN pg_class c ON c.oid = stxrelid
   JOIN pg_namespace n ON n.oid = relnamespace
   JOIN pg_depend ON (classid, objid, refclassid) = (s.tableoid, s.oid, 'pg_proc'::regclass)

@@ -1,6 +1,7 @@
 """The stored form of the shard map: JSON, which is compressed once it outgrows a key. No I/O."""
 
 import zlib
+from functools import lru_cache
 
 import msgspec
 
@@ -52,7 +53,9 @@ def encode_map(shard_map: ShardMap, share: float = 1.0) -> bytes:
     return value
 
 
+@lru_cache(maxsize=1)
 def decode_map(value: bytes) -> ShardMap:
+    """A process reads one version many times, so the result is shared and must not be changed."""
     try:
         envelope = from_json(value, _Envelope)
         if envelope.format > COMPRESSED_FORMAT:

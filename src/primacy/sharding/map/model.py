@@ -33,7 +33,7 @@ class Shard(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster has no replica, so no failover can lose a commit."""
 
 
-class Column(msgspec.Struct, frozen=True, omit_defaults=True):
+class Column(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     name: str
     type: str
     """As the engine prints it, such as "numeric(10,2)"."""
@@ -46,7 +46,7 @@ class Column(msgspec.Struct, frozen=True, omit_defaults=True):
     """A serial, identity, AUTO_INCREMENT or INTEGER PRIMARY KEY column."""
 
 
-class Table(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Table(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A table. It exists on every shard; an unsharded one has rows only on the first."""
 
     name: str

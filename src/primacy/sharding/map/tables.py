@@ -24,7 +24,9 @@ def with_schema(current: ShardMap, found: Iterable[Table]) -> ShardMap:
     existing = []
     for table in found:
         old = current.table(table.name) or table
-        existing.append(replace(table, scheme=old.scheme, key=old.key, keyspace=old.keyspace))
+        if old.scheme != table.scheme or old.is_sharded:
+            table = replace(table, scheme=old.scheme, key=old.key, keyspace=old.keyspace)
+        existing.append(table)
     return with_tables(replace(current, tables=declared), existing)
 
 

@@ -23,4 +23,7 @@ def find_drift(catalogs: Mapping[str, Catalog]) -> list[str]:
 
 
 def fingerprint(catalog: Catalog) -> str:
-    return sha256(repr(sorted(catalog.definitions.items())).encode()).hexdigest()[:16]
+    """The journal stores it, so all releases must compute the same."""
+    definitions = catalog.definitions
+    pairs = ", ".join([f"({label!r}, {definitions[label]!r})" for label in sorted(definitions)])
+    return sha256(f"[{pairs}]".encode()).hexdigest()[:16]

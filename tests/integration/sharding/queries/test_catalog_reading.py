@@ -1,5 +1,7 @@
 """A catalog that is read after a change equals one that is read from scratch."""
 
+from dataclasses import astuple
+
 import pytest
 from tests.integration.sharding.queries.statements import for_engine
 
@@ -42,7 +44,30 @@ p: ALTER VIEW joined SET (security_invoker);
 p: CREATE TABLE whole (id int) PARTITION BY RANGE (id);
 p: CREATE TABLE part (id int);
 p: ALTER TABLE whole ATTACH PARTITION part DEFAULT;
-p: DROP TABLE whole;
+p: ALTER TABLE whole RENAME TO entire;
+p: CREATE TABLE outer_whole (id int) PARTITION BY RANGE (id);
+p: ALTER TABLE outer_whole ATTACH PARTITION entire DEFAULT;
+p: ALTER TABLE outer_whole RENAME TO root;
+p: DROP TABLE root;
+p: CREATE TYPE box2 AS (e extent, n int);
+p: CREATE TABLE packed (b box2 DEFAULT '(small,1)' CHECK ((b).n > 0), l extent[] DEFAULT '{m}');
+p: ALTER TYPE extent RENAME VALUE 'small' TO 'tiny';
+p: ALTER TYPE box2 RENAME ATTRIBUTE n TO amount;
+p: ALTER TYPE extent RENAME VALUE 'm' TO 'medium';
+p: CREATE SCHEMA annex;
+p: ALTER TYPE box2 SET SCHEMA annex;
+p: CREATE TABLE annex.owners (id serial PRIMARY KEY);
+p: ALTER TABLE packed ADD owner int REFERENCES annex.owners;
+p: ALTER SCHEMA annex RENAME TO wing;
+p: CREATE FUNCTION twice(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT 2 * $1';
+p: CREATE INDEX doubled ON packed (twice(owner));
+p: ALTER FUNCTION twice RENAME TO double_of;
+p: CREATE MATERIALIZED VIEW stored AS SELECT owner FROM packed;
+p: CREATE VIEW shown AS SELECT owner FROM stored;
+p: ALTER MATERIALIZED VIEW stored RENAME COLUMN owner TO holder;
+p: DROP TABLE packed CASCADE;
+p: DROP SCHEMA wing CASCADE;
+p: DROP FUNCTION double_of;
 p: DROP TYPE extent CASCADE;
 p: DROP FUNCTION skip CASCADE;
 DROP VIEW joined;
@@ -53,7 +78,7 @@ DROP TABLE first;
 
 def contents(catalog):
     """Relations leave some of their fields out of comparisons."""
-    return catalog, [vars(each) for each in catalog.relations.values()]
+    return catalog, [astuple(each) for each in catalog.relations.values()]
 
 
 def test_remembered_relations_follow_every_change(pair, monkeypatch):
@@ -66,6 +91,5 @@ def test_remembered_relations_follow_every_change(pair, monkeypatch):
             patch.setattr(module, "_remembered", {})
             assert contents(after) == contents(load_catalog(pair.engine, pair.whole.query)), sql
         assert contents(after) != contents(before), sql
-        if "RENAME" not in sql:
-            assert after.relations["orders"] is before.relations["orders"], sql
+        assert after.relations["orders"] is before.relations["orders"], sql
         before = after

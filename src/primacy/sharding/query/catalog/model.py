@@ -97,6 +97,11 @@ class Relation:
     def visible_columns(self) -> list[Column]:
         return [each for each in self.columns if each.name not in self.invisible]
 
+    @cached_property
+    def map_table(self) -> Table:
+        """Use it only once the relation has been read completely."""
+        return Table(name=self.name, columns=tuple(self.columns), primary_key=self.primary_key)
+
 
 @dataclass
 class Catalog:
@@ -138,6 +143,12 @@ class Catalog:
         self.relations[relation.name] = relation
         for schema in schemas:
             self._paths[self._path(schema, name)] = relation
+
+    def include(self, other: "Catalog") -> None:
+        """Add the relations and definitions of another catalog."""
+        self.relations |= other.relations
+        self.definitions |= other.definitions
+        self._paths |= other._paths  # noqa: SLF001 - the same class.
 
     def declare(self, rows: Iterable[Sequence[Any]]) -> None:
         self.declarations = {row[0]: RoutineDeclaration(*row) for row in rows}
@@ -191,9 +202,7 @@ class Catalog:
 
     def map_tables(self) -> list[Table]:
         return [
-            Table(name=each.name, columns=tuple(each.columns), primary_key=each.primary_key)
-            for each in self.relations.values()
-            if not each.view and not each.parent
+            each.map_table for each in self.relations.values() if not (each.view or each.parent)
         ]
 
     def _path(self, schema: str, name: str) -> tuple[str, str]:

@@ -40,13 +40,15 @@ _INDEXES = """
 SELECT table_name, index_name, non_unique, column_name, sub_part FROM information_schema.statistics
 WHERE table_schema = database() ORDER BY table_name, index_name, seq_in_index"""
 
+# MariaDB would join these two by comparing each row of one with all rows of the other.
+_REFERENTIAL_ACTIONS = """
+SELECT table_name, constraint_name, update_rule, delete_rule
+FROM information_schema.referential_constraints WHERE constraint_schema = database()"""
 _FOREIGN_KEYS = """
-SELECT k.table_name, k.constraint_name, k.referenced_table_name, update_rule, delete_rule,
-  column_name, referenced_column_name
-FROM information_schema.key_column_usage k JOIN information_schema.referential_constraints r
-  ON (r.constraint_name, r.table_name) = (k.constraint_name, k.table_name)
-WHERE k.table_schema = database() AND r.constraint_schema = database()
-  AND k.referenced_table_name IS NOT NULL ORDER BY 1, 2, ordinal_position"""
+SELECT table_name, constraint_name, referenced_table_name, column_name, referenced_column_name
+FROM information_schema.key_column_usage
+WHERE table_schema = database() AND referenced_table_name IS NOT NULL
+ORDER BY 1, 2, ordinal_position"""
 
 _VIEWS = """
 SELECT table_name, replace(view_definition, concat('`', table_schema, '`.'), '')
@@ -70,11 +72,9 @@ FROM information_schema.parameters
 WHERE specific_schema = database() AND ordinal_position > 0 ORDER BY 1, 2, ordinal_position"""
 
 _CHECKS = """
-SELECT constraint_name, check_clause FROM information_schema.check_constraints
+SELECT constraint_name, check_clause, {} FROM information_schema.check_constraints
 WHERE constraint_schema = database() ORDER BY 1, 2"""
-_MARIADB_JSON_COLUMNS = """
-SELECT table_name, check_clause FROM information_schema.check_constraints
-WHERE constraint_schema = database() AND level = 'Column'"""
+_TABLE_OF_COLUMN_CHECK = "CASE WHEN level = 'Column' THEN table_name END"
 
 
 def load(catalog: Catalog, fetch: Fetch) -> None:
@@ -86,6 +86,7 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
         catalog.declare(fetch(f"SELECT * FROM {ROUTINES_TABLE}"))
     _add_columns(catalog, columns)
     _add_keys(catalog, fetch)
+    _add_foreign_keys(catalog, fetch)
     for name, query in fetch(_VIEWS):
         if relation := catalog.relations.get(name):
             # Without the SHOW VIEW privilege the query is empty, and the view cannot be expanded.
@@ -98,8 +99,14 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
     catalog.sees_triggers = any(name == GATE_TRIGGER and code for _, name, code in triggers)
     if CODE_TABLE in tables and not catalog.sees_triggers:
         _add_copied_code(catalog, fetch)
-    catalog.definitions |= {f"check {name}": clause for name, clause in fetch(_CHECKS)}
-    for table, clause in fetch(_MARIADB_JSON_COLUMNS) if catalog.engine == "mariadb" else ():
+    _add_checks(catalog, fetch)
+
+
+def _add_checks(catalog: Catalog, fetch: Fetch) -> None:
+    """MariaDB's JSON columns can be recognized only by their checks."""
+    query = _CHECKS.format(_TABLE_OF_COLUMN_CHECK if catalog.engine == "mariadb" else "NULL")
+    for name, clause, table in fetch(query):
+        catalog.definitions[f"check {name}"] = clause
         if (found := re.match(r"json_valid\(`(.+?)`\)", clause)) and table in catalog.relations:
             catalog.relations[table].json_columns.add(found[1])
 
@@ -195,11 +202,15 @@ def _add_keys(catalog: Catalog, fetch: Fetch) -> None:
             if not allows_duplicates:
                 whole = tuple(column for column, prefix in parts if column and not prefix)
                 relation.unique_keys.append(UniqueKey(name, whole))
-    for (table, name, parent, on_update, on_delete), group in groupby(
-        fetch(_FOREIGN_KEYS), key=lambda row: row[:5]
-    ):
-        if relation := catalog.relations.get(table):
-            ours, theirs = zip(*(row[5:] for row in group), strict=True)
+
+
+def _add_foreign_keys(catalog: Catalog, fetch: Fetch) -> None:
+    actions = {(row[0], row[1]): row[2:] for row in fetch(_REFERENTIAL_ACTIONS)}
+    rows = fetch(_FOREIGN_KEYS) if actions else ()
+    for (table, name, parent), group in groupby(rows, key=lambda row: row[:3]):
+        if (relation := catalog.relations.get(table)) and (table, name) in actions:
+            on_update, on_delete = actions[table, name]
+            ours, theirs = zip(*(row[3:] for row in group), strict=True)
             changes = on_update.startswith(("SET", "CASCADE")) or on_delete.startswith("SET")
             key = ForeignKey(ours, parent, theirs, changes, changes or on_delete == "CASCADE")
             relation.foreign_keys.append(key)

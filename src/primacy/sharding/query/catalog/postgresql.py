@@ -59,9 +59,6 @@ UNION ALL SELECT 'type', typname, t.oid::regtype::text,
   ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder)::text
 FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace
   WHERE {USER_SCHEMA} AND typtype = ANY ('{{e,d,r}}')
-UNION ALL SELECT 'relation', relname, c.oid::regclass::text, relkind::text
-FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-  WHERE {USER_SCHEMA} AND relkind = ANY ('{{S,c,m,f}}')
 UNION ALL SELECT 'schema', nspname, nspname, '' FROM pg_namespace n WHERE {USER_SCHEMA}"""
 
 

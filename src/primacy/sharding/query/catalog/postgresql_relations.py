@@ -1,14 +1,14 @@
-"""Reads the tables and views of a PostgreSQL schema, at a cost that follows what has changed.
+"""Reads the relations of a PostgreSQL schema, at a cost that follows what has changed.
 
 Printing a definition is slow and waits for the lock of its table. A process therefore remembers the
 relations that it has read, each with a stamp of its rows in the system catalogs, and reads again
-only those whose stamps differ. Definitions also contain the names of other objects, so a rename
-makes it read everything.
+only those whose stamps differ. Definitions also contain the names of other objects, so after a
+rename it reads those that depend on the renamed object.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import NamedTuple
 
 from primacy.sharding.map.model import Column
 from primacy.sharding.query.catalog.model import (
@@ -34,48 +34,25 @@ FROM pg_database WHERE datname = current_database()"""
 """The database, and the settings on which the text of a definition depends."""
 
 _NAMES = f"""
-SELECT oid::text, oid::regclass::text FROM pg_class
-  WHERE oid >= {FIRST_USER_OID} AND relkind <> ALL ('{{i,I,t}}') AND relnamespace <> ALL (
-    SELECT oid FROM pg_namespace n WHERE NOT {USER_SCHEMA})
-UNION ALL SELECT concat(attrelid, '.', attnum), attname::text FROM pg_attribute
-  JOIN pg_class c ON c.oid = attrelid WHERE relkind = ANY ('{{c,m,f}}') AND attnum > 0
-UNION ALL SELECT oid::text, oid::regtype::text FROM pg_type
-  WHERE oid >= {FIRST_USER_OID} AND typrelid = 0 AND typcategory <> 'A'
-UNION ALL SELECT oid::text, oid::regprocedure::text FROM pg_proc
+SELECT oid, concat(oid::regtype, ' ', CASE WHEN typtype = 'e' THEN
+    ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid ORDER BY oid) END)
+  FROM pg_type t WHERE oid >= {FIRST_USER_OID} AND typrelid = 0 AND typcategory <> 'A'
+UNION ALL SELECT oid, oid::regprocedure::text FROM pg_proc
   WHERE oid >= {FIRST_USER_OID} AND pronamespace <> ALL (
     SELECT oid FROM pg_namespace n WHERE NOT {USER_SCHEMA})
-UNION ALL SELECT oid::text, oid::regoperator::text FROM pg_operator WHERE oid >= {FIRST_USER_OID}
-UNION ALL SELECT oid::text, oid::regcollation::text FROM pg_collation WHERE oid >= {FIRST_USER_OID}
-UNION ALL SELECT oid::text, oid::regconfig::text FROM pg_ts_config WHERE oid >= {FIRST_USER_OID}
-UNION ALL SELECT oid::text, opcname::text FROM pg_opclass WHERE oid >= {FIRST_USER_OID}
-UNION ALL SELECT oid::text, nspname::text FROM pg_namespace
-UNION ALL SELECT oid::text, enumlabel::text FROM pg_enum"""
-
-_STAMPS = f"""
-SELECT relation, sum(hashtidextended(place, creator::text::bigint))::text FROM (
-  SELECT oid, ctid, xmin FROM pg_class
-  UNION ALL SELECT attrelid, ctid, xmin FROM pg_attribute WHERE attnum > 0
-  UNION ALL SELECT adrelid, ctid, xmin FROM pg_attrdef
-  UNION ALL SELECT conrelid, ctid, xmin FROM pg_constraint
-  UNION ALL SELECT polrelid, ctid, xmin FROM pg_policy
-  UNION ALL SELECT ev_class, ctid, xmin FROM pg_rewrite
-  UNION ALL SELECT indrelid, ctid, xmin FROM pg_index
-  UNION ALL SELECT indrelid, c.ctid, c.xmin FROM pg_index JOIN pg_class c ON c.oid = indexrelid
-  UNION ALL SELECT tgrelid, ctid, xmin FROM pg_trigger WHERE NOT tgisinternal
-  UNION ALL SELECT tgrelid, p.ctid, p.xmin FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
-    WHERE NOT tgisinternal AND NOT starts_with(tgname, '_primacy_')
-  UNION ALL SELECT ev_class, c.ctid, c.xmin FROM pg_rewrite r
-    JOIN pg_depend ON (classid, objid) = (r.tableoid, r.oid) JOIN pg_class c ON c.oid = refobjid
-    WHERE ev_class >= {FIRST_USER_OID}
-) version (relation, place, creator) WHERE relation >= {FIRST_USER_OID} AND relation = ANY (
-  SELECT oid FROM pg_class WHERE relkind = ANY ('{{r,p,v}}')) GROUP BY relation"""
-"""A changed row has another place or creator. The stamp of a view includes its tables."""
+UNION ALL SELECT oid, oid::regoperator::text FROM pg_operator WHERE oid >= {FIRST_USER_OID}
+UNION ALL SELECT oid, oid::regcollation::text FROM pg_collation WHERE oid >= {FIRST_USER_OID}
+UNION ALL SELECT oid, oid::regconfig::text FROM pg_ts_config WHERE oid >= {FIRST_USER_OID}
+UNION ALL SELECT oid, opcname::text FROM pg_opclass WHERE oid >= {FIRST_USER_OID}
+UNION ALL SELECT oid, nspname::text FROM pg_namespace"""
+"""The objects other than relations that a definition can name."""
 
 _RELATIONS = f"""
-SELECT c.oid, n.nspname, c.relname, pg_table_is_visible(c.oid),
+SELECT c.oid, c.relkind::text, n.nspname, c.relname, pg_table_is_visible(c.oid),
+  CASE WHEN c.relkind <> ALL ('{{r,p,v}}') THEN c.oid::regclass::text END,
   CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::oid END, parents,
-  c.oid = ANY (
-    SELECT objid FROM pg_depend WHERE deptype = 'e' AND classid = 'pg_class'::regclass::oid),
+  c.oid = ANY (SELECT objid FROM pg_depend WHERE deptype = 'e'
+    AND refclassid = 'pg_extension'::regclass::oid AND classid = 'pg_class'::regclass::oid),
   c.relrowsecurity, CASE WHEN c.relkind = 'v' AND NOT EXISTS (
     SELECT FROM pg_options_to_table(c.reloptions)
     WHERE CASE WHEN option_name = 'security_invoker' THEN option_value::boolean END)
@@ -83,7 +60,48 @@ SELECT c.oid, n.nspname, c.relname, pg_table_is_visible(c.oid),
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace LEFT JOIN (
   SELECT inhrelid, array_agg(inhparent ORDER BY inhseqno) parents FROM pg_inherits GROUP BY inhrelid
 ) inheriting ON inhrelid = c.oid
-WHERE c.relkind = ANY ('{{r,p,v}}') AND {USER_SCHEMA} ORDER BY c.oid"""
+WHERE c.relkind = ANY ('{{r,p,v,S,c,m,f}}') AND {USER_SCHEMA}"""
+
+_VERSIONS = f"""
+SELECT oid, ctid, xmin FROM pg_class WHERE relkind <> ALL ('{{i,I,t}}')
+UNION ALL SELECT attrelid, ctid, xmin FROM pg_attribute WHERE attnum > 0
+UNION ALL SELECT adrelid, ctid, xmin FROM pg_attrdef
+UNION ALL SELECT conrelid, ctid, xmin FROM pg_constraint
+UNION ALL SELECT polrelid, ctid, xmin FROM pg_policy
+UNION ALL SELECT ev_class, ctid, xmin FROM pg_rewrite
+UNION ALL SELECT indrelid, ctid, xmin FROM pg_index
+UNION ALL SELECT indrelid, c.ctid, c.xmin FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+  WHERE relnamespace <> 'pg_toast'::regnamespace::oid
+UNION ALL SELECT tgrelid, ctid, xmin FROM pg_trigger WHERE NOT tgisinternal
+UNION ALL SELECT tgrelid, p.ctid, p.xmin FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
+  WHERE NOT tgisinternal AND NOT starts_with(tgname, '_primacy_')
+UNION ALL SELECT ev_class, c.ctid, c.xmin FROM pg_rewrite r
+  JOIN pg_depend ON (classid, objid) = (r.tableoid, r.oid) JOIN pg_class c ON c.oid = refobjid
+  WHERE ev_class >= {FIRST_USER_OID}"""
+"""The rows that define each relation. Those of a view include its tables."""
+
+# OFFSET keeps the server from starting parallel workers, which would double the work.
+_STAMPS = f"""
+SELECT coalesce(string_agg(concat(relation, ':', stamp), ' '), '') FROM (
+  SELECT relation, sum(hash) FROM (
+    SELECT oid, hash_record(r), true FROM ({_RELATIONS}) r
+    UNION ALL SELECT oid, hash_record(ROW(ctid, xmin)), false FROM ({_VERSIONS}) v OFFSET 0
+  ) parts (relation, hash, is_listed) GROUP BY relation HAVING bool_or(is_listed)
+) stamps (relation, stamp)"""
+"""A changed row has another place or creator. One text is much quicker to read than many rows."""
+
+# In the following two queries, %s stands for any objects.
+_DEPENDENTS = """
+SELECT objid FROM pg_depend WHERE refobjid = ANY (%s)
+UNION SELECT reltype FROM pg_class WHERE relkind = 'c' AND oid = ANY (%s)"""
+
+_OWNERS = """
+SELECT conrelid FROM pg_constraint WHERE oid = ANY (%s)
+UNION SELECT adrelid FROM pg_attrdef WHERE oid = ANY (%s)
+UNION SELECT indrelid FROM pg_index WHERE indexrelid = ANY (%s)
+UNION SELECT ev_class FROM pg_rewrite WHERE oid = ANY (%s)
+UNION SELECT polrelid FROM pg_policy WHERE oid = ANY (%s)
+UNION SELECT tgrelid FROM pg_trigger WHERE oid = ANY (%s)"""
 
 # In the following queries, %s stands for the relations to read. Printing a definition opens its
 # table, which fails if that is being dropped, as the tables of a move can be at any time.
@@ -138,72 +156,124 @@ SELECT ev_class, rulename, substring(pg_get_ruledef(oid) FROM ' DO .*')
 FROM pg_rewrite WHERE ev_class = ANY (%s) AND ev_type <> '1'"""
 
 
+class _Name(NamedTuple):
+    schema: str
+    name: str
+    is_visible: bool
+
+
 @dataclass
 class _Entry:
     """Once it has been read, it is shared by all catalogs of the process and must not change."""
 
-    stamp: object
+    name: _Name
     relation: Relation
+    is_table: bool
+    """Whether it is one of the application's tables or views."""
     definitions: dict[str, str] = field(default_factory=dict)
     column_names: dict[int, str] = field(default_factory=dict)
 
 
-_remembered: dict[str, tuple[dict[str, str], dict[int, _Entry]]] = {}
-"""By point of view, the names of all objects and the relations, each under its OID."""
+@dataclass(frozen=True)
+class _Reading:
+    names: dict[int, str]
+    """The result of `_NAMES`."""
+    stamps: set[str]
+    """Each starts with a relation's OID and a colon."""
+    entries: dict[int, _Entry]
+    catalog: Catalog
+    """It has only what the entries contribute."""
+
+
+_NOTHING = _Reading({}, set(), {}, Catalog("postgresql"))
+_remembered: dict[str, _Reading] = {}
+"""By point of view."""
 
 
 def add_relations(catalog: Catalog, fetch: Fetch) -> None:
     """The stamps are read first, so a concurrent change leaves an entry with an outdated one."""
     [(point_of_view,)] = fetch(qualified(_POINT_OF_VIEW))
-    old_names, known = _remembered.get(point_of_view, ({}, {}))
-    names: dict[str, str] = {row[0]: row[1] for row in fetch(qualified(_NAMES))}
-    stamps: dict[int, str] = {row[0]: row[1] for row in fetch(qualified(_STAMPS))}
-    rows = {row[0]: row for row in fetch(qualified(_RELATIONS)) if not is_internal(row[2])}
-    if _has_renames(old_names, names):
-        known = {}
-    entries = _updated(fetch, rows, stamps, known)
-    changed = (oid for oid in known.keys() & entries.keys() if entries[oid] is not known[oid])
-    if any(_has_renames(known[oid].column_names, entries[oid].column_names) for oid in changed):
-        entries = _updated(fetch, rows, stamps, {})
+    reading = _remembered.get(point_of_view, _NOTHING)
+    names: dict[int, str] = {row[0]: row[1] for row in fetch(qualified(_NAMES))}
+    [(listed,)] = fetch(qualified(_STAMPS))
+    stamps = set(listed.split())
+    if (names, stamps) != (reading.names, reading.stamps):
+        entries = _updated(fetch, reading, names, stamps)
+        reading = _Reading(names, stamps, entries, _assembled(entries))
     _remembered.pop(point_of_view, None)
-    _remembered[point_of_view] = names, entries
+    _remembered[point_of_view] = reading
     for oldest in list(_remembered)[:-REMEMBERED_SCHEMAS_MAX]:
         _remembered.pop(oldest, None)
-    for oid, (_, schema, name, is_visible, *_) in rows.items():
-        catalog.add(entries[oid].relation, name, schema, "" if is_visible else schema)
-        catalog.definitions |= entries[oid].definitions
-
-
-def _has_renames(old: dict[Any, str], new: dict[Any, str]) -> bool:
-    return any(new.get(key, name) != name for key, name in old.items())
+    catalog.include(reading.catalog)
 
 
 def _updated(
-    fetch: Fetch, rows: dict[int, Sequence[Any]], stamps: dict[int, str], known: dict[int, _Entry]
+    fetch: Fetch, old: _Reading, names: dict[int, str], stamps: set[str]
 ) -> dict[int, _Entry]:
-    names = {oid: f"{row[1]}.{row[2]}".removeprefix("public.") for oid, row in rows.items()}
-    changed = {}
-    for oid, row in rows.items():
-        # A relation that was created after the stamps were read gets one that nothing equals.
-        stamp = stamps.get(oid) or object(), row
-        if oid not in known or known[oid].stamp != stamp:
-            root, parents, is_of_extension, has_row_security, view_owner = row[4:]
-            relation = Relation(
-                names[oid],
-                parent=names.get(root, ""),
-                inherits=[names[each] for each in parents or () if each in names],
-                is_of_extension=is_of_extension,
-                oid=oid,
-                has_row_security=has_row_security,
-                view_owner=view_owner,
-            )
-            changed[oid] = _Entry(stamp, relation)
-    if changed:
-        restricted = _restricted(fetch, changed)
-        _add_columns(restricted, changed)
-        _add_constraints(restricted, changed, names)
-        _add_code(restricted, changed)
-    return {oid: changed.get(oid) or known[oid] for oid in rows}
+    entries = dict(old.entries)
+    changed = {int(each.partition(":")[0]) for each in stamps ^ old.stamps}
+    _read_again(fetch, entries, changed)
+    renamed = _renamed(old.names, names)
+    for oid in changed & old.entries.keys() & entries.keys():
+        before, after = old.entries[oid], entries[oid]
+        if before.name != after.name or _renamed(before.column_names, after.column_names):
+            renamed.add(oid)
+    if renamed:
+        _read_again(fetch, entries, _dependent_relations(fetch, renamed) & entries.keys())
+    return entries
+
+
+def _renamed(old: Mapping[int, str], new: Mapping[int, str]) -> set[int]:
+    return {key for key, name in old.items() if new.get(key, name) != name}
+
+
+def _dependent_relations(fetch: Fetch, objects: set[int]) -> set[int]:
+    """The relations whose definitions can name these objects, among the OIDs of other objects."""
+    reached = set[int]()
+    while objects:
+        reached |= objects
+        objects = {oid for (oid,) in _restricted(fetch, objects)(_DEPENDENTS)} - reached
+    return reached | {oid for (oid,) in _restricted(fetch, reached)(_OWNERS)}
+
+
+def _read_again(fetch: Fetch, entries: dict[int, _Entry], oids: set[int]) -> None:
+    """Replace the entries of these relations, and remove those of dropped ones."""
+    rows = list(_restricted(fetch, oids)(f"{_RELATIONS} AND c.oid = ANY (%s)")) if oids else []
+    for oid in oids:
+        entries.pop(oid, None)
+    for oid, kind, schema, name, is_visible, label, *_ in rows:
+        relation = Relation(f"{schema}.{name}".removeprefix("public."), oid=oid)
+        is_table = label is None and not is_internal(name)
+        entries[oid] = _Entry(_Name(schema, name, is_visible), relation, is_table)
+        if label is not None and not is_internal(name):
+            entries[oid].definitions[f"relation {label}"] = kind
+    names = {oid: each.relation.name for oid, each in entries.items() if each.is_table}
+    for oid, *_, root, parents, is_of_extension, has_row_security, view_owner in rows:
+        relation = entries[oid].relation
+        relation.parent = names.get(root, "")
+        relation.inherits = [names[each] for each in parents or () if each in names]
+        relation.is_of_extension = is_of_extension
+        relation.has_row_security = has_row_security
+        relation.view_owner = view_owner
+    if composites := [row[0] for row in rows if row[1] in "cmf"]:
+        for oid, number, name, *_ in _restricted(fetch, composites)(_COLUMNS):
+            entries[oid].column_names[number] = name
+    if tables := {row[0]: entries[row[0]] for row in rows if row[0] in names}:
+        restricted = _restricted(fetch, tables)
+        _add_columns(restricted, tables)
+        _add_constraints(restricted, tables, names)
+        _add_code(restricted, tables)
+
+
+def _assembled(entries: dict[int, _Entry]) -> Catalog:
+    catalog = Catalog("postgresql")
+    for oid in sorted(entries):
+        entry = entries[oid]
+        catalog.definitions.update(entry.definitions)
+        if entry.is_table:
+            schema, name, is_visible = entry.name
+            catalog.add(entry.relation, name, schema, "" if is_visible else schema)
+    return catalog
 
 
 def _restricted(fetch: Fetch, oids: Collection[int]) -> Fetch:

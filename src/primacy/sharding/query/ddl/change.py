@@ -232,11 +232,10 @@ class SchemaChanger:
 
     def _check_new_tables(self, sql: str, shard: str, shard_map: ShardMap, before: Catalog) -> None:
         """A new table is still empty, so dropping it undoes the change."""
+        if first_word(sql, self._engine) in ("ALTER", "DROP"):
+            return
         after = self._catalog(shard)
-        if (
-            after.relations.keys() > before.relations.keys()
-            and first_word(sql, self._engine) != "ALTER"
-        ):
+        if after.relations.keys() > before.relations.keys():
             try:
                 tables = self._check(sql, shard_map, before, after)
             except NotSupportedError:

@@ -62,7 +62,11 @@ def after_change(
     `has_rows` asks the first shard. Renames are found only on PostgreSQL; see `after_renames`.
     """
     earlier = {each.oid or each.name: each for each in before.relations.values()}
-    tables = [each for each in after.relations.values() if not each.view]
+    tables = [
+        each
+        for name, each in after.relations.items()
+        if not each.view and each is not before.relations.get(name)
+    ]
     found: list[Table] = []
     changed = shard_map
     for relation in sorted(tables, key=lambda each: bool(each.parent)):
@@ -110,7 +114,8 @@ def _for_new_table(shard_map: ShardMap, relation: Relation) -> list[Table]:
     """A child is distributed like its parent, and Alembic's copy of a table like the original."""
     own = declaration(shard_map, relation.name)
     sources = [declaration(shard_map, name) for name in relation.inherits]
-    sources += [each for each in shard_map.tables.values() if _rebuilt(each) == relation.name]
+    if REBUILD_PREFIX in relation.name:
+        sources += [each for each in shard_map.tables.values() if _rebuilt(each) == relation.name]
     source = next((each for each in (own, *sources) if each.scheme != "unsharded"), None)
     if source is None or (own.columns and own.scheme == "unsharded"):
         return []

@@ -53,6 +53,8 @@ def check_result(
     except Rejected as error:
         raise refused(error.what, error.hint) from None
     for name, relation in after.relations.items():
+        if relation is before.relations.get(name):
+            continue
         old = shard_map.table(name)
         new = changed.table(name)
         if (
