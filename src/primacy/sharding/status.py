@@ -40,14 +40,17 @@ class ShardState(msgspec.Struct, kw_only=True):
     fence: int | None = None
 
 
-class Observations(msgspec.Struct):
+class Observations(msgspec.Struct, omit_defaults=True):
     shards: dict[str, ShardState] = {}
     in_doubt: list[InDoubt] = []
     drift: list[str] = []
     copies: list[CopyDifference] = []
     notes: list[str] = []
     other_passwords: list[str] = []
-    """The shards on which the registered user has another password than on the first."""
+    """The shards on which the registered user has another password than on the first.
+
+    They are stored from feature level 6 on.
+    """
 
 
 class TableState(msgspec.Struct, frozen=True):

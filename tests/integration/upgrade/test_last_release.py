@@ -17,6 +17,7 @@ import psycopg
 import pymysql
 import pytest
 import tomlkit
+from msgspec import to_builtins
 from tests import releases, servers
 from tests.integration.membership.hosts import PRIMACY, Ledger
 from tests.polling import until
@@ -25,11 +26,16 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.config import load
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.sharding import sharded_url
+from primacy.daemon.store.access import store_of
 from primacy.engines.mariadb.accounts import login, replication_account
 from primacy.engines.mariadb.settings import Layout
 from primacy.local.cluster import run_blocking
 from primacy.local.processes import kill_all, node_processes
 from primacy.runtime.features import NEWEST_LEVEL
+from primacy.sharding.admin.monitor import observe_for_store
+from primacy.sharding.control import operate
+from primacy.sharding.map.authorities import read_authority
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -295,3 +301,53 @@ def test_postgresql_shards_get_a_gateway_once_they_share_a_password(machine):
         assert ledger.acknowledged <= rows(gateway)
     with ledger.writing():
         machine.run("shard", "status")
+
+
+def new_shard_formats(machine):
+    """The stored CA of s2, and the other passwords that this release's agent would store."""
+    config = load(machine.home / ".primacy/s1/primacy.toml")
+
+    async def read():
+        async with store_of(config) as store:
+            seen = await operate(store, sharded_url(config), observe_for_store)
+            assert not any(each.error for each in seen.shards.values())
+            return await read_authority(store, "s2"), to_builtins(seen).get("other_passwords")
+
+    return run_blocking(read())
+
+
+@pytest.mark.parametrize("release", ["0.4.0"])
+def test_new_formats_of_shards_wait_for_the_feature_level(machine):
+    before = machine.up("postgresql", "--shards", 2, "--nodes", 1)
+    machine.run("shard", "table", "ledger", "--key", "id", "--by", "hash")
+    url = before["shards"]["s2"]["url"]
+    with connect(url) as connection:
+        connection.execute("ALTER ROLE app PASSWORD 'other'")
+    certificate = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+    (machine.home / "ca.crt").write_bytes(certificate)
+    url = url.replace(urlsplit(url).password, "other").partition("?")[0]
+    add = ("shard", "add", "s2", f"{url}?sslmode=disable&sslrootcert=ca.crt", "--single-node")
+
+    machine.run(*add, is_new=True)
+    assert new_shard_formats(machine) == (b"", None)
+    status = machine.run("shard", "status", is_new=True, code=1)
+    assert "another password on s2" in status["problems"][0]
+    ledger = Ledger(lambda: primacy.connect(before["url"]))
+    with ledger.writing():
+        assert machine.run("shard", "status")["problems"] == []
+
+    machine.run("down", "--node", "s1/a")
+    machine.run("up", "--dir", ".primacy/s1", "--timeout", WITHIN_S, is_new=True)
+    until(lambda: machine.level() == NEWEST_LEVEL, "the newest feature level", within_s=WITHIN_S)
+    machine.run(*add, is_new=True)
+    assert new_shard_formats(machine) == (certificate, ["s2"])
+
+    def is_published():
+        return "another password on s2" in str(machine.run("status", is_new=True, code=None))
+
+    until(is_published, "the agent's observations", within_s=WITHIN_S)
+    assert machine.run("shard", "status")["problems"] == []  # The earlier release still works.
+    machine.run("sql", "-c", "CREATE TABLE later (id int)")
+    with closing(primacy.connect(before["url"])) as db:
+        assert ledger.acknowledged <= rows(db)
+        assert db.execute("SELECT count(*) FROM later").fetchall() == [(0,)]

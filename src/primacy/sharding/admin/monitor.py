@@ -11,13 +11,14 @@ from primacy.coordination.api import Put, Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock import Claim
 from primacy.errors import PrimacyError
+from primacy.runtime.features import Level
 from primacy.sharding.admin.admission import differing_passwords
 from primacy.sharding.admin.catalogs import compare_catalogs
 from primacy.sharding.admin.schema import protect
 from primacy.sharding.control import Control, operate
 from primacy.sharding.guards import are_supported
 from primacy.sharding.map.model import Shard
-from primacy.sharding.map.storage import PREFIX, read_map, reopen
+from primacy.sharding.map.storage import PREFIX, level_of_store, read_map, reopen
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.engines import rows_of
 from primacy.sharding.query.ddl.journal import is_locked, read_pending
@@ -74,6 +75,14 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
             seen.drift, seen.notes = compare_catalogs(control, reached)
         except PrimacyError as error:
             seen.notes = [f"the catalogs were not compared: {error.what}"]
+    return seen
+
+
+def observe_for_store(control: Control) -> Observations:
+    """The observations in a form that every node of the cluster knows."""
+    seen = observe(control)
+    if seen.other_passwords and control.call(level_of_store(control.store)) < Level.V6:
+        seen.other_passwords = []
     return seen
 
 
@@ -134,7 +143,7 @@ async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: C
         if clock.now_s() - forgot_s > FORGET_EVERY_S:
             await operate(store, url, forget_aborts)
             forgot_s = clock.now_s()
-        if (seen := await operate(store, url, observe)) != published:
+        if (seen := await operate(store, url, observe_for_store)) != published:
             put = Put(OBSERVATIONS_KEY, msgspec.json.encode(seen), claim.keeper.lease)
             await store.txn(Txn(then=(put,)))
             published = seen
