@@ -231,6 +231,17 @@ def test_disabling_a_tables_triggers_leaves_its_guard_in_force(site, session):
 # Locks.
 
 
+def test_a_query_over_several_shards_keeps_its_table_lock(site, session):
+    reader, other = session(), session()
+    reader.execute("BEGIN")
+    assert value(reader, "SELECT count(*) FROM docs") == 2
+    with waiting(site, other, "BEGIN; LOCK TABLE docs; COMMIT") as locking:
+        assert value(reader, "SELECT count(*) FROM coupons") == 2
+        assert not locking.done()
+        reader.execute("COMMIT")
+        locking.result()
+
+
 def test_a_row_of_a_reference_table_has_one_lock(site, session):
     first, second = session(), session()
     join = "SELECT c.* FROM docs JOIN coupons c ON c.id = coupon WHERE tenant = %s FOR UPDATE OF c"
@@ -380,6 +391,23 @@ def test_every_shard_has_the_settings_of_one_server(site, session, script):
                 if checks_each_step or sql is steps[-1]:
                     expected = plain.execute(STATE).fetchall() * 2
                     assert db.execute(f"{STATE} FROM public.docs").fetchall() == expected, sql
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "SET app.t = 1 / DISCARD ALL / DISCARD ALL",
+        "SET app.t = 1 / RESET ALL",
+        "BEGIN / SET LOCAL app.t = 1 / COMMIT",
+        "BEGIN / SET app.t = 1 / ROLLBACK",
+    ],
+)
+def test_a_custom_setting_is_empty_after_a_reset(session, script):
+    db, sql = session(), "SELECT current_setting('app.t', true) FROM docs"
+    assert db.execute(sql).fetchall() == [(None,)] * 2
+    for step in script.split(" / "):
+        db.execute(step)
+    assert db.execute(sql).fetchall() == [("",)] * 2
 
 
 def test_earlier_roles_leave_nothing_behind(site, session):

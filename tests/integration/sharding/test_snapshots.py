@@ -263,6 +263,32 @@ def test_a_slow_query_after_a_write_is_refused_only_if_others_commit(db, writer)
     db.commit()
 
 
+@pytest.mark.soak
+@pytest.mark.only_on("postgresql", reason="its transactions are not READ COMMITTED")
+def test_a_transaction_that_only_queries_several_shards_may_be_slow(db, writer):
+    slow = "SELECT sum(balance) FROM accounts WHERE (SELECT pg_sleep(1)) IS NOT NULL"
+    db.begin()
+    with ThreadPoolExecutor(1) as pool:
+        reading = pool.submit(lambda: [value(db, slow) for _ in range(3)])
+        while not reading.done():
+            move(writer)
+    assert reading.result() == [TOTAL] * 3
+    db.commit()
+
+
+@pytest.mark.not_on("sqlite", reason="a transaction locks whole shards")
+def test_first_query_of_a_transaction_keeps_its_table_lock(group, db):
+    is_postgresql = db.engine == "postgresql"
+    lock = "BEGIN; LOCK accounts NOWAIT" if is_postgresql else "LOCK TABLES accounts WRITE"
+    db.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+    assert value(db, SUM) == TOTAL
+    with open_session(group.first.url) as other:
+        other.execute("SELECT 1" if is_postgresql else "SET lock_wait_timeout = 1")
+        with pytest.raises(primacy.Error, match=r"(?i)could not obtain lock|lock wait timeout"):
+            other.execute(lock)
+    db.commit()
+
+
 @pytest.fixture(scope="module")
 def rates(group):
     async def declare(url):

@@ -225,6 +225,7 @@ class Database:
             self._deallocate(statement, found, None)
             old = self.executor
             self._open(old.sessions.url.secret)
+            self.executor.state.inherit_custom_names(old.state)
             old.close()
         return Output(f"DISCARD {what.removesuffix('ORARY')}".encode())
 

@@ -17,7 +17,7 @@ from primacy.sharding.client.options import Options
 from primacy.sharding.client.versions import OneVersion
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.query import api
-from primacy.sharding.query.context import Context
+from primacy.sharding.query.context import Context, Run
 from primacy.sharding.query.reads.copies_read import copies_read
 from primacy.sharding.query.reads.plan import ReadPlan
 from primacy.sharding.query.router import Statement
@@ -27,7 +27,7 @@ from primacy.sharding.sessions import LockTimeout, Result, ShardSession, StaleMa
 from primacy.sharding.sessions.errors import Deadlock
 from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Row
 from primacy.sharding.transactions.coordinator import Participant
-from primacy.sharding.transactions.snapshots import Snapshots, TableRewritten
+from primacy.sharding.transactions.snapshots import Snapshots, TableRewritten, TooSlow
 from primacy.sqlwire.lexer import first_word
 
 T = TypeVar("T")
@@ -145,7 +145,22 @@ class ConsistentExecutor(Executor):
         ):
             return query()
         self.snapshots.interrupted.clear()
-        return self._consistently(query) if self.transaction.is_open else self._alone(plan, query)
+        if not self.transaction.is_open:
+            return self._alone(plan, query)
+        only_queries = not self.transaction.participants or self.transaction.has_only_table_locks
+        result = self._consistently(query)
+        if not self.transaction.participants:
+            self._lock_tables(plan, parameters)
+        self.transaction.has_only_table_locks = only_queries
+        return result
+
+    def _lock_tables(self, statement: Statement, parameters: Parameters) -> None:
+        """Give the transaction the table locks of a query that has run on its own snapshot.
+
+        One shard is enough, because schema changes and LOCK TABLE need them all.
+        """
+        run = Run(statement.context, self, statement.template.values(parameters))
+        run.on_coordinator(f"EXPLAIN {statement.template.text}")
 
     def on_one_snapshot(self, query: Callable[[], api.Result]) -> api.Result:
         if not self._is_consistent or self.transaction.is_aligned or self.transaction.holds_barrier:
@@ -187,7 +202,11 @@ class ConsistentExecutor(Executor):
                 self.snapshots.align_late(transaction)
                 return query()
             if transaction.participants or transaction.steps:
-                return self.snapshots.holding(transaction, query)
+                if transaction.steps or not transaction.has_only_table_locks:
+                    return self.snapshots.holding(transaction, query)
+                with suppress(TooSlow):
+                    return self.snapshots.holding(transaction, query, overruns_max=1)
+                transaction.restart()
         transaction.is_open = False  # It has done nothing that the query could depend on.
         try:
             result = self._on_own_snapshot(query)

@@ -33,6 +33,9 @@ SELECT n, current_setting(n, true), current_setting('role'), current_schemas(tru
   CASE WHEN strpos(n, '.') = 0 AND current_setting('role') <> 'none'
     THEN (SELECT context <> 'user' FROM pg_settings WHERE lower(name) = n) END
 FROM unnest(ARRAY[{}]::text[]) n""")
+_DEFINE = qualified("""
+SELECT set_config(n, '', true) FROM unnest(ARRAY[{}]::text[]) n
+WHERE current_setting(n, true) IS NULL""")
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,8 @@ class SettingValues:
         self.defaults = defaults
         """The values to which RESET returns, where they are not the server's."""
         self.values: dict[str, Value] = {}
+        self.custom_names: set[str] = set()
+        """Once a session has set such a setting, it is empty instead of NULL after any reset."""
         self._has_changed_user = False
 
     def assign(self, name: str, value: Value | None) -> None:
@@ -106,6 +111,8 @@ class SettingValues:
         values = {name: Value(text) for name, text in self.defaults.items()} | self.values
         statements = ["RESET SESSION AUTHORIZATION"] * self._has_changed_user
         statements += ["RESET ROLE", "RESET ALL"]
+        if unset := sorted(self.custom_names - values.keys()):
+            statements.append(_DEFINE.format(", ".join(map(postgresql_literal, unset))))
         for name in [
             *(n for n in values if n not in IDENTITY),
             *(n for n in IDENTITY if n in values),

@@ -7,6 +7,7 @@ also taken on every shard that it uses, so that the next holder waits for its co
 
 import re
 from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -167,6 +168,8 @@ class SessionState:
     def _change(
         self, name: str, value: Value | None, sql: str, source: str, *, is_local: bool
     ) -> None:
+        if "." in name:
+            self._define({name})
         if not self._transaction.is_open:
             self.assign(name, value, source=source)
             return
@@ -183,6 +186,19 @@ class SessionState:
             self._executor.router.forget()
         self._values.assign(name, value)
         self._publish(source)
+
+    def inherit_custom_names(self, earlier: "SessionState") -> None:
+        self._define(earlier._values.custom_names)  # noqa: SLF001 - the same class.
+
+    def _define(self, names: AbstractSet[str]) -> None:
+        """Make custom settings known to the sessions that will not receive their values."""
+        known = self._values.custom_names
+        if names <= known or len(known) >= SETTINGS_MAX:
+            return
+        known |= names
+        self._sessions.settings[:] = [(self._values.statements(), None)]
+        for shard, session in self._sessions.items():
+            session.is_configured &= shard in self._transaction.participants
 
     def _publish(self, source: str) -> None:
         self._sessions.settings[:] = [(self._values.statements(), None)]

@@ -84,6 +84,8 @@ class Coordinator:
         """The running statement's routines or triggers can run NOTIFY."""
         self.holds_barrier = False
         """The running statement holds the commit barrier, for which a lock's holder may wait."""
+        self.has_only_table_locks = False
+        """A restart would lose nothing but the locks of the tables that it has queried."""
         self.schema_changes: SchemaTransaction | None = None
         self.modes = ""
         self.participants: dict[str, Participant] = {}
@@ -133,6 +135,7 @@ class Coordinator:
         if self._contended and not self.participants:
             self._lock_contended_before(shard)
         participant = self.enlist(shard)
+        self.has_only_table_locks = False
         participant.has_written |= write
         participant.has_read |= not write
         participant.may_notify |= self.may_notify and write

@@ -42,6 +42,15 @@ class TableRewritten(Conflict, Unavailable):
         )
 
 
+class TooSlow(StatementRefused):
+    def __init__(self) -> None:
+        super().__init__(
+            f"a query over several shards took more than {GATE_HOLD_S:g} s in a READ COMMITTED"
+            " transaction, while other transactions committed",
+            hint="Run it outside the transaction, or begin with ISOLATION LEVEL REPEATABLE READ.",
+        )
+
+
 class Snapshots:
     """Use it from the connection's thread, except for `interrupted`."""
 
@@ -252,7 +261,9 @@ class Snapshots:
                 (transaction.restart if can_restart else transaction.abort)()
             raise
 
-    def holding(self, transaction: Coordinator, query: Callable[[], T]) -> T:
+    def holding(
+        self, transaction: Coordinator, query: Callable[[], T], overruns_max: int = OVERRUNS_MAX
+    ) -> T:
         """Run a query whose every step takes a new snapshot. The gates stay locked meanwhile.
 
         If the servers open them first, the result still holds if nothing was decided since.
@@ -262,8 +273,8 @@ class Snapshots:
 
         def attempt(barrier: Barrier) -> None:
             nonlocal overruns
-            if overruns == OVERRUNS_MAX:
-                raise _too_slow()
+            if overruns == overruns_max:
+                raise TooSlow
             barrier.settle()
             results[:] = [query()]
             if monotonic_s() - barrier.locked_s > GATE_HOLD_S:
@@ -282,11 +293,3 @@ def _named_level(transaction: Coordinator) -> str:
     local = [f"{step.sql} {step.parameters}".upper() for step in transaction.steps]
     texts = [each for each in reversed(local) if re.search(r"\bTRANSACTION_ISOLATION", each)]
     return next((e for text in (*texts, transaction.modes) for e in _LEVELS if e in text), "")
-
-
-def _too_slow() -> StatementRefused:
-    return StatementRefused(
-        f"a query over several shards took more than {GATE_HOLD_S:g} s in a READ COMMITTED"
-        " transaction, while other transactions committed",
-        hint="Run it outside the transaction, or begin with ISOLATION LEVEL REPEATABLE READ.",
-    )
