@@ -109,6 +109,8 @@ GRANT ALL ON `{pattern}`.* TO '{name}'@'%';
 _POSTGRESQL_CREATE_USER = """\
 CREATE ROLE "{name}" LOGIN PASSWORD '{password}';
 CREATE DATABASE "{name}" OWNER "{name}";
+-- For moving rows between shards.
+GRANT SET ON PARAMETER session_replication_role TO "{name}";
 """
 
 ENGINE_KEYS: Mapping[str, EngineKeys] = {

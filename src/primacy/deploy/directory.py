@@ -53,7 +53,9 @@ def application_users(config: Config, deployed: Collection[str] = ()) -> dict[st
         if config.users_path is not None:
             is_defined = re.search(rf"^{re.escape(name)}\s", text, re.MULTILINE) is not None
         else:
-            is_defined = text == config.engine.user_script(name, password)
+            script = config.engine.user_script(name, password)
+            before_grant = script.partition("\n--")[0] + "\n"  # As release 0.4.0 wrote it.
+            is_defined = text in (script, before_grant)
         if is_defined:
             users[name] = password
     return users

@@ -59,6 +59,17 @@ def test_only_the_user_of_init_is_created(tmp_path, engine):
     assert application_users(config) == {"app": (tmp_path / "app.password").read_text().strip()}
 
 
+def test_script_of_an_earlier_release_counts_but_an_edited_one_does_not(tmp_path):
+    config = init(tmp_path, "postgresql")
+    script = tmp_path / "app.sql"
+    role, database, comment, grant = script.read_text().splitlines(keepends=True)
+    assert grant == 'GRANT SET ON PARAMETER session_replication_role TO "app";\n'
+    script.write_text(role + database)
+    assert list(application_users(config)) == ["app"]
+    script.write_text(role + database + comment)
+    assert application_users(config) == {}
+
+
 @pytest.mark.parametrize("text", ["-oProxyCommand=x", "db;x", "$(x)", "`x`@db", "a\nb", "x" * 301])
 def test_destination_or_user_that_ssh_could_interpret_is_refused(text):
     for arguments in ((text,), ("db", text)):
