@@ -90,10 +90,8 @@ nav:
       - guides/gateway.md
       - guides/django-shards.md
       - guides/sharded-queries.md
-      - guides/sharded-routines.md
       - guides/sharded-transactions.md
       - guides/sharded-backups.md
-      - guides/rebalancing.md
   - Reference:
       - reference/commands.md
       - reference/configuration.md
@@ -108,5 +106,9 @@ nav:
       - reference/locks.md
       - reference/conflicts.md
       - reference/hosts.md
+      - reference/shard-administration.md
+      - reference/sharded-sql.md
+      - reference/sharded-routines.md
+      - reference/shard-gateway.md
       - glossary.md
   - internals/README.md

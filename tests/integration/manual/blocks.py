@@ -13,6 +13,7 @@ PATTERNS = [
     "docs/api.md",
     "docs/guides/*.md",
     "docs/engines/*.md",
+    "docs/reference/shard*.md",
 ]
 ON_BOOTED_HOSTS = {"installing", "deployment", "clients", "maintaining-hosts"}
 """These pages need hosts with systemd or keepalived, which a sandbox does not have."""

@@ -128,7 +128,7 @@ def plan_statement(context: Context, text: str) -> Plan:
     if unsupported := _UNSUPPORTED.match(start):
         raise refused(
             f"{unsupported[0]} is not supported on a sharded database",
-            "See the guide to sharded queries.",
+            "See docs/reference/sharded-sql.md#what-is-refused.",
         )
     if _MAINTENANCE.match(start):
         return Maintenance(text)

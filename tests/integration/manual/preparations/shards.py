@@ -47,6 +47,12 @@ def sharded_queries(reader):
 
 
 @prepares
+def sharded_sql(reader):
+    reader.sh("primacy up --shards 2 --nodes 1; primacy shard table plans --reference")
+    reader.sh('primacy sql -c "CREATE TABLE plans (id int PRIMARY KEY)"')
+
+
+@prepares
 def sharded_routines(reader):
     use_single_nodes(reader)
     reader.finish()
@@ -70,8 +76,15 @@ def sharded_transactions(reader):
 def gateway(reader):
     use_single_nodes(reader)
     assert "Edsger" in reader.run_through("pg_dump")
+    reader.sh("grep Grace dump.sql")
+
+
+@prepares
+def shard_gateway(reader):
     reader.sh("""
-        grep Grace dump.sql
+        primacy up --shards 2 --nodes 1 --engine postgresql --json >up.json
+        primacy shard table accounts --key id --by hash
+        primacy sql -c "CREATE TABLE accounts (id serial PRIMARY KEY, name text NOT NULL)"
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=gateway -keyout server.key \\
             -addext subjectAltName=IP:10.0.0.9 -out server.crt
     """)
@@ -81,7 +94,7 @@ def gateway(reader):
     reader.sh(
         f"PGPASSWORD=$(cat .primacy/s1/app.password); eventually psql '{served}' -c 'SELECT 1'"
     )
-    assert printed(reader, f"psql '{served}' -Atc 'SELECT count(*) FROM accounts'") == "5"
+    assert printed(reader, f"psql '{served}' -Atc 'SELECT count(*) FROM accounts'") == "2"
 
 
 def append_block(reader, fragment, path):

@@ -51,7 +51,7 @@ def kind_of(sql: str, engine: str) -> tuple[str, str]:
         return found[0].keyword, ""
     raise refused(
         f"{' '.join(start.split()[:3])} is not supported on a sharded database",
-        "See the guide to sharded queries for the schema changes that are.",
+        "docs/internals/sharding.md#schema-changes lists the changes that are.",
     )
 
 
