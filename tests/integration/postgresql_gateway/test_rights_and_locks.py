@@ -216,6 +216,39 @@ def test_an_interrupted_schema_change_runs_only_as_its_author(site, session, mon
     assert site.on_shards(guard) == [None, "app"]
 
 
+INDEXES = "SELECT array_agg(indisvalid) FROM pg_index WHERE indexrelid = to_regclass('by_n')"
+BUILD = "CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS by_n ON docs (tenant, n)"
+
+
+@pytest.mark.parametrize("tenant", [1, 200])
+def test_a_concurrent_index_that_one_shard_refuses_is_on_none(site, session, tenant):
+    db = session()
+    db.execute("INSERT INTO docs VALUES (%s, 9, 0)", [tenant])
+    with pytest.raises(errors.UniqueViolation, match=rf"\({tenant}, 0\) is duplicated"):
+        db.execute(BUILD)
+    assert site.on_shards(INDEXES) == [None, None]
+    assert value(db, "SELECT current_setting('lock_timeout')") == "0"
+    db.execute("DELETE FROM docs WHERE id = 9")
+    db.execute(BUILD)
+    assert site.on_shards(INDEXES) == [[True], [True]]
+    db.execute("DROP INDEX by_n")
+
+
+@pytest.mark.parametrize("following", [BUILD, "DROP INDEX CONCURRENTLY IF EXISTS by_n"])
+def test_the_next_change_removes_an_index_whose_build_timed_out(site, session, following):
+    db, writer = session(), session()
+    writer.execute("BEGIN")
+    writer.execute(UPDATE, [200])
+    db.execute("SET lock_timeout = '300ms'")
+    with pytest.raises(errors.LockNotAvailable):
+        db.execute(BUILD)
+    assert site.on_shards(INDEXES) == [None, [False]]
+    writer.execute("COMMIT")
+    writer.execute(following)
+    assert site.on_shards(INDEXES) == [[True] if following is BUILD else None] * 2
+    writer.execute("DROP INDEX IF EXISTS by_n")
+
+
 def test_disabling_a_tables_triggers_leaves_its_guard_in_force(site, session):
     owner = session()
     owner.execute("CREATE TABLE undeclared (id int)")

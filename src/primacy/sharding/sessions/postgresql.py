@@ -64,7 +64,7 @@ FROM pg_locks WHERE pid = {:d}""")
 class PostgresSession(ShardSession):
     engine = "postgresql"
     decisions_table = f"{SCHEMA}.decisions"
-    _reset = "RESET ROLE; RESET search_path"
+    _reset = "RESET ROLE; RESET search_path; RESET lock_timeout"
     _now = qualified("floor(extract(epoch FROM clock_timestamp()))")
 
     def __init__(self, url: str, timeout_s: float) -> None:

@@ -20,6 +20,7 @@ from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.map.tables import REBUILD_PREFIX
 from primacy.sharding.query.api import Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
+from primacy.sharding.query.ddl.concurrent_index import is_concurrent_build, undoing_statements
 from primacy.sharding.query.ddl.journal import Journal, Pending, read_pending
 from primacy.sharding.query.ddl.placement import announce, declaration
 from primacy.sharding.query.ddl.validation import check_result, renamed_tables
@@ -36,6 +37,8 @@ T = TypeVar("T")
 PARALLEL_ATTEMPTS = 3
 PARALLEL_LOCK_WAIT_S = 0.5
 """Shorter than a transaction's deadlock timeout, so that the schema change is the one to yield."""
+_UNDO_LOCK_WAIT = ("SET lock_timeout = '1s'", None)
+"""The transaction for which a failed change has waited may stay open much longer."""
 
 
 def is_transactional(sql: str, engine: str) -> bool:
@@ -93,7 +96,7 @@ class SchemaChanger:
             self._finish(pending, catalogs)
 
     def resume(self, *, again: str | None = None) -> str | None:
-        """Finish an interrupted change, and return its statement.
+        """Finish an interrupted change and return its statement, or undo the build of an index.
 
         A client that has a change of its own gives that as `again`. Otherwise the user has asked
         for the recorded one.
@@ -105,6 +108,10 @@ class SchemaChanger:
             return pending.sql
         with self._as_recorded(replace(pending, role="", timestamp="")):
             catalogs = self._on_each(self._sessions, self._catalog)
+            is_undone = self._undo_build(pending, catalogs)
+        if is_undone:
+            self.publish()
+            return None
         lacking = {name: each for name, each in catalogs.items() if pending.is_due(name, each)}
         if lacking and pending.author != self._identity()[0]:
             if len(lacking) == len(self._sessions):  # It has had no effect, so drop it.
@@ -131,6 +138,9 @@ class SchemaChanger:
             elif lacking:
                 self._one_then_all(sql, shard_map, lacking)
         except PrimacyError as error:
+            if is_concurrent_build(sql, self._engine) and not isinstance(error, OutcomeUnknown):
+                self._undo_failed_build(replace(pending, before=before))
+                raise
             if not self._may_have_changed:
                 self._shards.with_store(self._journal.clear)
                 raise
@@ -147,6 +157,24 @@ class SchemaChanger:
                 f"the schema change is on every shard, but its last step failed: {error.what}",
                 hint="Remove the cause, and run `primacy shard schema --resume`.",
             ) from error
+
+    def _undo_build(self, pending: Pending, catalogs: dict[str, Catalog]) -> bool:
+        """Drop a half-built index. The first shard goes first, because clients see its catalog."""
+        if not is_concurrent_build(pending.sql, self._engine):
+            return False
+        statements = undoing_statements(pending, catalogs)
+        for shard, sql in statements.items():
+            self._execute(sql, shard)
+        return bool(statements)
+
+    def _undo_failed_build(self, pending: Pending) -> None:
+        """If this fails too, the change stays in the journal, and the next one undoes it."""
+        with suppress(PrimacyError):
+            with ExitStack() as restore:
+                for session in self._sessions.values():
+                    restore.enter_context(session.also_configured([_UNDO_LOCK_WAIT]))
+                self._undo_build(pending, self._on_each(self._sessions, self._catalog))
+            self.publish()
 
     def _record(self, pending: Pending) -> ShardMap:
         return self._shards.with_store(lambda store: self._journal.record(store, pending))
