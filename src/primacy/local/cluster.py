@@ -22,7 +22,7 @@ from primacy.daemon.store.access import roster, store_of, store_url
 from primacy.daemon.tags import tag_url, tags
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.backups import wait_for_archive
-from primacy.local.engines import local_engine
+from primacy.local.engines import local_engine, prepare_login
 from primacy.local.forwarder import UNREACHABLE_FILE, stable_address
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions
@@ -253,7 +253,7 @@ class Cluster:
         def problems(view: StoreView) -> list[str]:
             found = cluster_problems(config, view, self._reachable(), self._changed_s)
             if not found and view.primary is not None:
-                local_engine(config.cluster.engine).prepare(config, view.primary.node)
+                prepare_login(config, view.primary.node)
             return found
 
         return self._wait(problems)

@@ -1,12 +1,14 @@
 """How an application connects to a local cluster. The registry names each engine's module."""
 
 import importlib
+import re
 import secrets
 from collections.abc import Callable, Mapping
 from typing import Protocol, cast
 
 from primacy.config import Config
 from primacy.config.engines import engine_named
+from primacy.errors import Unavailable
 from primacy.runtime.files import replace_file
 
 USER = "app"
@@ -36,6 +38,18 @@ class LocalEngine(Protocol):
 def local_engine(name: str) -> LocalEngine:
     """Return the module for an engine, or raise `Rejected` if there is no such engine."""
     return cast("LocalEngine", importlib.import_module(engine_named(name).local))
+
+
+def prepare_login(config: Config, primary: str) -> None:
+    """Call the engine's `prepare`, and say where a refused password came from."""
+    try:
+        local_engine(config.cluster.engine).prepare(config, primary)
+    except Unavailable as error:
+        if not re.search("password authentication failed|Access denied", error.what):
+            raise
+        path = config.directory / f"{USER}.password"
+        what = f"{path} must have the password of {user(config)}: {error.what}"
+        raise Unavailable(what, hint=error.hint) from error
 
 
 def user(config: Config) -> str:
