@@ -84,6 +84,19 @@ def test_script_and_missing_file(tmp_path):
         list(read_statements(tmp_path / "missing", "sqlite"))
 
 
+@pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mysql"])
+def test_script_with_an_unclosed_quote_is_refused(tmp_path, engine):
+    (script := tmp_path / "a.sql").write_text("SELECT 1;\nSELECT 'oops;\nSELECT 2;\n")
+    with pytest.raises(Rejected, match="line 2 opens a quote"):
+        list(read_statements(script, engine))
+
+
+def test_commands_of_psql_are_left_out(tmp_path):
+    (script := tmp_path / "a.sql").write_text("\\echo don't\nSELECT '\\x' \\gset\nSELECT 2;")
+    statements = [(each.line, each.sql.strip()) for each in read_statements(script, "postgresql")]
+    assert statements == [(2, "SELECT '\\x'"), (3, "SELECT 2")]
+
+
 @pytest.mark.parametrize(
     ("engine", "sql", "shape"),
     [

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from primacy.errors import Rejected
 from primacy.sharding.client.control import script_statements
 from primacy.sharding.query.router import STATEMENT_CHARS_MAX
-from primacy.sqlwire.lexer import statements, tokens
+from primacy.sqlwire.lexer import enclosed_tokens, statements, syntax, tokens
 from primacy.textfile import read_stream
 
 SCRIPT_BYTES_MAX = 256 << 20
@@ -29,6 +29,7 @@ _PROCESS = re.compile(r"\[([0-9]+)")
 _CSV_START = re.compile(r"[0-9]{4}-[0-9-]{5} [0-9:.]+ [\w+:-]+,")
 _CSV_PROCESS, _CSV_MESSAGE, _CSV_DETAIL = 3, 13, 14
 _FENCE = re.compile(r"\b_primacy_map_[0-9]+ AS \(SELECT [\w.()]* ?FROM [\w.]+\)(,?) ")
+_PSQL_COMMAND = re.compile(rf"{syntax('postgresql').not_code}|(?P<command>\\[^\n]*)", re.DOTALL)
 _OWN = re.compile(r"\bprimacy_shard\b|\b_primacy_|'primacy:|\bprimacy\.heartbeat\b")
 
 
@@ -62,7 +63,20 @@ def read_statements(path: Path, engine: str) -> Iterator[Sent]:
     except OSError as error:
         hint = "Check the path and its permissions."
         raise Rejected(f"cannot read {path}: {error.strerror}", hint=hint) from None
+    if engine == "postgresql":
+        script = _PSQL_COMMAND.sub(lambda match: ";" if match["command"] else match[0], script)
+    _check_closed(script, engine)
     yield from (Sent(*each) for each in script_statements(script, engine))
+
+
+def _check_closed(script: str, engine: str) -> None:
+    for token in enclosed_tokens(script, engine):
+        if token.kind == "unclosed":
+            line = script.count("\n", 0, token.start) + 1
+            raise Rejected(
+                f"line {line} opens a quote or a comment that is never closed",
+                hint="Correct the script. The missing quote may be in an earlier line.",
+            )
 
 
 def _reader_of_log(head: str) -> Callable[[Iterable[str]], Iterator[_Record]] | None:

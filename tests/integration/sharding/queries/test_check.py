@@ -156,3 +156,12 @@ def test_serializable_transaction_is_refused_only_in_its_own_session(judge):
 def test_hint_names_the_key_that_a_join_lacks(judge):
     sql = "SELECT 1 FROM tasks t JOIN projects p ON p.id = t.project WHERE t.org = 2 FOR UPDATE"
     assert judge.verdict(sql).hint.startswith("Add projects.org to the join")
+
+
+@pytest.mark.not_on("sqlite", reason="SQLite has no FOR UPDATE")
+def test_hint_names_an_undeclared_table_or_an_order_that_cannot_be_merged(judge):
+    join = "SELECT 1 FROM projects p JOIN notes n ON n.id = p.id WHERE p.org = 2 FOR UPDATE"
+    assert judge.verdict(join).hint.startswith("Declare notes")
+    order = "to_jsonb(name)" if judge.engine == "postgresql" else "name"
+    queue = f"SELECT id FROM projects ORDER BY {order} LIMIT 1 FOR UPDATE"
+    assert "ORDER BY" in judge.verdict(queue).hint

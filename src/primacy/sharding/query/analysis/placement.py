@@ -70,10 +70,27 @@ class Placement:
     def key_hint(self, values: Values) -> str:
         """How to confine the statement to one shard."""
         tables = self.unrestricted(values)
-        if not 0 < len(tables) < len(self.tables):
-            return ONE_KEY
-        keys = " and ".join(sorted({f"{each.name}.{each.key}" for each in tables}))
-        return f"Add {keys} to the join's condition, or compare it with the same value."
+        hints = []
+        if (
+            0
+            < len(tables)
+            < sum(bool(each.table and each.table.is_sharded) for each in self.tables)
+        ):
+            keys = " and ".join(sorted({f"{each.name}.{each.key}" for each in tables}))
+            hints.append(f"Add {keys} to the join's condition, or compare it with the same value.")
+        elif tables:
+            hints.append(ONE_KEY)
+        undeclared = {
+            each.relation.name
+            for each in self.tables
+            if each.relation and each.table and not each.table.is_sharded
+        }
+        if undeclared:
+            names = " and ".join(sorted(undeclared))
+            hints.append(
+                f"Declare {names}, or read it separately: only the first shard has its rows."
+            )
+        return " ".join(hints) or ONE_KEY
 
     def pin(self) -> tuple[Table, str] | None:
         """A parameter to which the keys of all tables must be equal."""

@@ -20,6 +20,10 @@ Reducer = Callable[[list[Row]], Any]
 UNSTREAMED_ROWS_MAX = 1000
 
 
+class CannotSort(CannotSplit):
+    """Only the engine can compare the values of a sort column."""
+
+
 class SortTerm(NamedTuple):
     column: int
     is_descending: bool
@@ -56,7 +60,7 @@ class _Reversed:
 
 def _term_key(term: SortTerm, kind: ColumnType, *, is_reversed: bool) -> Callable[[Row], Any]:
     if (convert := kind.sort_key) is None:
-        raise CannotSplit
+        raise CannotSort
     column = term.column
     null = (0 if term.nulls_first != term.is_descending else 2,)
 
@@ -68,7 +72,7 @@ def _term_key(term: SortTerm, kind: ColumnType, *, is_reversed: bool) -> Callabl
 
 @dataclass
 class Merge:
-    """Raises `CannotSplit` if only the engine can compare the values of a sort column."""
+    """Raises `CannotSort`."""
 
     source: Input
     terms: list[SortTerm]

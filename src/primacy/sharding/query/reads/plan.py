@@ -15,7 +15,7 @@ from primacy.sharding.query.context import Cache, Plan, Run, Step
 from primacy.sharding.query.reads.aggregates import AggregateSplit
 from primacy.sharding.query.reads.gather import GATHERED_LOCK, Gather, SubqueriesFirst
 from primacy.sharding.query.reads.inputs import CannotSplit, Input
-from primacy.sharding.query.reads.merge import Merge
+from primacy.sharding.query.reads.merge import CannotSort, Merge
 from primacy.sharding.query.reads.preparation import (
     prepared,
 )
@@ -27,6 +27,10 @@ from primacy.sharding.query.sql.syntax import Node
 from primacy.sharding.query.writes.key_locks import key_locks, lock_keys
 
 LOCKING_READS_MAX = 3
+_UNSORTABLE = (
+    "Only the server can compare the values in its ORDER BY. Sort by numbers or times, or restrict"
+    " the statement to one value of the shard key."
+)
 
 Strategy = Merge | SubqueriesFirst | Gather
 
@@ -109,17 +113,20 @@ class ReadPlan(Plan):
         tree = placement.names.tree
         if _is_concatenation(placement, tree) and not self.writes:
             return Merge(Input(placement, placement.tables, names.text), [])
+        hint = ""
         if isinstance(tree, exp.Select) and names.is_self_contained(tree):
             select = SelectParts(run, placement, tree)
-            with suppress(CannotSplit):
+            try:
                 return RowSplit(select).merge(locks=self.writes)
+            except CannotSplit as error:
+                hint = _UNSORTABLE if isinstance(error, CannotSort) else ""
             if not self.writes and placement.has_partitioned_rows(select.scope):
                 with suppress(CannotSplit):
                     return AggregateSplit(select).merge()
             with suppress(CannotSplit):
                 return SubqueriesFirst(run, placement)
         if self.writes:
-            raise refused(GATHERED_LOCK, placement.key_hint(run.values))
+            raise refused(GATHERED_LOCK, hint or placement.key_hint(run.values))
         return Gather(run, placement)
 
 
