@@ -36,6 +36,9 @@ SHAREABLE = ".shareable"
 BASE_AHEAD_MAX_S = 120.0
 """A base backup can be newer than the end of the log by this much without a wrong clock."""
 
+IDLE_UPLOAD_S = 60.0
+"""How long log without writes may wait for its upload; see `Head.write_within_s`."""
+
 _LOG_NAME = re.compile(LOGS + r"(\d+)_(\d+)-(\d+)_(\d+)-(\d+)_(\d+)")
 _WRITER = re.compile(rf"(?:{LOGS}|{KEYS})(\d{{12}})_")
 _OF_BASE = re.compile(
@@ -77,6 +80,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The server's settings, and then each change; see `primacy.backup.settings`."""
     steps: tuple[ClockStep, ...] = ()
     """The clock's steps forwards; see `primacy.backup.clock_steps`."""
+    write_within_s: float = 0.0
+    """If set, a write is uploaded in this time, and other log only after `IDLE_UPLOAD_S`."""
 
     @property
     def name(self) -> str:
@@ -247,6 +252,8 @@ class Catalog:
     """The ids of all base backups that have parts or a pin, including unfinished ones."""
     lost_parts: frozenset[str] = frozenset()
     """The parts that are known to be missing; see `Archive.with_parts`."""
+    quiet_until_s: float = 0.0
+    """A later time than `end_s`, up to which a write would have been archived by now."""
 
     def has_epoch(self, epoch: int) -> bool:
         return self.head.first_epoch <= epoch < self.before

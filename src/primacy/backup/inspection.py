@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -21,11 +22,12 @@ from primacy.backup.downloading import read_chunks
 from primacy.backup.faults import LookUp, Verdict, judge
 from primacy.backup.parallel import SMALL_REQUESTS, in_order
 from primacy.backup.restoring import Plan, replay
+from primacy.backup.storage import Stored
 from primacy.backup.workspace import scratch_directory
 from primacy.engines.archiving import Fault, LoggedTransaction, LogPoint, Restorer
 from primacy.engines.programs import ProgramFailed
 from primacy.engines.seed import Report
-from primacy.errors import Corrupt, PrimacyError, Unavailable
+from primacy.errors import Corrupt, NotFound, PrimacyError, Unavailable
 
 SPOT_CHECKS = 64
 _VERB_AND_NAME = re.compile(
@@ -115,10 +117,13 @@ def _is_lost_part(archive: Archive, catalog: Catalog, name: str) -> bool:
     return is_part(name) and any(archive.storage.exists(each.name) for each in users)
 
 
-def spot_check(archive: Archive, catalog: Catalog, rng: random.Random) -> bool:
+def spot_check(
+    archive: Archive, catalog: Catalog, rng: random.Random, known: dict[str, Stored] | None = None
+) -> bool:
     """Look for some of the parts, read marked objects again, and return whether a mark changed.
 
     Each backup's first part is among the candidates, since a lifecycle rule deletes it first.
+    `known` remembers the marked objects that have been read, until they are written again.
     """
     bases = catalog.whole_bases
     names = [each.part_name(0) for each in (*bases[:1], *bases[-1:])]
@@ -134,10 +139,20 @@ def spot_check(archive: Archive, catalog: Catalog, rng: random.Random) -> bool:
     lost = [name for name in absent[:PROBLEMS_SHOWN] if _is_lost_part(archive, catalog, name)]
     archive.mark(lost)
     marked = [each for each in catalog.marked if not each.startswith(VERIFIED)]
-    errors = in_order(archive.damage_in, marked)
-    repaired = [DAMAGED + name for name, error in zip(marked, errors, strict=True) if not error]
+    intact = in_order(partial(_is_repaired, archive, {} if known is None else known), marked)
+    repaired = [DAMAGED + name for name, is_intact in zip(marked, intact, strict=True) if is_intact]
     archive.storage.delete_all(repaired)
     return bool(lost or repaired)
+
+
+def _is_repaired(archive: Archive, known: dict[str, Stored], name: str) -> bool:
+    with suppress(NotFound):
+        stored = archive.storage.stat(name)
+        if known.get(name) != stored:
+            if archive.damage_in(name) is None:
+                return True
+            known[name] = stored
+    return False
 
 
 def find(

@@ -111,12 +111,17 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
         raise Corrupt(what, hint=_ranges_hint(catalog))
     reach = catalog.range_from(base)
     is_at_end = target.time_s is not None and not round(reach.last_s - target.time_s, 6)
-    if reach.last.sequence < stop and not is_at_end:
+    is_quiet = reach.last == catalog.end and _is_in_quiet_end(catalog, target)
+    if reach.last.sequence < stop and not is_at_end and not is_quiet:
         if reach.last.sequence < catalog.end.sequence:
             raise Corrupt(catalog.gap_after(reach.last)[0], hint=_ranges_hint(catalog))
         hint = f"{_ranges_hint(catalog)} Leave the target out to restore the latest point."
         raise Rejected("the target is after the end of the archive", hint=hint)
     return Plan(catalog, target, base, catalog.logs_after(base.log_start, max(stop, base.sequence)))
+
+
+def _is_in_quiet_end(catalog: Catalog, target: Target) -> bool:
+    return target.time_s is not None and catalog.end_s < target.time_s <= catalog.quiet_until_s
 
 
 def _by_preference(catalog: Catalog, bases: list[Base]) -> list[Base]:
@@ -249,6 +254,11 @@ def _build(
     end = reached.position.sequence
     if doubt := plan.catalog.doubts.get(plan.base.id):
         warnings.append(f"{doubt}, so check the restored data")
+    if _is_in_quiet_end(plan.catalog, plan.target):
+        warnings.append(
+            f"the archive has no write between {format_time(plan.catalog.end_s)} and the target."
+            " Any that the cluster could not upload before it stopped are missing"
+        )
     warnings += step_warnings(plan.catalog, plan.target, plan.base.sequence, end)
     warnings += _doubtful_settings(archive, plan, engine, end, report)
     keys = msgspec.structs.replace(keys, settings=configured_at(plan.info.settings, end))

@@ -203,17 +203,20 @@ def prune(
     now_s: float,
     report: Report = lambda _: None,
 ) -> dict[str, Stored]:
-    """Delete and return what is unneeded. Before a backup goes, its successor is read in full.
+    """Delete and return what is unneeded. Before a backup goes, its successor is checked.
 
-    If the successor is damaged, everything that does not rely on it is still deleted, and then the
-    damage is raised.
+    An object that all the expiring backups need too is not read: if it is damaged, none of them
+    could take the successor's place. If the successor is damaged, everything that does not rely on
+    it is still deleted, and then the damage is raised.
     """
     found = _unshared(archive, catalog, cutoff_s, now_s)
     oldest = oldest_needed(catalog, cutoff_s)
     superseded = [each for each in catalog.all_manifests if each not in catalog.manifests]
-    if oldest is not None and any(each.name in found for each in (*superseded, *catalog.bases)):
+    expiring = [each for each in (*superseded, *catalog.bases) if each.name in found]
+    if oldest is not None and expiring:
         logs = catalog.logs_after(oldest.log_start, oldest.sequence)
-        names = [*(each.name for each in logs), *oldest.part_names]
+        names = [each.name for each in logs]
+        names += [e for e in oldest.part_names if not all(base.uses(e) for base in expiring)]
         for name, damage in zip(names, in_order(archive.damage_in, names), strict=True):
             report(f"checking base backup {oldest.id}")
             if damage is not None:

@@ -16,6 +16,7 @@ OWNER_KEY = PREFIX + "owner"
 CREATED_KEY = PREFIX + "created"
 """The URL at which this cluster has created its archive."""
 CHANGED_KEY = PREFIX + "changed"
+WANTED_KEY = PREFIX + "wanted"
 PROVING_KEY = PREFIX + "proving"
 """The name of the replica that is proving a backup, under a lease."""
 ACCESS_PREFIX = PREFIX + "access/"
@@ -93,6 +94,11 @@ async def read_proofs(store: Store, url: str) -> Proofs:
     items = (await store.range(PROOF_KEY)).items
     proofs = decoded(Proofs, items[0].value) if items else Proofs()
     return proofs if proofs.url == url else Proofs(url=url)
+
+
+async def request_log(store: Store) -> None:
+    """Make the primary upload its log for the next seconds, even if it has only heartbeats."""
+    await store.txn(Txn(then=(Put(WANTED_KEY, b""),)))
 
 
 async def announce_change(store: Store) -> None:

@@ -3,6 +3,7 @@
 import dataclasses
 import struct
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import IO, Any
 
 from msgspec.structs import astuple, replace
@@ -10,17 +11,19 @@ from msgspec.structs import astuple, replace
 from primacy.backup.archive import Archive, EmptyArchive
 from primacy.backup.catalog import SPARE, ClockStep, Head, log_name, successor
 from primacy.backup.claims import Claims
-from primacy.backup.clock_steps import ClockWatch
+from primacy.backup.clock_steps import DISORDER_MAX_S, ClockWatch
 from primacy.backup.settings import with_settings
 from primacy.backup.storage import spool
 from primacy.backup.streams import pieces_of
-from primacy.engines.archiving import BackupSource, LogPoint
+from primacy.engines.archiving import BackupSource, Chunk, LogPoint, LogPurged
 from primacy.errors import Conflict
 from primacy.model import Position
 
 CHUNK_HEADER = struct.Struct(">5Q")
 """The epoch and sequence before a chunk and at its end, and its length."""
 STEPS_MAX = 1000
+IDLE_CHUNK_BYTES_MAX = 64 << 10
+"""A larger chunk is not searched for writes."""
 
 
 class LogArchiver:
@@ -55,6 +58,10 @@ class LogArchiver:
         self.is_head_lost = False
         self.watch: ClockWatch | None = None
         """Set once the head may record steps of the clock."""
+        self.busy_count = 0
+        """The number of uploads that may have had a write."""
+        self._held = b""
+        self._held_until: LogPoint | None = None
         self._looked_at: int | None = None
         self._saved: Head | None = None
         self.save_both_heads()
@@ -101,17 +108,53 @@ class LogArchiver:
             self.save_both_heads()
         self._looked_at = until.sequence
 
+    def note_idling(self, write_within_s: float) -> None:
+        """Tell readers that `step` may hold log back from now on."""
+        if self.head.write_within_s != write_within_s:
+            self.head = replace(self.head, write_within_s=write_within_s)
+            self.save_head()
+
     def step(self, until: Position) -> bool:
-        """Archive one chunk, and return whether more may be waiting. Raises `LogPurged`."""
-        after = self.head.end
+        """Archive one chunk, and return whether more may be waiting. Raises `LogPurged`.
+
+        After `note_idling`, a chunk of heartbeats waits for the next other chunk or for `flush`.
+        """
+        after = self._read.position
         if after.sequence >= until.sequence:
             return False
         with spool() as file:
-            point = self._source.read_log(after, until, file)
+            try:
+                point = self._source.read_log(after, until, file)
+            except LogPurged:
+                self.flush()
+                raise
             if point.position.sequence == after.sequence:
                 return False
-            self._append(point, chunk_pieces(after, point.position, file))
+            is_idle = self._is_idle(Chunk(after, point.position, file))
+            self._append(point, chunk_pieces(after, point.position, file), is_idle=is_idle)
         return point.position.sequence < until.sequence
+
+    def flush(self) -> None:
+        """Upload the chunks that `step` has held back."""
+        if self.is_holding:
+            self._upload(self._read, ())
+
+    @property
+    def is_holding(self) -> bool:
+        return bool(self._held)
+
+    @property
+    def _read(self) -> LogPoint:
+        """The end of the log that is archived or held back."""
+        return self._held_until or LogPoint(self.head.end, self.head.end_s)
+
+    def _is_idle(self, chunk: Chunk) -> bool:
+        if not self.head.write_within_s or chunk.after.epoch != self._epoch:
+            return False
+        if chunk.data.seek(0, 2) > IDLE_CHUNK_BYTES_MAX:
+            return False
+        chunk.data.seek(0)
+        return self._source.has_only_heartbeats(chunk)
 
     def adopt(self, name: str, point: LogPoint) -> None:
         """Move the next chunk, which a replica has uploaded as `name`, into the log."""
@@ -124,17 +167,32 @@ class LogArchiver:
         self.head = replace(self.head, end=position, restarts=restarts)
         self.save_both_heads()
 
-    def _append(self, point: LogPoint, pieces: Iterable[bytes]) -> None:
-        last = point.position
-        time_s = point.time_s or self.head.end_s
-        if not self.head.contains(last):
+    def _append(self, point: LogPoint, pieces: Iterable[bytes], *, is_idle: bool = False) -> None:
+        previous_s = self._read.time_s or 0.0
+        time_s = point.time_s or previous_s
+        if not self.head.contains(point.position):
             raise Conflict(f"the server has left epoch {self._epoch}", hint="Archiving resumes.")
-        if self.watch and (step_s := self.watch.forward_step_s(self.head.end_s, time_s)):
+        step_s = self.watch.forward_step_s(previous_s, time_s) if self.watch else 0.0
+        if step_s or time_s < previous_s - DISORDER_MAX_S:  # The objects' names must show it.
+            self.flush()
+            is_idle = False
+        if step_s:
             step = ClockStep(self.head.end, time_s - step_s, time_s)
             self.head = replace(self.head, steps=(*self.head.steps, step)[-STEPS_MAX:])
             self.save_both_heads()
-        self._archive.write(name := log_name(self._epoch, self.head.end, last, time_s), pieces)
+        if is_idle:
+            self._held += b"".join(pieces)
+            self._held_until = LogPoint(point.position, time_s)
+        else:
+            self._upload(LogPoint(point.position, time_s), pieces)
+            self.busy_count += 1
+
+    def _upload(self, point: LogPoint, pieces: Iterable[bytes]) -> None:
+        last, time_s = point.position, point.time_s or 0.0
+        name = log_name(self._epoch, self.head.end, last, time_s)
+        self._archive.write(name, chain([self._held], pieces))
         self.head, self.newest_log = replace(self.head, end=last, end_s=time_s), name
+        self._held, self._held_until = b"", None
 
     def save_both_heads(self) -> None:
         self._saved = None

@@ -4,14 +4,14 @@ import math
 import os
 import signal
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import Catalog
+from primacy.backup.catalog import IDLE_UPLOAD_S, Catalog
 from primacy.backup.faults import LookUp
 from primacy.backup.location import parse_location
 from primacy.cli.options import loaded, run_to_end
@@ -25,6 +25,7 @@ from primacy.engines.archiving import Restorer
 from primacy.errors import Rejected
 
 CATCH_UP_S = 4.0
+POLL_S = 0.1
 
 UrlArgument = Annotated[
     str | None,
@@ -109,11 +110,33 @@ def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
     clock = SystemClock()
     wanted_s = min(time_s or math.inf, clock.wall_s())
 
+    catalog = archive.catalog()
+    if within_s := catalog.head.write_within_s:
+        return _after_last_write(archive, catalog, wanted_s, within_s if time_s else 0.0)
+
     def is_behind(found: Catalog) -> bool:
         return found.end_s < wanted_s and clock.wall_s() < found.end_s + CATCH_UP_S
 
-    if not is_behind(catalog := archive.catalog()):
+    if not is_behind(catalog):
         return catalog
     while is_behind(archive.tail()):
-        run_to_end(clock.sleep(0.1))
+        run_to_end(clock.sleep(POLL_S))
     return archive.catalog()
+
+
+def _after_last_write(
+    archive: Archive, catalog: Catalog, wanted_s: float, within_s: float
+) -> Catalog:
+    """An idle cluster uploads rarely, so wait only for as long as a write would take to appear."""
+    clock = SystemClock()
+    silence_max_s = IDLE_UPLOAD_S + 2 * catalog.head.write_within_s + CATCH_UP_S
+    due_s = wanted_s + within_s + CATCH_UP_S
+
+    def is_behind(found: Catalog) -> bool:
+        return found.end_s < wanted_s and clock.wall_s() < min(due_s, found.end_s + silence_max_s)
+
+    if is_behind(catalog):
+        while is_behind(archive.tail()):
+            run_to_end(clock.sleep(5 * POLL_S))
+        catalog = archive.catalog()
+    return replace(catalog, quiet_until_s=min(wanted_s, catalog.end_s + silence_max_s))

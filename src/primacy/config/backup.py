@@ -27,7 +27,8 @@ class Backup(Section):
     If it is less than the retention period, one damaged object cannot ruin all backups.
     `primacy up` and `primacy init` set it to six days."""
     log_every_s: Annotated[float, Field(ge=0.1, le=60)] = 1.0
-    """Seconds between uploads of the log. Losing every node loses about this much."""
+    """Seconds between uploads of the log. Losing every node loses about this much.
+    While nothing is written, a bucket gets one upload a minute."""
     retention_days: Annotated[float, Field(ge=0, le=36_600)] = 7.0
     """Every point in this many days stays recoverable. The newest base backup is always kept."""
     prove_every_s: Annotated[float, Field(ge=0, le=366 * 86_400)] = 0.0

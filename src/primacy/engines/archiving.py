@@ -229,6 +229,10 @@ class BackupSource(Protocol):
         """
         ...
 
+    def has_only_heartbeats(self, chunk: Chunk) -> bool:
+        """Whether a small chunk from `read_log` certainly has no write of an application."""
+        ...
+
     def hold_log(self, after: Position | None) -> None:
         """Retain the log that follows `after`, across restarts; None releases the hold.
 

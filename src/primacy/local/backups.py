@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 
-from primacy.backup.state import read_state
+from primacy.backup.state import read_state, request_log
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.daemon.store.access import store_of
@@ -21,6 +21,7 @@ async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -
     clock = SystemClock()
     reason = "the archive has not caught up"
     began_s = healthy_s = clock.wall_s()
+    seen_s = None
     with suppress(TimeoutError):
         async with store_of(config) as store, asyncio.timeout(timeout_s):
             while clock.wall_s() - healthy_s < ERROR_TIMEOUT_S:
@@ -30,6 +31,10 @@ async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -
                 reached_s = min(state.current_at_s, state.recoverable_to_s or 0) if state else 0
                 if reached_s >= began_s:
                     return ""
+                if state and state.current_at_s != seen_s:
+                    seen_s = state.current_at_s
+                    with suppress(PrimacyError):
+                        await request_log(store)
                 if state and state.error:
                     reason = state.error
                 else:

@@ -227,6 +227,43 @@ def test_pruning_harms_no_backup_and_leaves_no_garbage(seeds):
         model.finish()
 
 
+def is_intact(model, base):
+    with suppress(LostPart):
+        return contents(Archive(model.storage()), base) == model.taken[base.id][1]
+    return False
+
+
+def prune_damaged_backups(seed):
+    """Damage that nobody has noticed yet must not cost the last intact backup."""
+    model = Model(seed)
+    for _ in range(3):
+        for _ in range(model.rng.randint(1, 4)):
+            model.primary.write(1)
+            model.back_up(model.archive)
+        name = model.rng.choice(sorted(e for e in model.objects if e.startswith(BLOCKS)))
+        model.objects[name] = model.objects[name][:-1]
+        objects = dict(model.objects)
+        intact = {base.id for base, _, _ in model.counted() if is_intact(model, base)}
+        model.objects.clear()
+        model.objects.update(objects)  # Reading has marked the damage.
+        model.prune(model.archive)
+        if intact and not intact & {base.id for base, _, _ in model.counted()}:
+            raise Harmed(f"the intact backups {sorted(intact)} were deleted")
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(30), pytest.param(range(30, 1000), marks=pytest.mark.soak)], ids=str
+)
+def test_pruning_keeps_an_intact_backup(seeds):
+    deque(map(prune_damaged_backups, seeds), maxlen=0)
+
+
+def test_the_model_finds_a_check_that_skips_what_any_expiring_backup_shares(monkeypatch):
+    monkeypatch.setattr(retention, "all", any, raising=False)
+    with pytest.raises(Harmed):
+        deque(map(prune_damaged_backups, range(400)), maxlen=0)
+
+
 def parent_unchecked(monkeypatch):
     """Reading the time of the parent's manifest checks again that it exists, so both are undone."""
     take, stat = pins.Pin.take, Storage.stat

@@ -24,6 +24,7 @@ from primacy.coordination.pagination import read_snapshot
 from primacy.coordination.records import read
 from primacy.daemon.backup.access import in_thread, own_archive
 from primacy.daemon.backup.engines import backup_adapter
+from primacy.daemon.backup.idling import Idling
 from primacy.daemon.backup.missing_log import fetch_chunk
 from primacy.daemon.backup.publisher import Publisher
 from primacy.daemon.backup.upkeep import Upkeep
@@ -47,6 +48,7 @@ STALLED_S = 5.0
 """A request that is being retried is reported once the log has been waiting for this long."""
 HEAD_EVERY_S = 60.0
 """Stores limit how often one object is rewritten, and may keep every version of it."""
+IDLE_HEAD_EVERY_S = 600.0
 LAST_HEAD_WITHIN_S = 1.0
 KEYS_EVERY_MAX_S = 3600.0
 KEYS_BYTES_PER_S = 10_000
@@ -69,6 +71,8 @@ class Archiver:
         self._publisher = Publisher(parts, store, election)
         self._loop = asyncio.get_running_loop()
         self._progress_s = self._head_saved_s = self._clock.now_s()
+        self._busy_count = 0
+        """That of the log when its head was last saved."""
 
     async def run(self) -> None:
         await self._publisher.load()
@@ -108,6 +112,7 @@ class Archiver:
             first_epoch = await read_first_epoch(self._store)
             log = await in_thread(LogArchiver, archive, source, end, claims, first_epoch)
             self._head_saved_s = self._clock.now_s()
+            self._busy_count = 0
             self._publisher.update(archived=log.head.end, newest_log="")
             await self._run_duties(archive, source, log)
         finally:
@@ -119,7 +124,7 @@ class Archiver:
         copy_keys = partial(self._copy_keys, archive, log, has_keys)
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._archive_log(log, source, upkeep))
+                tasks.create_task(self._archive_log(archive, log, source, upkeep))
                 tasks.create_task(self._retrying("keys", copy_keys))
                 await in_thread(archive.save_label, LABEL + SPARE)
                 await has_keys.wait()
@@ -161,8 +166,11 @@ class Archiver:
             with suppress(Conflict):
                 await amend(self._store, upgrade.id, without_awaiting(ARCHIVE))
 
-    async def _archive_log(self, log: LogArchiver, source: BackupSource, upkeep: Upkeep) -> None:
+    async def _archive_log(
+        self, archive: Archive, log: LogArchiver, source: BackupSource, upkeep: Upkeep
+    ) -> None:
         publisher = self._publisher
+        idling = Idling(self._store, self._clock)
         while True:
             began_s = self._clock.now_s()
             wall_s = self._clock.wall_s()
@@ -170,8 +178,12 @@ class Archiver:
             if self._gate.allows(Level.V5):
                 log.watch = self._watch
                 await self._note_settings(log, until)
+            if self._gate.allows(Level.V6) and not archive.storage.is_directory:
+                await in_thread(log.note_idling, self._settings.log_every_s)
             while await self._archive_chunk(log, until, upkeep):
                 await self._note_progress(log)
+            if log.is_holding and not await idling.may_hold(log.head.end):
+                await in_thread(log.flush)
             await self._note_progress(log)
             if upkeep.is_range_open:
                 to_s = publisher.state.recoverable_to_s or 0
@@ -204,7 +216,9 @@ class Archiver:
     async def _note_progress(self, log: LogArchiver) -> None:
         head = log.head
         self._progress_s = self._clock.now_s()
-        if log.is_head_lost or self._progress_s - self._head_saved_s >= HEAD_EVERY_S:
+        every_s = IDLE_HEAD_EVERY_S if log.busy_count == self._busy_count else HEAD_EVERY_S
+        if log.is_head_lost or self._progress_s - self._head_saved_s >= every_s:
+            self._busy_count = log.busy_count
             await in_thread(log.save_both_heads if log.is_head_lost else log.save_head)
             self._head_saved_s = self._clock.now_s()
         self._publisher.update(archived=head.end, archived_s=head.end_s, newest_log=log.newest_log)

@@ -4,8 +4,10 @@ import asyncio
 import io
 import math
 import secrets
+from contextlib import suppress
 
 from primacy.backup.archive import LABEL, Archive, check_owner, read_label
+from primacy.backup.location import parse_location
 from primacy.backup.state import ACCESS_PREFIX, OWNER_KEY, BackupState, NodeAccess, read_state
 from primacy.backup.storage import STAGING
 from primacy.coordination.api import Put, Store, Txn
@@ -15,6 +17,8 @@ from primacy.errors import NotFound, PrimacyError, Unavailable
 from primacy.replication.records import encoded
 
 EVERY_S = 20.0
+BUCKET_EVERY_S = 1800.0
+"""Requests to a bucket cost money, and it has no mount that could fail on one host."""
 WRITE_EVERY_S = 600.0
 RETRY_FOR_S = 5.0
 ANSWER_WITHIN_S = 60.0
@@ -30,12 +34,17 @@ class AccessProof:
         self._published: NodeAccess | None = None
         self._has_failed = False
         self._checked_s = self._written_s = -math.inf
+        self._checked_files: list[tuple[int, int]] = []
         self._check: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
         url = self._parts.config.backup.url
         now_s = self._parts.clock.now_s()
         if not self._has_failed and now_s - self._checked_s < EVERY_S:
+            return
+        files = self._files()
+        is_recent = bool(parse_location(url).bucket) and now_s - self._checked_s < BUCKET_EVERY_S
+        if not self._has_failed and is_recent and files == self._checked_files:
             return
         state = await read_state(self._store)
         if state is None or state.url != url or state.archived is None:
@@ -44,11 +53,20 @@ class AccessProof:
         error = await self._error(state, owner.decode())
         is_first_failure = bool(error) and not self._has_failed
         self._has_failed = bool(error)
-        self._checked_s = now_s
+        self._checked_s, self._checked_files = now_s, files
         access = NodeAccess(node=self._parts.node, url=url, error=error)
         if access != self._published and not is_first_failure:
             await self._store.txn(Txn(then=(Put(ACCESS_PREFIX + access.node, encoded(access)),)))
             self._published = access
+
+    def _files(self) -> list[tuple[int, int]]:
+        """Changes whenever the key or the credentials do."""
+        config, versions = self._parts.config, []
+        for name in filter(None, (config.backup.key_file, config.backup.credentials_file)):
+            with suppress(OSError):
+                status = (config.directory / name).stat()
+                versions.append((status.st_ino, status.st_ctime_ns))
+        return versions
 
     async def _error(self, state: BackupState, owner: str) -> str:
         if self._check is None:

@@ -6,9 +6,10 @@ from itertools import takewhile
 
 from primacy.backup import faults, inspection, retention
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import DONOR, VERIFIED, Catalog
+from primacy.backup.catalog import BASES, DAMAGED, DONOR, VERIFIED, Catalog
 from primacy.backup.listing import LISTED_MAX, LISTING_KEY, ListedBackup, Listing
 from primacy.backup.state import CHANGED_KEY, announce_change, read_proofs
+from primacy.backup.storage import Stored
 from primacy.backup.uploading import remove_unfinished
 from primacy.backup.writing import LogArchiver
 from primacy.cluster.features import cluster_level
@@ -27,6 +28,9 @@ from primacy.runtime.features import Level
 
 POLL_S = 1.0
 EVERY_S = 300.0
+IDLE_EVERY_S = 1800.0
+IDLE_SPOT_CHECK_EVERY_S = 6 * 3600.0
+"""While nothing is written, a bucket is looked at less often, since each request costs money."""
 RETRY_S = 30.0
 
 
@@ -54,17 +58,24 @@ class Upkeep:
         self._catalog: Catalog | None = None
         self._doubted: tuple[str, ...] = ()
         """If the newest base backup does not count, the nodes that may be to blame for that."""
+        self._spot_check_at_s = 0.0
+        self._still_damaged: dict[str, Stored] = {}
         self.is_range_open = False
         """Whether newly archived log extends the newest recoverable range."""
 
     async def schedule(self) -> None:
-        seen = None
+        seen, listed_s, busy_count = None, 0.0, 0
         while True:
             # Read the job first, because it announces its backup before it ends.
             job = await base_job.active_job(self._jobs)
             changes = (await self._store.range(CHANGED_KEY)).items
-            version = (changes, self._log.head.restarts, self._clock.now_s() // EVERY_S)
-            if version != seen:
+            version = (changes, self._log.head.restarts)
+            is_idle = self._log.head.write_within_s and self._log.busy_count == busy_count
+            every_s = IDLE_EVERY_S if is_idle else EVERY_S
+            if version != seen or self._clock.now_s() - listed_s >= every_s:
+                if version != seen or not is_idle:
+                    self._spot_check_at_s = 0.0
+                listed_s, busy_count = self._clock.now_s(), self._log.busy_count
                 catalog = await in_thread(self._archive.catalog)
                 url = self._publisher.state.url
                 self._publisher.update(proofs=await read_proofs(self._store, url))
@@ -185,7 +196,11 @@ class Upkeep:
         return False
 
     async def _spot_check(self, catalog: Catalog) -> bool:
-        return await in_thread(inspection.spot_check, self._archive, catalog, rng())
+        if self._clock.now_s() < self._spot_check_at_s:
+            return False
+        self._spot_check_at_s = self._clock.now_s() + IDLE_SPOT_CHECK_EVERY_S
+        known = self._still_damaged
+        return await in_thread(inspection.spot_check, self._archive, catalog, rng(), known)
 
     async def _merge(self, catalog: Catalog) -> bool:
         await in_thread(retention.merge_logs, self._archive, catalog, self._clock.wall_s())
@@ -194,4 +209,5 @@ class Upkeep:
     async def _prune(self, catalog: Catalog) -> bool:
         days = self._settings.retention_days
         cutoff_s, now_s = await in_thread(retention.period, catalog, days, self._clock.wall_s())
-        return bool(await in_thread(retention.prune, self._archive, catalog, cutoff_s, now_s))
+        deleted = await in_thread(retention.prune, self._archive, catalog, cutoff_s, now_s)
+        return any(name.startswith((BASES, DAMAGED)) for name in deleted)

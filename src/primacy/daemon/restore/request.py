@@ -6,7 +6,7 @@ from collections.abc import Callable
 import msgspec
 
 from primacy.backup.histories import Goal
-from primacy.backup.state import read_state
+from primacy.backup.state import read_state, request_log
 from primacy.cluster.features import require_level
 from primacy.cluster.restore import read_view
 from primacy.cluster.view import StoreView
@@ -114,6 +114,7 @@ async def _origins(jobs: Jobs, view: StoreView) -> dict[int, Position]:
 
 async def _let_archive_catch_up(jobs: Jobs) -> None:
     """Wait briefly for a round of archiving that begins after this call."""
+    await request_log(jobs.store)
     rounds: set[float] = set()
     deadline_s = jobs.clock.now_s() + CATCH_UP_S
     while (state := await read_state(jobs.store)) and jobs.clock.now_s() < deadline_s:

@@ -11,6 +11,7 @@ from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import begin_own_writes, write_numbered
 from primacy.engines.mariadb.table_repair import Damage, describe, find_damage, restore_tables
+from primacy.engines.mariadb.tables import BEAT
 from primacy.errors import Conflict
 
 RESTORED_AFTER_S = 2.0
@@ -22,7 +23,6 @@ INSPECTED_EVERY = 5
 _LEAVE_ALONE = (
     "Nothing is lost. To avoid this, leave the database primacy out of scripts and dumps."
 )
-_BEAT = "UPDATE primacy.heartbeat SET n = n + 1 WHERE id = 1"
 
 
 class Heartbeat:
@@ -75,8 +75,8 @@ class Heartbeat:
         if history and read_epochs(connection) != history:
             return False
         if is_site:
-            write_numbered(connection, _BEAT)
-        elif not changed_count(connection, _BEAT):
+            write_numbered(connection, BEAT)
+        elif not changed_count(connection, BEAT):
             return False
         # A record that has just vanished is probably being loaded from a dump.
         self._has_event_record = record_events(connection, may_create=not self._has_event_record)

@@ -19,6 +19,7 @@ _COUNTERS = {
     "health": "is this server able to write: local, never replicated",
 }
 
+BEAT = "UPDATE primacy.heartbeat SET n = n + 1 WHERE id = 1"
 CREATE_DATABASE = "CREATE DATABASE IF NOT EXISTS primacy"
 TABLES = {
     "epochs": """CREATE TABLE IF NOT EXISTS primacy.epochs (

@@ -12,6 +12,7 @@ import pymysql
 from primacy.engines.archiving import (
     CHUNK_BYTES,
     BaseInfo,
+    Chunk,
     Fault,
     LogPoint,
     LogPurged,
@@ -20,7 +21,7 @@ from primacy.engines.archiving import (
 )
 from primacy.engines.lending import lent
 from primacy.engines.mariadb.accounts import MAINTENANCE, Login, client_file, login
-from primacy.engines.mariadb.backup import checks
+from primacy.engines.mariadb.backup import checks, summary
 from primacy.engines.mariadb.backup.log_reader import LogReader
 from primacy.engines.mariadb.backup.recording import read_settings
 from primacy.engines.mariadb.binlog.files import binary_logs
@@ -143,6 +144,9 @@ class MariaDbBackupSource:
         is_own = not status.is_read_only and limit > max(epoch_ends, default=0)
         last, time_s = self._reader.copy(after.sequence, limit, out, CHUNK_BYTES, is_own=is_own)
         return LogPoint(status.position_of(last), time_s)
+
+    def has_only_heartbeats(self, chunk: Chunk) -> bool:
+        return summary.has_only_heartbeats(chunk)
 
     def hold_log(self, after: Position | None) -> None:
         """Turn the server's expiry off, and purge the files that are both expired and archived."""

@@ -4,6 +4,7 @@ import re
 import zlib
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import starmap
 from types import SimpleNamespace
 from typing import IO, cast
 
@@ -12,6 +13,7 @@ import zstandard
 from primacy.engines.archiving import Chunk, LoggedTransaction
 from primacy.engines.mariadb.backup.frames import Frame, read_frames
 from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.tables import BEAT
 from primacy.model import Position
 
 STATEMENTS_MAX = 1000
@@ -22,6 +24,10 @@ _VERBS = {
     **dict.fromkeys((25, 32, 168, 171), "DELETE FROM"),
 }
 """The types of row events, in their plain, partial and compressed forms."""
+_WITHOUT_CHANGES = (
+    *(events.MARIADB_GTID, events.MYSQL_GTID, events.XID),
+    *(events.MARIADB_ROWS_QUERY, events.MYSQL_ROWS_QUERY),
+)
 _OMITTED = re.compile(
     r"(BEGIN|COMMIT)$|XA (START|END)|(UPDATE|(INSERT|REPLACE) INTO|DELETE FROM) primacy\."
 )
@@ -44,6 +50,24 @@ def transactions(chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
                     found[text] = None
             if found:
                 yield LoggedTransaction(before, frame.time_s, tuple(found))
+
+
+def has_only_heartbeats(chunk: Chunk) -> bool:
+    checksum_bytes = 0
+    for frame in read_frames(chunk.data, chunk.last.sequence):
+        if not frame.sequence:
+            checksum_bytes = events.checksum_bytes(frame.read(frame.remaining))
+        elif not all(starmap(_is_of_heartbeat, _events(frame, checksum_bytes))):
+            return False
+    return True
+
+
+def _is_of_heartbeat(kind: int, body: bytes) -> bool:
+    if kind == events.QUERY:
+        return events.query_text(body) in (b"BEGIN", b"COMMIT", BEAT.encode())
+    if kind == events.TABLE_MAP:
+        return body[8:].startswith(b"\7primacy\0\11heartbeat\0")  # Each name follows its length.
+    return kind in _VERBS or kind in _WITHOUT_CHANGES
 
 
 def _statements(frame: Frame, checksum_bytes: int) -> Iterator[str]:

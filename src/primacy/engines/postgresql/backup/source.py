@@ -14,6 +14,7 @@ import psycopg
 from primacy.engines.archiving import (
     CHUNK_BYTES,
     BaseInfo,
+    Chunk,
     Fault,
     LogPoint,
     LogPurged,
@@ -26,7 +27,7 @@ from primacy.engines.postgresql.backup import parameters as replayed
 from primacy.engines.postgresql.backup.base_stream import BaseStream
 from primacy.engines.postgresql.backup.chunks import Header, WalChunk
 from primacy.engines.postgresql.backup.names import CATALOG_QUERY
-from primacy.engines.postgresql.backup.records import PAGE_BYTES, WalRange
+from primacy.engines.postgresql.backup.records import HEAP, PAGE_BYTES, TRANSACTION, WalRange
 from primacy.engines.postgresql.config_file import Role, conninfo
 from primacy.engines.postgresql.connection import SESSION, socket_login
 from primacy.engines.postgresql.programs import Programs, data_version
@@ -49,6 +50,10 @@ SELECT current_setting('primacy.role'), pg_current_wal_flush_lsn() - '0/0', ARRA
   SELECT max(flush_lsn) - '0/0' FROM pg_stat_replication
   WHERE sync_priority > 0 AND flush_lsn IS NOT NULL GROUP BY application_name ORDER BY 1 DESC)
 """
+_HEARTBEAT_FILE = (
+    "SELECT oid::int8, pg_relation_filenode(to_regclass('primacy.heartbeat'))::int8"
+    " FROM pg_database WHERE datname = current_database()"
+)
 _DROP_SLOT = (
     "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
     f" WHERE slot_name = '{SLOT}' AND (wal_status = 'lost' OR %s)"
@@ -77,6 +82,7 @@ class PostgresBackupSource:
         self._settings = settings
         self._programs = Programs(settings)
         self._wal = Wal(settings, self._programs)
+        self._heartbeat_file: tuple[int, int] | None = None
 
     def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
         """Without `archived`, the server must retain all WAL until the end, and then sends it."""
@@ -180,6 +186,23 @@ class PostgresBackupSource:
                 commit = chunk.header.last_commit
                 return LogPoint(history.position(chunk.wal.end), commit[1] if commit else None)
         return LogPoint(after)
+
+    def has_only_heartbeats(self, chunk: Chunk) -> bool:
+        """Records outside transactions, such as checkpoints, change nothing that clients see."""
+        records = [e for e in WalChunk.read(chunk).records() if e.xid or e.manager == TRANSACTION]
+        changes = {
+            (each.xid, (block.database, block.file))
+            for each in records
+            if each.manager == HEAP
+            for block in each.decode()[0]
+        }
+        files = {file for _, file in changes}
+        if len(files) > 1 or {each.xid for each in records} != {xid for xid, _ in changes}:
+            return False
+        if files - {self._heartbeat_file}:
+            with self._connect() as sql:
+                self._heartbeat_file = sql.execute(_HEARTBEAT_FILE).fetchone()
+        return files <= {self._heartbeat_file}
 
     def hold_log(self, after: Position | None) -> None:
         with self._connect() as sql:

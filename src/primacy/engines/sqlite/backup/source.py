@@ -15,6 +15,7 @@ import apsw
 
 from primacy.engines.archiving import (
     BaseInfo,
+    Chunk,
     Fault,
     LogPoint,
     LogPurged,
@@ -39,7 +40,7 @@ from primacy.replication.gtid import GtidSet
 from primacy.replication.log.copying import LogCopier
 from primacy.replication.log.holds import hold_for_archive
 from primacy.replication.log.reader import Purged
-from primacy.replication.log.record import Point
+from primacy.replication.log.record import Kind, Point, decode
 from primacy.replication.log.spans import Span, gtids_of, spans_of
 from primacy.runtime.files import DiskFull, free_bytes
 
@@ -135,6 +136,9 @@ class SqliteSource:
         except Purged as error:
             raise LogPurged(error.what, hint="A new base backup is needed.") from error
         return LogPoint(last.point.position, last.commit_time_us / 1e6)
+
+    def has_only_heartbeats(self, chunk: Chunk) -> bool:
+        return all(header.kind is Kind.HEARTBEAT for header, _ in decode(chunk.data.read()))
 
     def hold_log(self, after: Position | None) -> None:
         hold_for_archive(self._log, None if after is None else after.sequence)
