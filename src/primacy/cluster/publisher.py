@@ -196,6 +196,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         is_applying=engine.replication.is_applying,
         acknowledges=engine.replication.acknowledges,
         lag_bytes=engine.replication.lag_bytes,
+        delay_s=engine.replication.delay_s,
         durability_revision=activity.durability,
         policy_revision=activity.policy,
         donor=activity.donor,

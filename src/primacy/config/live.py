@@ -1,4 +1,4 @@
-"""The part of a configuration that changes while a process runs: its nodes, backups and clients.
+"""The part of a configuration that changes while a process runs: nodes, delays, backups, clients.
 
 When nodes are added, removed or moved, agents and routers call `adopt_nodes` on the `Config` that
 they started with. Long-lived code must therefore not copy the node list. It reads `config.nodes`
@@ -55,14 +55,34 @@ def adopt_sites(config: Config, newer: Config) -> None:
 
 
 def adopt_live_settings(config: Config, newer: Config) -> bool:
-    """Take the settings of `newer` and return True, unless one of them needs a restart."""
-    if is_live := needs_no_restart(changes(config, newer)):
+    """Take the settings of `newer` and return True, unless one of them needs a restart.
+
+    A new delay is taken in any case, since a mistake may be waiting to be applied.
+    """
+    is_live = needs_no_restart(changes(config, newer))
+    if delays := changed_delays(config, newer):
+        nodes = {n: config.nodes[n].model_copy(update={"delay_s": s}) for n, s in delays.items()}
+        vars(config)["nodes"] = {**config.nodes, **nodes}
+    if is_live:
         vars(config).update(backup=newer.backup, notify=newer.notify, router=newer.router)
     return is_live
 
 
 def needs_no_restart(changed: Sequence[Changed]) -> bool:
-    keys = [each.key for each in changed]
-    return bool(keys) and all(
-        key.startswith(("backup.", "notify.")) or key == "router.allow" for key in keys
-    )
+    return bool(changed) and all(map(_is_live, changed))
+
+
+def _is_live(change: Changed) -> bool:
+    if change.key.endswith(".delay_s"):
+        return all(each.isdigit() and int(each) for each in (change.before, change.after))
+    return change.key.startswith(("backup.", "notify.")) or change.key == "router.allow"
+
+
+def changed_delays(before: Config, after: Config) -> dict[NodeId, int]:
+    """The new delays of the replicas that are delayed in both configurations."""
+    old = before.delays_s
+    return {
+        node: delay_s
+        for node, delay_s in after.delays_s.items()
+        if old.get(node, delay_s) != delay_s
+    }

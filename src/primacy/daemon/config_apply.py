@@ -8,6 +8,7 @@ one at a time, and the first failure stops the procedure.
 
 import asyncio
 from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,7 +28,7 @@ from primacy.config.changes import (
     needs_server_restart,
     refusals,
 )
-from primacy.config.live import needs_no_restart
+from primacy.config.live import changed_delays, needs_no_restart
 from primacy.config.loader import read_config_text
 from primacy.config.sections import PROFILES
 from primacy.coordination.api import Put, Store, Txn, unchanged
@@ -43,10 +44,12 @@ from primacy.model import NodeId, Revision
 from primacy.replication.records import (
     CONFIG_KEY,
     CONFIG_SEEN_PREFIX,
+    NODES_PREFIX,
     POLICY_KEY,
     ConfigRecord,
     ConfigSeen,
     DurabilityPolicy,
+    NodeStatus,
     encoded,
 )
 from primacy.runtime.features import Level
@@ -54,6 +57,8 @@ from primacy.security.redaction import secret_lines
 
 TEXT_BYTES_MAX = 1 << 18
 WRITTEN_WITHIN_S = 30.0
+DELAYED_WITHIN_S = 20.0
+POLL_S = 0.1
 
 Parts = tuple[tasks.Kind, ...]
 """The processes to restart on each node."""
@@ -138,13 +143,32 @@ async def apply_plan(
     warnings = [
         f"{node} cannot be reached; it checks and takes the file when it returns" for node in absent
     ]
+    is_restarting = bool(parts) and may_restart and not absent
+    late = [] if is_restarting else await _nodes_with_old_delay(plan, absent)
+    warnings += [
+        f"the new delay of {node} is not in force yet; see `primacy status`" for node in late
+    ]
     if parts and may_restart and absent:
         warnings.append("nothing was restarted; run this command again when all nodes are back")
-    if parts and (absent or not may_restart):
+    if late or (parts and not is_restarting):
         return Outcome("written", warnings)
     if parts:
         await _restart(plan, parts, progress, timeout_s, report)
     return Outcome("in force" if parts or plan.differences else "nothing is different", warnings)
+
+
+async def _nodes_with_old_delay(plan: Plan, absent: Sequence[NodeId]) -> list[NodeId]:
+    """Wait until the replicas whose delay has changed report the new one."""
+    if not (late := changed_delays(plan.before, plan.after)):
+        return []
+    with suppress(TimeoutError, Unavailable):
+        async with store_of(plan.before) as store, asyncio.timeout(DELAYED_WITHIN_S):
+            while late.keys() - set(absent):
+                await SystemClock().sleep(POLL_S)
+                statuses = (await read_prefix(store, NODES_PREFIX, NodeStatus)).values()
+                in_force = {each.node: each.delay_s for each in statuses}
+                late = {node: it for node, it in late.items() if in_force.get(node) != it}
+    return list(late)
 
 
 # ---- Distribution

@@ -69,6 +69,8 @@ class Replication:
     that is the same on every node. Either this node or the record's author may be wrong."""
     is_purged: bool = False
     """Whether the upstream has purged log that this node needs. Another node may still have it."""
+    delay_s: int = 0
+    """The delay with which the server applies the log, as it reports that itself."""
     path: tuple[Hop, ...] = ()
     """The cascade from the primary to this node, with each hop's lag behind the previous one."""
 

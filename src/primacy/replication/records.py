@@ -202,6 +202,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     lag_s: float | None = None
     """The age of the oldest position of the primary that this node has not applied."""
     is_lag_growing: bool = False
+    delay_s: int = 0
+    """The delay that is in force on a delayed replica, or 0 if that is not known."""
     durability_revision: int = 0
     """The revision of the durability record on which this node last acted.
 

@@ -547,5 +547,6 @@ def _of_objectives(
         ("check", "status"),
         [((each.name, each.status), 1) for each in facts.findings if facts.is_primary],
     )
-    delay_s = facts.placement.delay_s or None
-    yield make.gauge("replica_delay_seconds", "The configured delay of a delayed replica.", delay_s)
+    configured_s = facts.placement.delay_s
+    delay_s = (view.engine.replication.delay_s or configured_s) if configured_s else None
+    yield make.gauge("replica_delay_seconds", "The delay in force on a delayed replica.", delay_s)

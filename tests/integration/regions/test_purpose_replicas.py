@@ -1,13 +1,24 @@
 """Delayed and analytics replicas, and a drill, on real servers."""
 
+import asyncio
+import os
+import re
+import subprocess
+import sys
 import time
 from contextlib import suppress
+from pathlib import Path
 from urllib.error import HTTPError
+from urllib.parse import unquote, urlsplit
 from urllib.request import urlopen
 
 import pytest
+from tests import servers
 from tests.integration.regions.support import as_json, command, query, start
 from tests.polling import until
+
+from primacy.daemon.store_access import store_of
+from primacy.daemon.verify.roster import read_statuses
 
 pytestmark = pytest.mark.integration
 
@@ -16,6 +27,7 @@ SERVERS = [
     for engine in ("postgresql", "mariadb", "mysql")
 ]
 ROWS = "SELECT id FROM t"
+GUIDE = Path(__file__).parents[3] / "docs/guides/purpose-replicas.md"
 
 
 def rows_if_any(url):
@@ -89,3 +101,67 @@ def test_the_delay_survives_a_restart_and_a_failover(engine):
         assert time.monotonic() - mistake_s >= delay_s - 1  # Binary logs have whole seconds.
         until(lambda: query(delayed, ROWS) == [2, 3])
         assert as_json(cluster, "status")["nodes"][3]["health"] == "ok"
+
+
+def set_delay(cluster, delay_s):
+    text = re.sub(r"(?m)^delay_s = .*", f"delay_s = {delay_s}", cluster.config_path.read_text())
+    (new := cluster.config_path.with_name("new.toml")).write_text(text)
+    applied = command(cluster, "config", "apply", new)
+    assert (applied.returncode, "warning" in applied.stderr) == (0, False), applied.stderr
+    assert as_json(cluster, "status")["nodes"][-1]["delay_s"] == delay_s
+
+
+def starts(cluster):
+    async def read():
+        async with store_of(cluster.config) as store:
+            return await read_statuses(store)
+
+    return {node: (each.agent, each.server_start) for node, each in asyncio.run(read()).items()}
+
+
+def follow_recipe(cluster, engine):
+    def login(url):
+        parts = urlsplit(url)
+        options = f"--host {parts.hostname} --port {parts.port} --user {parts.username}"
+        password = unquote(parts.password or "")
+        return url if engine == "postgresql" else f"{options} --password={password}"
+
+    recipes = re.findall(r"(?s)```sh\n(.*?)```", GUIDE.read_text().partition("### Copying")[2])
+    recipe = recipes[["sqlite", "postgresql", "mariadb", "mysql"].index(engine)]
+    folders = [Path(sys.executable).parent]
+    folders += [servers.directory(each) / "bin" for each in ("mysql",) * (engine == "mysql")]
+    environment = {
+        "PATH": os.pathsep.join([*map(str, folders), os.environ["PATH"]]),
+        "PRIMACY_CONFIG": str(cluster.config_path),
+        "DELAYED": login(cluster.tag_urls["delayed"]),
+        "CLUSTER": login(cluster.url),
+    }
+    subprocess.run(
+        ["bash", "-o", "pipefail", "-c", recipe], env=os.environ | environment, check=True
+    )
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ["sqlite", *SERVERS])
+def test_the_delay_changes_without_a_restart_and_the_table_is_copied_back(engine):
+    settings = {"nodes": {"b": {"delay_s": 1}}, "durability": {"acks": 0}}
+    orders, short_s = "SELECT id FROM orders", 20
+    with start(engine, nodes=2, settings=settings) as cluster:
+        delayed = cluster.tag_urls["delayed"]
+        before = starts(cluster)
+        query(cluster.url, "CREATE TABLE orders (id INTEGER PRIMARY KEY)")
+        query(cluster.url, "INSERT INTO orders VALUES (1)")
+        query(cluster.url, "CREATE TABLE t AS SELECT 1 AS id")
+        until(lambda: rows_if_any(delayed))
+        set_delay(cluster, short_s)
+        query(cluster.url, "DROP TABLE orders")
+        mistake_s = time.monotonic()
+        set_delay(cluster, 3600)
+        time.sleep(max(0, mistake_s + short_s + 2 - time.monotonic()))
+        follow_recipe(cluster, engine)
+        assert query(cluster.url, orders) == [1]
+
+        query(cluster.url, "INSERT INTO t VALUES (2)")
+        set_delay(cluster, 1)
+        until(lambda: rows_if_any(delayed) == [1, 2])
+        assert starts(cluster) == before

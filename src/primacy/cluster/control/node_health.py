@@ -90,7 +90,7 @@ def _of_data_node(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
         )
     if role(snapshot, node) is Role.PRIMARY:
         return _of_primary(snapshot, status)
-    return _of_replica(status, snapshot.placements.get(node, Placement()).delay_s)
+    return _of_replica(status, delay_in_force(snapshot, node))
 
 
 def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> NodeProblem:
@@ -254,6 +254,13 @@ def _heartbeat_age_s(snapshot: ClusterStatus, primary: NodeStatus) -> float:
     if ages and snapshot.last is not None:  # The time before its promotion does not count.
         ages.append(abs(primary.wall_s - snapshot.last.wall_s))
     return min(ages, default=0.0)
+
+
+def delay_in_force(snapshot: ClusterStatus, node: NodeId) -> int:
+    """The delay that a delayed replica reports, or else the configured one."""
+    configured_s = snapshot.placements.get(node, Placement()).delay_s
+    status = snapshot.nodes.get(node)
+    return status.delay_s if configured_s and status and status.delay_s else configured_s
 
 
 def _of_replica(status: NodeStatus, delay_s: int) -> NodeProblem | None:

@@ -22,7 +22,13 @@ from primacy.cluster.control.diverged import diverged_answer
 from primacy.cluster.control.durability import EffectivePolicy, policy_answer
 from primacy.cluster.control.findings import cluster_findings, objectives
 from primacy.cluster.control.left_behind import left_behind_answers, slot_answers
-from primacy.cluster.control.node_health import STALE_AFTER_S, health, is_reporting, role
+from primacy.cluster.control.node_health import (
+    STALE_AFTER_S,
+    delay_in_force,
+    health,
+    is_reporting,
+    role,
+)
 from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.policy import layout_note
@@ -155,7 +161,7 @@ def _node_answer(snapshot: ClusterStatus, node: NodeId) -> NodeAnswer:
         site=placement.site,
         is_dr=placement.is_dr,
         purpose=placement.purpose,
-        delay_s=placement.delay_s,
+        delay_s=delay_in_force(snapshot, node),
         tag_address=placement.address if placement.purpose else None,
         role=role(snapshot, node).value,
         health=description,

@@ -254,7 +254,7 @@ def _settings(
         seed=config.seed_path,
         bind_host="*" if own.listen == "::" else own.listen or own.host,
         network=network,
-        delay_s=own.delay_s,
+        delays_s=NodeMap(config, lambda each: each.delay_s, data_only=True),
         port=own.database_port,
         cluster_secret=secret,
         unix_user=mariadb.user,

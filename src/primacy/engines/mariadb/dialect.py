@@ -25,8 +25,8 @@ class Dialect:
     reload_tls: str
     all_channels: str
     """The statement that lists the replication connections of every name."""
-    lift_delay: tuple[str, ...]
-    """Statements that end a replication delay and keep the relay log, while the receiver runs."""
+    set_delay: tuple[str, ...]
+    """Statements that change the replication delay to `{}` seconds, while the receiver runs."""
     local_tables: tuple[str, ...]
     """Tables with one server's own state. A dump replaces them, so replicas ignore them."""
 
@@ -51,6 +51,6 @@ MARIADB_DIALECT = Dialect(
     connection_admin="CONNECTION ADMIN",
     reload_tls="FLUSH LOCAL SSL",
     all_channels="SHOW ALL SLAVES STATUS",
-    lift_delay=("STOP SLAVE",),  # The agent then replays the relay log and attaches anew.
+    set_delay=("STOP SLAVE",),  # The agent then replays what is due and attaches anew.
     local_tables=("mysql.gtid_slave_pos",),
 )

@@ -457,6 +457,7 @@ def _replication(status: Status, known: Known) -> Replication:
         upstream=known.upstream if is_attached else None,
         is_receiving=is_receiving,
         is_applying=upstream.sql_running == "Yes",
+        delay_s=upstream.delay_s,
         acknowledges=_may_acknowledge(status, upstream),
         error="; ".join(errors) or None,
         mismatch=_mismatch(status, upstream, known),

@@ -161,8 +161,8 @@ class MariaDbSettings:
     """The server's user if the agent is root. Otherwise the server runs as the agent's user."""
     programs: Programs = field(default_factory=Programs)
     """The configured programs. `installed` has those that are in use."""
-    delay_s: int = 0
-    """The apply delay. A delayed replica never acknowledges, so its relay log may be discarded."""
+    delays_s: Mapping[NodeId, int] = field(default_factory=dict)
+    """The nodes' apply delays, which can change while the agent runs."""
     seed: Path | None = None
     """The data from which the first primary starts; None for an empty database."""
     launcher: Path | None = None
@@ -195,6 +195,11 @@ class MariaDbSettings:
                 hint=f"Choose a state directory whose socket path has at most"
                 f" {SOCKET_PATH_BYTES_MAX} bytes.",
             )
+
+    @property
+    def delay_s(self) -> int:
+        """A delayed replica never acknowledges, so its relay log may be discarded."""
+        return self.delays_s.get(self.node, 0)
 
     @property
     def layout(self) -> Layout:

@@ -106,13 +106,13 @@ class Upkeep:
         upstream = status.upstream
         if upstream is None or upstream.is_io_stopped or not is_own_account(upstream.user):
             return
-        is_delayed = upstream.delay_s > 0 and not self._settings.delay_s
-        is_due = is_delayed or now_s - self._replica_ran_s >= REPLICA_EVERY_S
+        has_other_delay = upstream.delay_s != self._settings.delay_s
+        is_due = has_other_delay or now_s - self._replica_ran_s >= REPLICA_EVERY_S
         if is_due and not self._server.changing.locked():
             self._replica_ran_s = now_s
             with suppress(PrimacyError):
                 async with self._server.changing:
-                    await self._repair_replica(upstream, is_delayed=is_delayed)
+                    await self._repair_replica(upstream, has_other_delay=has_other_delay)
 
     def _repair_drift(self, connection: Connection) -> list[str]:
         self._required = self._required or required_variables(connection, self._settings)
@@ -121,7 +121,7 @@ class Upkeep:
             required = {name: it for name, it in required.items() if "exec_mode" not in name}
         return repair_drift(connection, required, self._settings.dialect.ack_switch)
 
-    async def _repair_replica(self, upstream: Upstream, *, is_delayed: bool) -> None:
+    async def _repair_replica(self, upstream: Upstream, *, has_other_delay: bool) -> None:
         """The receiver must be running, or starting the applier would discard the relay log."""
         dialect = self._settings.dialect
 
@@ -129,9 +129,9 @@ class Upkeep:
             current = self._server.read_upstream(connection)
             if current is None or current.is_io_stopped:
                 return False
-            for statement in dialect.lift_delay if is_delayed else ():
-                rows(connection, statement)
-            if current.sql_error_code in NOT_IN_THE_DATA and not is_delayed:
+            for statement in dialect.set_delay if has_other_delay else ():
+                rows(connection, statement.format(self._settings.delay_s))
+            if current.sql_error_code in NOT_IN_THE_DATA and not has_other_delay:
                 rows(connection, "START REPLICA SQL_THREAD")
             runs_events = value(connection, "SELECT @@global.event_scheduler") == "ON"
             if runs_events:
@@ -144,7 +144,7 @@ class Upkeep:
                 "event_scheduler was switched on, which could write to this replica; it is off",
                 remedy=f"Set it in [{dialect.engine}.settings]. Events then run on the primary.",
             )
-        if is_delayed:
+        if has_other_delay and not self._settings.delay_s:
             self._notices.add_event(
                 "setting-repaired",
                 f"replication was delayed by {upstream.delay_s} s, which would delay a failover;"

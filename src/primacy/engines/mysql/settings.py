@@ -33,9 +33,9 @@ class MySqlSettings(MariaDbSettings):
         account_limits="MAX_USER_CONNECTIONS 1000",  # With 0, the global limit would apply.
         connection_admin="CONNECTION_ADMIN",
         all_channels="SHOW REPLICA STATUS",
-        lift_delay=(
+        set_delay=(
             "STOP REPLICA SQL_THREAD",
-            "CHANGE REPLICATION SOURCE TO SOURCE_DELAY = 0",
+            "CHANGE REPLICATION SOURCE TO SOURCE_DELAY = {}",
             "START REPLICA SQL_THREAD",
         ),
         local_tables=(

@@ -79,6 +79,8 @@ class Maintenance:
         if sample.startup.wait == "RecoveryPause" and await self._has_lower_limits():
             await server.kill()  # The next start takes the primary's values.
             return
+        if sample.delay_s and self._settings.delay_s not in (0, sample.delay_s):
+            await server.configure()
         if sample.is_streaming:
             self._unlogged = ()
         steps = self._steps(sample)

@@ -162,6 +162,7 @@ class Observer:
         seen = Replication(
             is_applying=sample.in_recovery and sample.startup.wait != "RecoveryPause",
             acknowledges=sample.role.acknowledges or sample.is_acknowledging,
+            delay_s=sample.delay_s,
         )
         if target is None:
             return seen

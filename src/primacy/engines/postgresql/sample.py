@@ -13,6 +13,7 @@ SELECT json_strip_nulls(json_build_object(
   'role', current_setting('primacy.role')::json,
   'version', current_setting('server_version'),
   'in_recovery', pg_is_in_recovery(),
+  'delay_s', extract(epoch FROM current_setting('recovery_min_apply_delay')::interval)::int,
   'replayed', pg_last_wal_replay_lsn() - '0/0',
   'flushed', CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
              ELSE pg_current_wal_flush_lsn() END - '0/0',
@@ -64,6 +65,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     role: Role
     version: str = ""
     in_recovery: bool = True
+    delay_s: int = 0
     replayed: int = 0
     flushed: int = 0
     """The end of durable WAL, which may be in the middle of a record."""

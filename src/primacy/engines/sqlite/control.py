@@ -5,7 +5,7 @@ unknown request is answered with a failure. The only access control is the socke
 """
 
 from enum import Enum
-from typing import TypeAlias, TypeVar
+from typing import Annotated, TypeAlias, TypeVar
 
 import msgspec
 
@@ -120,6 +120,12 @@ class HoldApplier(msgspec.Struct, frozen=True, kw_only=True, tag="hold-applier")
     """0 stands for the applied index."""
     for_s: float
     """When the hold ends by itself, at most 5. With 0 it ends now."""
+
+
+class SetDelay(msgspec.Struct, frozen=True, kw_only=True, tag="set-delay"):
+    """Change the delay of a server whose `Shown.delay_s` is not 0, until it ends. Idempotent."""
+
+    delay_s: Annotated[int, msgspec.Meta(gt=0)]
 
 
 class Rest(msgspec.Struct, frozen=True, tag="rest"):
@@ -261,6 +267,7 @@ Request: TypeAlias = (
     | Follow
     | Acknowledge
     | HoldApplier
+    | SetDelay
     | Rest
     | Drain
     | BecomePrimary
@@ -394,6 +401,8 @@ class Shown(msgspec.Struct, frozen=True, kw_only=True, tag="shown"):
     """A client's transaction has the writer, and no other client is waiting for it."""
     disk_stuck_s: float = 0.0
     """How long an operation on the log's disk has been pending, or 0."""
+    delay_s: int = 0
+    """How long after its commit a record is applied."""
 
 
 class Done(msgspec.Struct, frozen=True, tag="done"):

@@ -142,6 +142,8 @@ class SqliteEngine(ReleasedNames):
 
     async def _observe_once(self) -> Observation:
         shown = await self._server.shown()
+        if shown.delay_s and (delay_s := self._settings.delay_s) not in (0, shown.delay_s):
+            await self._client.do(control.SetDelay(delay_s=delay_s), within_s=self._timing.health_s)
         with suppress(OSError):  # On a full disk it is still reported, and saved later.
             why = unfit(shown, self._seals.notes)
             mismatch = shown.mismatch if shown.must_clone else self._seals.notes.mismatch

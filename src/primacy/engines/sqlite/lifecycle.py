@@ -184,7 +184,7 @@ def spec_of(settings: SqliteSettings) -> Spec:
         logging=settings.logging,
         functions=settings.functions,
         extensions=settings.extensions,
-        limits=settings.limits,
+        limits=msgspec.structs.replace(settings.limits, apply_delay_s=settings.delay_s),
     )
 
 

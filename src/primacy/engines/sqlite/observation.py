@@ -88,7 +88,7 @@ def _replication(shown: Shown, notes: NodeState) -> Replication:
     error = _error(shown, notes)
     mismatch = shown.mismatch if shown.must_clone else notes.unfit and notes.mismatch
     if upstream is None:
-        return Replication(error=error, mismatch=mismatch)
+        return Replication(error=error, mismatch=mismatch, delay_s=shown.delay_s)
     return Replication(
         upstream=upstream.node,
         is_receiving=upstream.state is Receiving.STREAMING,
@@ -97,6 +97,7 @@ def _replication(shown: Shown, notes: NodeState) -> Replication:
         lag_bytes=upstream.lag_bytes if upstream.state is Receiving.STREAMING else None,
         error=error,
         mismatch=mismatch,
+        delay_s=shown.delay_s,
         is_diverged=upstream.state is Receiving.DIVERGED,
         is_purged=upstream.state is Receiving.PURGED,
         path=upstream.path if len(upstream.path) > DIRECT_HOPS else (),

@@ -94,6 +94,8 @@ class SqliteSettings:
     functions: tuple[str, ...] = ()
     extensions: tuple[str, ...] = ()
     limits: Limits = field(default_factory=Limits)
+    delays_s: Mapping[NodeId, int] = field(default_factory=dict)
+    """The nodes' apply delays, which can change while the agent runs."""
     users_path: Path | None = None
     """The users file. If None, no password is required."""
     network: Network = PLAIN
@@ -116,6 +118,10 @@ class SqliteSettings:
                 hint=f"Choose a state directory whose socket path has at most"
                 f" {SOCKET_PATH_BYTES_MAX} bytes.",
             )
+
+    @property
+    def delay_s(self) -> int:
+        return self.delays_s.get(self.node, 0)
 
     @property
     def layout(self) -> SqliteLayout:

@@ -85,7 +85,7 @@ class ControlHandler:
                 return await self._sums(request)
             case control.Follow():
                 return await self._follow(request)
-            case control.Acknowledge() | control.HoldApplier():
+            case control.Acknowledge() | control.HoldApplier() | control.SetDelay():
                 return await self._adjust_replica(request)
             case control.Rest() | control.Drain() | control.Cut() | control.Rewind():
                 return await self._move(request)
@@ -110,9 +110,13 @@ class ControlHandler:
             case _:
                 assert_never(request)
 
-    async def _adjust_replica(self, request: control.Acknowledge | control.HoldApplier) -> Done:
+    async def _adjust_replica(
+        self, request: control.Acknowledge | control.HoldApplier | control.SetDelay
+    ) -> Done:
         if isinstance(request, control.Acknowledge):
             self._roles.acknowledge(wanted=request.wanted)
+        elif isinstance(request, control.SetDelay):
+            self._roles.set_delay(request.delay_s)
         elif self._roles.replica is None:
             raise Conflict(f"{self._spec.node} is not a replica", hint="Observe, then decide.")
         else:

@@ -280,13 +280,21 @@ class Replica:
             except (PrimacyError, apsw.Error, OSError) as error:
                 await self._give_up(error)
 
+    def set_delay(self, delay_s: int) -> None:
+        """Records that were due but are not applied yet wait for the new delay too."""
+        self._delay_s = delay_s
+        self._due, self._arrivals = 0, None
+        self._is_more.set()
+
     async def _find_due(self) -> None:
         await self._clock.sleep(DELAY_POLL_S)
-        by_s = self._clock.wall_s() - self._delay_s
+        delay_s = self._delay_s
+        by_s = self._clock.wall_s() - delay_s
         self._arrivals = self._arrivals or Arrivals(self._delay_s)
         waited_out = self._arrivals.waited_out(self._log.durable.index, self._clock.now_s())
         after = max(self._due, self._applied.index, waited_out)
-        self._due = await self._thread.run(lambda: last_committed_by(self._log, by_s, after=after))
+        due = await self._thread.run(lambda: last_committed_by(self._log, by_s, after=after))
+        self._due = due if delay_s == self._delay_s else 0
         if self._due < self._log.durable.index:
             self._is_more.set()
 

@@ -73,6 +73,7 @@ class Roles:
         self.under_way = ""
         """The name of the change in progress, or ""."""
         self.log = log
+        self.delay_s = spec.limits.apply_delay_s
         self._spec = spec
         self._state = state
         self._permits = permits
@@ -295,6 +296,11 @@ class Roles:
         if self.replica is not None:
             self.replica.acknowledge(wanted=wanted)
 
+    def set_delay(self, delay_s: int) -> None:
+        self.delay_s = delay_s
+        if self.replica is not None:
+            self.replica.set_delay(delay_s)
+
     async def rest(self) -> Point:
         """Stop replication, cancel any replay, and return the log's durable end.
 
@@ -477,7 +483,7 @@ class Roles:
         replica = Replica(
             receiver,
             self.log,
-            delay_s=self._spec.limits.apply_delay_s,
+            delay_s=self.delay_s,
             on_applied=self._state.on_applied,
             on_heartbeat=self._state.on_heartbeat,
             on_broken=self._on_broken,

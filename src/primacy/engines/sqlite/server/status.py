@@ -77,6 +77,7 @@ class StatusReporter:
             heartbeat=state.heartbeat,
             heartbeat_age_s=now_s - state.heartbeat_at_s,
             is_held=pipeline is not None and pipeline.is_held and not pipeline.inbox.is_wanted,
+            delay_s=roles.delay_s,
             disk_stuck_s=self._stuck_s(now_s),
         )
 
