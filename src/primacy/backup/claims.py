@@ -34,10 +34,19 @@ class Claims:
             return True  # `primacy recover` changes the id, and can lose recent keys.
         if new.first_epoch > old.first_epoch:  # A restore in place discards the log on purpose.
             return self.by_epoch.get(old.epoch) == old.claim
-        is_outdated = 0 < self.archived_s < catalog.end_s - UNRECORDED_MAX_S
-        if is_outdated and not new.contains(catalog.end):
+        if self._is_outdated(catalog) and not new.contains(catalog.end):
             return False
         return self.by_epoch.get(old.epoch) == old.claim
+
+    def is_behind(self, catalog: Catalog) -> bool:
+        """Whether the archive shows an election or minutes of log that the store has not seen."""
+        return self._is_outdated(catalog) or (
+            not catalog.is_head_rebuilt
+            and self.by_epoch.get(catalog.head.epoch) != catalog.head.claim
+        )
+
+    def _is_outdated(self, catalog: Catalog) -> bool:
+        return 0 < self.archived_s < catalog.end_s - UNRECORDED_MAX_S
 
 
 def _cluster_id(head: Head) -> str:
@@ -46,8 +55,15 @@ def _cluster_id(head: Head) -> str:
 
 async def claim_epoch(store: Store, cluster_id: str, epoch: Epoch) -> dict[Epoch, str]:
     """Record a claim for the epoch unless it has one, and return the claims of all epochs."""
-    key = f"{CLAIMS_PREFIX}{epoch}"
-    claim = f"{cluster_id}:{secrets.token_hex(8)}"
-    await store.txn(Txn((absent(key),), (Put(key, claim.encode()),)))
+    put = put_claim(epoch, f"{cluster_id}:{secrets.token_hex(8)}")
+    await store.txn(Txn((absent(put.key),), (put,)))
+    return await read_claims(store)
+
+
+def put_claim(epoch: Epoch, claim: str) -> Put:
+    return Put(f"{CLAIMS_PREFIX}{epoch}", claim.encode())
+
+
+async def read_claims(store: Store) -> dict[Epoch, str]:
     items = (await read_snapshot(store, CLAIMS_PREFIX)).items
     return {Epoch(int(each.key.removeprefix(CLAIMS_PREFIX))): each.value.decode() for each in items}

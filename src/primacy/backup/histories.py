@@ -21,6 +21,8 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int | None = None
     time_s: float | None = None
     base_id: str | None = None
+    is_forward: bool = False
+    """For a restore in place: the archive is newer than the nodes, and lacks their own history."""
 
     @property
     def target(self) -> Target:
@@ -29,6 +31,8 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         if self.time_s is not None:
             return format_time(self.time_s)
+        if self.sequence is None:
+            return "the end of the archive"
         return f"position {f'{self.epoch}/' * bool(self.epoch)}{self.sequence}"
 
     def history(self, archive: Archive, current: Catalog) -> Catalog:

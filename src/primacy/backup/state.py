@@ -3,6 +3,8 @@
 This module is cheap to import, so that the agent, `doctor` and the dashboard can use it.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 
 from primacy.coordination.api import Put, Store, Txn
@@ -20,6 +22,8 @@ WANTED_KEY = PREFIX + "wanted"
 PROVING_KEY = PREFIX + "proving"
 """The name of the replica that is proving a backup, under a lease."""
 ACCESS_PREFIX = PREFIX + "access/"
+
+LAG_MAX_S = 120
 
 HOLD_MARKER = "backup-enabled"
 """A file in a node's state directory, for as long as the node retains log for an archive."""
@@ -66,9 +70,18 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     def has_archived(self, position: Position) -> bool:
         return self.archived is not None and self.archived >= position
 
+    def is_stalled(self, wall_s: float) -> bool:
+        """Whether the log fails to be archived, or nobody has tried for minutes."""
+        return self.failing == "log" or self.lag_s(wall_s) > LAG_MAX_S
+
     def lag_s(self, wall_s: float) -> float:
         """An upper bound on the archive's lag. It keeps growing if no archiver is running."""
         return max(0.0, wall_s - self.current_at_s)
+
+
+class ArchiveEnd(msgspec.Struct, frozen=True):
+    position: Position
+    time_s: float
 
 
 class NodeAccess(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,6 +90,19 @@ class NodeAccess(msgspec.Struct, frozen=True, kw_only=True):
     node: NodeId
     url: str
     error: str = ""
+    newer: ArchiveEnd | None = None
+    """Set if the archive is newer than all nodes."""
+
+
+def newer_archive(
+    reports: Iterable[NodeAccess], state: BackupState | None, wall_s: float
+) -> ArchiveEnd | None:
+    """A report counts only until archiving works again, since its node may be down by then."""
+    if state is None or not state.is_stalled(wall_s):
+        return None
+    ends = [each.newer for each in reports if each.newer and each.url == state.url]
+    later = [each for each in ends if each.time_s > state.archived_s]
+    return max(later, key=lambda each: each.time_s, default=None)
 
 
 async def read_access(store: Store) -> list[NodeAccess]:

@@ -21,6 +21,7 @@ from primacy.model import Position
 
 CHUNK_HEADER = struct.Struct(">5Q")
 """The epoch and sequence before a chunk and at its end, and its length."""
+TAKEN_OVER = "has taken over the archive"
 STEPS_MAX = 1000
 IDLE_CHUNK_BYTES_MAX = 64 << 10
 """A larger chunk is not searched for writes."""
@@ -38,6 +39,8 @@ class LogArchiver:
         first_epoch: int = 0,
     ) -> None:
         """`end` is an acknowledged position of the epoch. A new archive starts there."""
+        if end.epoch < first_epoch:  # The store may now have the claim of another history's head.
+            raise Conflict(f"the history of epoch {end.epoch} has ended", hint="Archiving resumes.")
         self._archive = archive
         self._source = source
         self._epoch = end.epoch
@@ -85,9 +88,8 @@ class LogArchiver:
     def check_newest(self, newest: Head) -> None:
         if newest.epoch != self._epoch or newest.claim not in (self.head.claim, ""):
             raise Conflict(
-                f"another primary, of epoch {newest.epoch}, has taken over the archive",
-                hint="If this cluster runs on copied or rolled-back disks, give it a new"
-                " backup.url.",
+                f"another primary, of epoch {newest.epoch}, {TAKEN_OVER}",
+                hint="If this cluster runs on copied or rolled-back disks, see `primacy status`.",
             )
 
     def note_settings(self, until: Position) -> None:

@@ -78,12 +78,12 @@ def stopped_txn(store: StoreView, record: RestoreRecord, end: Position) -> Txn:
     return Txn(compares, (_put(replace(record, stopped_at=end)),))
 
 
-def switch_txn(store: StoreView, record: RestoreRecord) -> Txn:
-    """Begin a new history above every epoch for which a node may be sealed.
+def switch_txn(store: StoreView, record: RestoreRecord, archived_epoch: int = 0) -> Txn:
+    """Begin a new history above every epoch for which a node may be sealed, or that is archived.
 
     Writing the epoch also fails every claim and swap that was planned in the old history.
     """
-    skipped = Epoch(store.epoch + 1)
+    skipped = Epoch(max(store.epoch, archived_epoch) + 1)
     first = Epoch(skipped + 1)
     return Txn(
         (_same_attempt(store), unchanged(EPOCH_KEY, store.epoch_mod)),

@@ -234,3 +234,11 @@ def test_a_missing_directory_may_be_mounted_on_another_machine(tmp_path):
     with pytest.raises(NotFound, match="there is no archive") as raised:
         Archive(Storage(parse_location(str(tmp_path / "unmounted")), {}))
     assert "on a machine that mounts this directory" in raised.value.hint
+
+
+def test_primary_of_a_history_that_has_ended_cannot_use_an_adopted_claim(archive, primary):
+    before = archive.storage.list()
+    for epoch in (primary.epoch, primary.epoch + 1):
+        with pytest.raises(Conflict, match="has ended"):
+            Primary(archive, epoch, first_epoch=4)
+    assert archive.storage.list() == before

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from tests.unit.daemon.test_doctor import NOW_S, evidence
 
-from primacy.backup.state import BackupState, NodeAccess
+from primacy.backup.state import ArchiveEnd, BackupState, NodeAccess
 from primacy.cluster.control.status import answer_of
 from primacy.daemon.doctor.checks import findings, results
 from primacy.model import Finding
@@ -53,3 +53,20 @@ def test_displays_agree(fields, error_of_b, tone, text):
     assert [text in each.message for each in found] == [True] * bool(text)
     assert is_data_safe(status).tone == tone
     assert (bool(status.problems), bool(status.notes)) == (tone == "bad", tone == "warn")
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_shown"),
+    [
+        ({"current_at_s": NOW_S - 397}, True),
+        ({"failing": "log", "error": "taken over"}, True),
+        ({}, False),
+        ({"current_at_s": NOW_S - 397, "archived_s": NOW_S - 200}, False),
+    ],
+)
+def test_newer_archive_is_the_only_finding_until_it_has_been_continued(fields, is_shown):
+    newer = ArchiveEnd(HEALTHY.archived, NOW_S - 300)
+    access = [NodeAccess(node=n, url=URL, newer=newer) for n in "abc"]
+    state = msgspec.structs.replace(HEALTHY, **fields)
+    found = findings(results(replace(evidence(), backup=state, archive_access=access)))
+    assert (["newer than all nodes" in each.message for each in found] == [True]) == is_shown

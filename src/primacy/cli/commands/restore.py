@@ -76,15 +76,14 @@ def restore(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Restore a database from an archive, by default to the latest point.
 
-    With --output, no cluster is needed. With --in-place, the running cluster goes back.
+    With --output, no cluster is needed. With --in-place, the running cluster goes back, or
+    forward if `primacy status` says that the archive is newer than all nodes.
     The archive of a sharded database gives a directory with all shards, as of one restore point.
     """
     if to_time is not None and to_position is not None:
         raise Rejected("--to-time and --to-position cannot be combined", hint="Give one of them.")
     if in_place:
-        _check_in_place(
-            to_time or to_position, url, output, key_file, credentials_file, shards or None
-        )
+        _check_in_place(url, output, key_file, credentials_file, shards or None)
     elif output is None or yes or dry_run:
         raise typer.BadParameter(
             "give --output PATH or --in-place. --yes and --dry-run need the latter"
@@ -115,12 +114,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     _restore_copy(opened(url, config, key_file, credentials_file), goal, output, as_json=as_json)
 
 
-def _check_in_place(target: str | None, *unused: object) -> None:
-    if not target:
-        raise Rejected(
-            "a restore in place needs --to-time or --to-position",
-            hint="`primacy backup find TEXT` shows the position before a statement.",
-        )
+def _check_in_place(*unused: object) -> None:
     if any(each is not None for each in unused):
         raise Rejected(
             "--in-place cannot be combined with a URL, --output, --key-file or --credentials-file",

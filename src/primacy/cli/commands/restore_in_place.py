@@ -29,21 +29,28 @@ ROLES_REVERT = (
     "the server's roles, passwords and grants go back to that point too, so repeat any later"
     " change of a password or removal of an account"
 )
+UNARCHIVED = (
+    "Any writes that the nodes have taken since their disks were put back are in no archive. They"
+    " are discarded for good, so copy them out first."
+)
 
 
 def restore_in_place(
     path: Path | None, goal: Goal, *, yes: bool, dry_run: bool, as_json: bool
 ) -> None:
     config = configured(path)
+    goal = Context().run(run_to_end, _directed(config, goal))
     show = complain if as_json else echo
     # The users of a SQLite cluster are in the store, and the store is not rolled back.
     warnings = [] if config.engine.has_users_file else [ROLES_REVERT]
     # In a context of its own, so that the audit trail records only a confirmed restore.
     preview = Context().run(run_to_end, _preview(config, path_of(path), goal, is_wanted=dry_run))
     facts: dict[str, Any] = {"is_done": False, "warnings": warnings, "discards": None}
+    facts["is_forward"] = goal.is_forward
     if preview is not None:
         warnings += Context().run(run_to_end, _slot_warnings(config))
         facts |= {"backup": preview.backup, "discards": discards(preview)}
+        facts["discards"]["is_complete"] &= not goal.is_forward
         for line in _described(config, goal, preview):
             show(printable(line))
         for warning in warnings:
@@ -55,6 +62,11 @@ def restore_in_place(
         facts["warnings"] = [*warnings, *facts["warnings"]]
     if as_json:
         echo_json(facts)
+
+
+async def _directed(config: Config, goal: Goal) -> Goal:
+    async with store_of(config) as store:
+        return await request.directed(Jobs(store, SystemClock()), goal)
 
 
 async def _slot_warnings(config: Config) -> list[str]:
@@ -78,6 +90,13 @@ async def _preview(config: Config, path: Path, goal: Goal, *, is_wanted: bool) -
 
 
 def _described(config: Config, goal: Goal, preview: Preview) -> Iterator[str]:
+    if goal.is_forward:
+        end = f"{format_time(preview.end_s)} ({preview.end})"
+        yield f"The archive is newer than the nodes, and ends at {end}."
+        yield f"The cluster rolls forward to {goal}, from backup {preview.backup}."
+        yield from discard_lines(preview) if preview.transactions else ()
+        yield UNARCHIVED
+        return
     yield f"Cluster {config.cluster.name} goes back to {goal}, from backup {preview.backup}."
     yield from discard_lines(preview)
     yield "Writes stop until the restore is complete. The discarded history stays in the archive."
@@ -148,7 +167,8 @@ async def _run(config: Config, goal: Goal, show: Report) -> dict[str, Any]:
             complain(printable(f"warning: {warning}"))
         show("Restored to position {position} ({time}). {primary} is the primary.".format(**facts))
         end = facts["discarded_end"]["position"]
-        show(f"The discarded history ends at {end}. To get it back, restore to that position.")
+        if end != facts["position"]:
+            show(f"The discarded history ends at {end}. To get it back, restore to that position.")
         show("Waiting for a base backup of the new history. It is safe to interrupt this.")
         try:
             backup = await request.first_backup(jobs, facts["epoch"], progress_printer())

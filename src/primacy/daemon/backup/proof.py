@@ -8,13 +8,29 @@ from contextlib import suppress
 
 from primacy.backup.archive import LABEL, Archive, check_owner, read_label
 from primacy.backup.location import parse_location
-from primacy.backup.state import ACCESS_PREFIX, OWNER_KEY, BackupState, NodeAccess, read_state
+from primacy.backup.state import (
+    ACCESS_PREFIX,
+    OWNER_KEY,
+    ArchiveEnd,
+    BackupState,
+    NodeAccess,
+    read_state,
+)
 from primacy.backup.storage import STAGING
+from primacy.cluster.features import cluster_level
 from primacy.coordination.api import Put, Store, Txn
-from primacy.daemon.backup.access import in_thread, passphrase_of, reason_of, storage_of
+from primacy.daemon.backup.access import (
+    in_thread,
+    open_archive,
+    passphrase_of,
+    reason_of,
+    storage_of,
+)
+from primacy.daemon.backup.newer_archive import newer_end
 from primacy.daemon.components import Components
 from primacy.errors import NotFound, PrimacyError, Unavailable
 from primacy.replication.records import encoded
+from primacy.runtime.features import Level
 
 EVERY_S = 20.0
 BUCKET_EVERY_S = 1800.0
@@ -32,7 +48,7 @@ class AccessProof:
         self._parts = parts
         self._store = store
         self._published: NodeAccess | None = None
-        self._has_failed = False
+        self._has_failed = self._was_stalled = False
         self._checked_s = self._written_s = -math.inf
         self._checked_files: list[tuple[int, int]] = []
         self._check: asyncio.Task[None] | None = None
@@ -40,24 +56,37 @@ class AccessProof:
     async def refresh(self) -> None:
         url = self._parts.config.backup.url
         now_s = self._parts.clock.now_s()
-        if not self._has_failed and now_s - self._checked_s < EVERY_S:
-            return
-        files = self._files()
-        is_recent = bool(parse_location(url).bucket) and now_s - self._checked_s < BUCKET_EVERY_S
-        if not self._has_failed and is_recent and files == self._checked_files:
-            return
         state = await read_state(self._store)
         if state is None or state.url != url or state.archived is None:
             return
+        is_stalled = state.is_stalled(self._parts.clock.wall_s())
+        is_calm = not is_stalled and not (self._published and self._published.newer)
+        files = self._files()
+        is_rare = is_calm and files == self._checked_files and parse_location(url).bucket
+        every_s = BUCKET_EVERY_S if is_rare else EVERY_S
+        is_due = now_s - self._checked_s >= every_s or is_stalled != self._was_stalled
+        if not self._has_failed and not is_due:
+            return
+        self._was_stalled = is_stalled
         owner = b"".join(each.value for each in (await self._store.range(OWNER_KEY)).items)
         error = await self._error(state, owner.decode())
+        newer = await self._newer_end() if is_stalled and not error else None
         is_first_failure = bool(error) and not self._has_failed
         self._has_failed = bool(error)
         self._checked_s, self._checked_files = now_s, files
-        access = NodeAccess(node=self._parts.node, url=url, error=error)
+        access = NodeAccess(node=self._parts.node, url=url, error=error, newer=newer)
         if access != self._published and not is_first_failure:
             await self._store.txn(Txn(then=(Put(ACCESS_PREFIX + access.node, encoded(access)),)))
             self._published = access
+
+    async def _newer_end(self) -> ArchiveEnd | None:
+        config = self._parts.config
+        if await cluster_level(self._store) >= Level.V6:
+            with suppress(PrimacyError, OSError):
+                archive = await in_thread(open_archive, config.backup, config.directory)
+                archive.storage.retry_for_s = RETRY_FOR_S
+                return await newer_end(self._store, archive)
+        return None
 
     def _files(self) -> list[tuple[int, int]]:
         """Changes whenever the key or the credentials do."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from primacy.backup.state import BackupState
+from primacy.backup.state import LAG_MAX_S, BackupState, newer_archive
 from primacy.cluster.control.display import when
 from primacy.cluster.planner.plan_restore import DISCARDED
 from primacy.daemon.doctor.evidence import Evidence
@@ -10,7 +10,7 @@ from primacy.daemon.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok,
 from primacy.model import Finding
 
 VERIFIED_AGE_MAX_S = 8 * DAY_S
-ARCHIVE_LAG_MAX_S = 120
+ARCHIVE_LAG_MAX_S = LAG_MAX_S
 FAILING_MIN_S = 5.0
 """A switchover interrupts archiving for less than this."""
 BASE_GRACE_S = HOUR_S
@@ -30,6 +30,10 @@ _UNPROVEN = (
     "The cluster takes a new base backup, from another node if it can. If no replica proves that"
     " one, run `primacy backup verify`. If it fails too, compare the nodes with `primacy verify`."
 )
+_ROLL_FORWARD = (
+    "Before anything else, run `primacy restore --in-place` to roll forward to there. To go on"
+    " without those writes, or if this is a copy of a running cluster, set a new backup.url."
+)
 _STORAGE = "Remove that cause. If it is the storage, check backup.url and the primary's access."
 
 
@@ -47,6 +51,12 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
             " `primacy config apply`, or restart the agents."
         )
         yield critical("archiving has not started, so nothing can be restored", remedy)
+    elif newer := newer_archive(evidence.archive_access, state, now_s):
+        message = (
+            f"the archive is newer than all nodes: it has the log up to {when(newer.time_s)} UTC"
+            f" ({newer.position}), so their disks have probably been put back to an earlier state"
+        )
+        yield critical(message, _ROLL_FORWARD, is_problem=True)
     else:
         found = [*_archiving(state, now_s), *_bases(state, now_s), *_nodes(evidence, state)]
         found += [*_restore_points(evidence, now_s), *_lost_restore(evidence)]

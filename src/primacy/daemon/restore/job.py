@@ -13,6 +13,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from primacy.backup.claims import put_claim
 from primacy.backup.histories import Goal
 from primacy.backup.state import read_state
 from primacy.backup.targets import format_time
@@ -26,7 +27,7 @@ from primacy.coordination.jobs import Job, JobRun, Step
 from primacy.coordination.records import read
 from primacy.daemon.agent_wiring import policy as configured_policy
 from primacy.daemon.restore.orders import Order, Staged, read_order
-from primacy.daemon.restore.stranded import nodes_without_history
+from primacy.daemon.restore.stranded import nodes_to_restore_on
 from primacy.errors import OutcomeUnknown, Rejected, Unavailable
 from primacy.model import NodeId, Revision
 from primacy.replication.records import NODES_PREFIX, NodeStatus
@@ -114,7 +115,8 @@ class _Steps:
         return "enabling writes"
 
     async def _stranded_candidates(self, view: StoreView) -> list[NodeId]:
-        nodes = await nodes_without_history(self._store, self._clock, view)
+        is_forward = self._goal.is_forward
+        nodes = await nodes_to_restore_on(self._store, self._clock, view, is_forward=is_forward)
         return [each for each in nodes if each in self._config.candidates]
 
     async def archive(self, run: JobRun) -> str:
@@ -124,6 +126,8 @@ class _Steps:
             return ""
         if record is None or (end := record.stopped_at) is None:
             raise _withdrawn()
+        if self._goal.is_forward:  # The archive has another history, and refuses this one.
+            return ""
         if state is None or state.archived is None:
             return "waiting for the archiver to start"
         if state.archived.epoch == end.epoch:
@@ -166,19 +170,27 @@ class _Steps:
         if waiting := await self._prepare(run, view, record):
             return waiting
         if not record.first_epoch:
-            await self._commit(run, protocol.switch_txn(view, record))
+            await self._commit(run, self._switch_txn(run, view, record))
         return await self._doing(record.node)
+
+    def _switch_txn(self, run: JobRun, view: StoreView, record: RestoreRecord) -> Txn:
+        if not self._goal.is_forward:
+            return protocol.switch_txn(view, record)
+        epoch, claim = run.job.data["head"]
+        txn = protocol.switch_txn(view, record, epoch)
+        return Txn(txn.compares, (*txn.then, put_claim(epoch, claim)))
 
     async def _prepare(self, run: JobRun, view: StoreView, record: RestoreRecord) -> str:
         """Get the restored data onto a live node, beginning another attempt if necessary."""
         order, mod = await read_order(self._store, record.attempt)
         if order is None:
+            is_archived = run.job.can_cancel and record.stopped_at is not None
             order = Order(
                 id=record.attempt,
                 kind="restore",
                 node=record.node,
                 goal=self._goal,
-                is_discarding=run.job.can_cancel and record.stopped_at is not None,
+                is_discarding=is_archived and not self._goal.is_forward,
             )
             await self._commit(run, Txn(then=(order.put(),)))
             return f"{record.node} is starting the restore"
@@ -233,6 +245,7 @@ class _Steps:
             position=str(staged.position),
             time=format_time(staged.time_s),
             warnings=staged.warnings,
+            head=[staged.head_epoch, staged.head_claim],
             discarded_end=run.job.data.get("discarded_end", discarded),
         )
 

@@ -12,7 +12,7 @@ from primacy.backup.histories import Goal
 from primacy.coordination.api import NO_LEASE, LeaseId, Put, Store
 from primacy.coordination.records import read
 from primacy.errors import Rejected
-from primacy.model import NodeId, Position, Revision
+from primacy.model import Epoch, NodeId, Position, Revision
 from primacy.replication.records import encoded
 from primacy.replication.restore import ORDERS_PREFIX
 
@@ -50,6 +50,9 @@ class Staged(msgspec.Struct, frozen=True, kw_only=True):
     end: Position
     end_s: float
     """The last recoverable point of the history that will be discarded."""
+    head_epoch: Epoch = Epoch(0)
+    head_claim: str = ""
+    """Of the archive's newest head, which a cluster that rolls forward takes for its own."""
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import msgspec
 
 from primacy.backup.histories import Goal
-from primacy.backup.state import read_state, request_log
+from primacy.backup.state import newer_archive, read_access, read_state, request_log
 from primacy.cluster.features import require_level
 from primacy.cluster.restore import read_view
 from primacy.cluster.view import StoreView
@@ -20,7 +20,8 @@ from primacy.daemon.membership.change import JOB_GROUP
 from primacy.daemon.orders import ask
 from primacy.daemon.restore.job import KIND, POLL_S, goal_of, job_steps, title_of
 from primacy.daemon.restore.orders import Order, Preview, shard_refusal
-from primacy.daemon.restore.stranded import nodes_without_history
+from primacy.daemon.restore.stranded import nodes_to_restore_on
+from primacy.engines.archiving import Target
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Epoch, NodeId, Position
 from primacy.replication.records import PAUSE_KEY
@@ -29,6 +30,21 @@ from primacy.sharding import MAP_KEY
 
 CATCH_UP_S = 5.0
 BACKUP_STARTS_WITHIN_S = 60.0
+
+
+async def directed(jobs: Jobs, goal: Goal) -> Goal:
+    """Say whether a restore rolls forward. Only then does it need no target."""
+    store = jobs.store
+    newer = newer_archive(await read_access(store), await read_state(store), jobs.clock.wall_s())
+    begun = [goal_of(each) for each in await jobs.unfinished() if each.kind == KIND]
+    if begun[0].is_forward if begun else newer is not None:
+        return msgspec.structs.replace(goal, is_forward=True)
+    if goal.target == Target():
+        raise Rejected(
+            "a restore in place needs --to-time or --to-position",
+            hint="`primacy backup find TEXT` shows the position before a statement.",
+        )
+    return goal
 
 
 async def unfinished_restore(jobs: Jobs, goal: Goal) -> Job | None:
@@ -78,14 +94,17 @@ async def preview(jobs: Jobs, goal: Goal, report: Report, *, is_rollback: bool =
     store = jobs.store
     view = await read_view(store)
     node = view.restore.node if view.restore else view.primary.node if view.primary else None
-    if view.primary is None and (left := await nodes_without_history(store, jobs.clock, view)):
+    is_forward = goal.is_forward
+    if view.primary is None and (
+        left := await nodes_to_restore_on(store, jobs.clock, view, is_forward=is_forward)
+    ):
         node = left[0]
     elif node is None:
         raise Unavailable(
             "the cluster has no primary that could archive the remaining log",
             hint="See `primacy why`. If it cannot be repaired, restore with --output instead.",
         )
-    is_running = view.restore is None and view.primary is not None
+    is_running = view.restore is None and view.primary is not None and not is_forward
     if is_running:
         await _let_archive_catch_up(jobs)
     order = Order(

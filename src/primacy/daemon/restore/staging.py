@@ -11,13 +11,14 @@ from typing import Protocol, runtime_checkable
 
 from primacy.backup import restoring
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import Base, Catalog
+from primacy.backup.catalog import IDLE_UPLOAD_S, Base, Catalog
 from primacy.backup.clock_steps import steps_in
 from primacy.backup.discards import Discards
 from primacy.backup.instants import Locator
 from primacy.backup.keys import companion
 from primacy.backup.lineage import Stretch, discarded_stretches
 from primacy.backup.parallel import in_order
+from primacy.backup.targets import format_time
 from primacy.clock import Clock
 from primacy.config import Config
 from primacy.daemon.adapter import adapter_for
@@ -29,6 +30,7 @@ from primacy.errors import Corrupt, Rejected
 from primacy.runtime.files import free_bytes, make_open_folder
 
 COUNT_WITHIN_S = 20.0
+SILENCE_MIN_S = 15.0
 TABLES_MAX = 200
 RESERVE_BYTES = 64 << 20
 
@@ -62,13 +64,16 @@ class Staging:
         if self.order.is_rollback:  # It goes back to the data from which this history began.
             current = self.archive.catalog()
             return self._counted(current, [Stretch(current, 0, math.inf)], None)
-        if self.order.is_discarding and self._adapter.is_shard(self.config, self.order.node):
+        is_running = self.order.is_discarding or self.order.goal.is_forward
+        if is_running and self._adapter.is_shard(self.config, self.order.node):
             raise shard_refusal()
         current, plan = self._plan()
         self._check_space(plan)
         histories = [current, *self.archive.discarded(current)]
         target = plan.target
         sequence = target.timed_after if target.sequence is None else target.sequence
+        if target == Target():
+            return self._counted(current, [], plan)
         stretches = discarded_stretches(histories, self.order.origins, plan.catalog, sequence)
         return self._counted(current, stretches, plan)
 
@@ -113,6 +118,8 @@ class Staging:
         done = restoring.restore_target(
             self.archive, plan.catalog, goal.target, engine, output, self.report, goal.base_id
         )
+        if goal.is_forward:
+            self._check_abandoned(current, self.archive.tail())
         if self.order.is_discarding:
             self._check_present_state(current, done.base)
         return Staged(
@@ -122,6 +129,8 @@ class Staging:
             warnings=[encodable(each) for each in done.point.warnings],
             end=current.end,
             end_s=current.end_s,
+            head_epoch=current.head.epoch,
+            head_claim=current.head.claim,
         )
 
     @property
@@ -138,6 +147,8 @@ class Staging:
         current = self.archive.with_parts(current, current.bases)
         if self.order.is_discarding and not current.reaches_end:
             raise _unprotected("".join(f"; {each}" for each in current.problems[:3]))
+        if goal.is_forward:
+            self._check_abandoned(current, current)
         catalog = goal.history(self.archive, current)
         if catalog is not current:
             catalog = self.archive.with_parts(catalog, catalog.bases)
@@ -151,6 +162,19 @@ class Staging:
                 hint="Repair it, or choose a later target.",
             )
         return current, plan
+
+    def _check_abandoned(self, before: Catalog, now: Catalog) -> None:
+        """A copy of a running cluster looks the same, and must not take its archive away."""
+        silence_s = SILENCE_MIN_S + 2 * self.config.backup.log_every_s
+        silence_s += IDLE_UPLOAD_S * bool(now.head.write_within_s)
+        has_changed = (now.head.claim, now.end) != (before.head.claim, before.end)
+        if has_changed or self.clock.wall_s() - now.end_s < silence_s:
+            raise Rejected(
+                f"another cluster may still be writing to the archive, which ends at"
+                f" {format_time(now.end_s)}",
+                hint=f"If none is, check this host's clock, and try again in {silence_s:.0f} s."
+                " Otherwise give this cluster a new backup.url.",
+            )
 
     def _emptied_tables(self) -> list[str]:
         if not self.order.is_discarding and not self.order.is_rollback:

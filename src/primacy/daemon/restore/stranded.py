@@ -27,12 +27,18 @@ def is_stranded(running: Collection[NodeStatus], first_epoch: int) -> bool:
     return bool(first_epoch and running) and all(lacks_history(e, first_epoch) for e in running)
 
 
-async def nodes_without_history(store: Store, clock: Clock, view: StoreView) -> list[NodeId]:
-    """Return the running data nodes if the cluster is stranded, and otherwise none."""
-    if not view.first_epoch:
+async def nodes_to_restore_on(
+    store: Store, clock: Clock, view: StoreView, *, is_forward: bool
+) -> list[NodeId]:
+    """For a cluster without a primary: the running data nodes, if it may be restored like that.
+
+    It must be stranded, or be rolling forward to an archive that is newer than all of them.
+    """
+    if not view.first_epoch and not is_forward:
         return []
     before = await read_prefix(store, NODES_PREFIX, NodeStatus)
     await clock.sleep(REPORTS_WITHIN_S)
     after = await read_prefix(store, NODES_PREFIX, NodeStatus)
     running = [each for key, each in after.items() if each != before.get(key)]
-    return sorted(each.node for each in running) if is_stranded(running, view.first_epoch) else []
+    is_allowed = is_forward or is_stranded(running, view.first_epoch)
+    return sorted(each.node for each in running) if is_allowed else []

@@ -11,6 +11,7 @@ from primacy.cluster.restore import seed_path
 from primacy.coordination.api import Store
 from primacy.coordination.records import read, read_prefix
 from primacy.daemon.backup.access import in_thread, own_archive, reason_of
+from primacy.daemon.backup.newer_archive import newer_end
 from primacy.daemon.components import Components
 from primacy.daemon.orders import publish, serve
 from primacy.daemon.restore.orders import Failure, Order
@@ -98,6 +99,9 @@ class RestoreWorker:
         archive = await own_archive(config, self._store)
         staging = Staging(config, archive, order, self._parts.clock, self._report)
         if order.kind == "preview":
+            is_begun = (await read(self._store, RESTORE_KEY, RestoreRecord))[0] is not None
+            if order.goal.is_forward and not is_begun and not await newer_end(self._store, archive):
+                raise Rejected("the archive is not newer than the nodes", hint="Try again shortly.")
             return replace(order, preview=await in_thread(staging.preview))
         output = seed_path(self._directory, order.id)
         return replace(order, staged=await in_thread(staging.restore, output))

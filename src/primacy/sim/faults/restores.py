@@ -95,7 +95,8 @@ class RestoreFaults:
                 self._staged.add(record.attempt)
                 node.engine.seeds.add(record.attempt)
         elif not record.first_epoch:
-            await store.txn(protocol.switch_txn(view, record))
+            ahead = 3 * (len(self._staged) % 2 == 0)  # As if the archive were newer than the store.
+            await store.txn(protocol.switch_txn(view, record, view.epoch + ahead))
 
     def _archive(self, view: StoreView, record: RestoreRecord) -> None:
         end = record.stopped_at
