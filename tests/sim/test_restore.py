@@ -5,7 +5,7 @@ from tests.sim.found_at import FOUND_AT
 from tests.sim.mutants import DURATION_S, MUTANTS
 
 from primacy.sim.run import run_seed
-from primacy.sim.settings import RESTORE_SEEDS, draw
+from primacy.sim.settings import RESTORE_SEEDS, ROLL_FORWARD_SEEDS, draw
 
 DELAYED_SEED = next(s for s in RESTORE_SEEDS if draw(s).policy.delayed and len(draw(s).nodes) == 3)
 
@@ -16,9 +16,16 @@ def test_restores_with_a_delayed_node_keep_every_invariant():
     assert verdict.counters["restore completed"] > 0
 
 
+def test_cluster_whose_logs_have_all_gone_back_rolls_forward_without_a_primary():
+    verdict = run_seed(ROLL_FORWARD_SEEDS[0], 25.0)
+    assert verdict.broken is None, verdict
+    for event in ("all logs shortened", "rolled forward without a primary", "restore completed"):
+        assert verdict.counters[event] > 0
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
-@pytest.mark.parametrize("seed", RESTORE_SEEDS[:30])
+@pytest.mark.parametrize("seed", [*RESTORE_SEEDS[:30], *ROLL_FORWARD_SEEDS[:15]])
 def test_restores_keep_every_invariant(engine, seed):
     verdict = run_seed(seed, 40.0, engine=engine)
     assert verdict.broken is None, verdict

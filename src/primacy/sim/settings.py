@@ -104,6 +104,8 @@ DRAIN_SEEDS = range(7_500_000, 8_000_000)
 RESTORE_EVERY, RESTORE_PLACE = 72, 39
 RESTORE_SEEDS = range(8_000_000, 9_000_000)
 """These seeds, and one in 72 of the others, add restores in place to their faults."""
+ROLL_FORWARD_SEEDS = range(8_500_000, 9_000_000)
+"""In these of them, the restores roll forward to a newer archive, mostly without a primary."""
 
 UPGRADE_SEEDS = range(6_000_000, 6_500_000)
 ROLLING_SEEDS = range(6_500_000, 7_000_000)
@@ -231,7 +233,8 @@ def _with_restores(setup: Setup) -> Setup:
             upstreams={},
         )
     weight = sum(weight for _, weight in setup.faults) / 2
-    return replace(setup, policy=policy, faults=(*setup.faults, ("restore", weight)))
+    kind = "roll-forward" if setup.seed in ROLL_FORWARD_SEEDS else "restore"
+    return replace(setup, policy=policy, faults=(*setup.faults, (kind, weight)))
 
 
 def _with_sites(setup: Setup) -> Setup:

@@ -1,7 +1,8 @@
 """Restores in place, amid other faults and with nodes that miss the switch.
 
 The job is modelled with its real transactions. Archiving reads the primary's log, and the restored
-data is an empty log that names its history.
+data is an empty log that names its history. Rolling forward archives nothing, so the checks take
+the writes that exist when its first step ends for those that the operator has given up.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,6 +22,9 @@ POLL_S = 0.1
 STAGING_MAX_S = 1.5
 SILENT_TTLS = 2.0
 CANCELLED_SHARE = 0.15
+ARCHIVE_AHEAD_MAX = 3
+"""How many epochs the archive of a cluster that rolls forward is ahead of the store."""
+DOWN_S = 0.5
 
 
 class RestoreFaults:
@@ -33,17 +37,54 @@ class RestoreFaults:
         self.is_running = False
         self._is_archived = False
         self._is_cancelled = False
+        self._is_forward = False
+        self._archived_epoch = 0
         self._staged: set[str] = set()
+        self._waits_until_s = 0.0
+        """Until then, a job that rolls forward waits for the cluster to lose its primary."""
         self._seen_s = 0.0
         """When the restoring node was last running."""
-        self.kinds: Mapping[str, Callable[[NodeId], None]] = {"restore": self._restore}
+        self.kinds: Mapping[str, Callable[[NodeId], None]] = {
+            "restore": self._restore,
+            "roll-forward": self._roll_forward,
+        }
+
+    def _roll_forward(self, name: NodeId) -> None:
+        """Let the job begin while the primary is failing, or after all logs have lost their end."""
+        context, rng = self._context, self._context.rng
+        if self.is_running or not context.ledger.durability:
+            return
+        self._restore(name)
+        self._is_forward = True
+        self._archived_epoch = max(context.ledger.durability) + rng.randint(0, ARCHIVE_AHEAD_MAX)
+        self._waits_until_s = context.world.now_s + 2 * context.ttl_s
+        if rng.random() < 0.5:
+            rng.choice((context.crash_host, context.crash_agent))(context.primary() or name)
+        elif rng.random() < 0.7:
+            self._is_cancelled = False
+            for node in context.nodes.values():
+                if node.is_up:
+                    node.crash()
+            context.after(DOWN_S, self._return_to_snapshots)
+
+    def _return_to_snapshots(self) -> None:
+        context = self._context
+        if not any(each.is_up for each in context.nodes.values()):  # The run may have been healed.
+            context.world.trace.sometimes("all logs shortened")
+            context.ledger.acknowledged.clear()
+            for files in (context.nodes[name].engine.files for name in context.data):
+                if not files.is_absent:
+                    files.is_older = True
+                    files.cut_from(max(2, len(files.log) - context.rng.choice([3, 10, 30])))
+        for name in context.names:
+            context.revive(name)
 
     def _restore(self, name: NodeId) -> None:
         context, rng = self._context, self._context.rng
         if self.is_running or not context.ledger.durability:
             return
         self.is_running = True
-        self._is_archived = False
+        self._is_archived = self._is_forward = False
         self._is_cancelled = rng.random() < CANCELLED_SHARE
         context.spawn(self._job)
         absent = context.a_replica() or name
@@ -66,7 +107,10 @@ class RestoreFaults:
                     await self._step(store, clock, view, view.restore)
                 elif has_begun:
                     self.is_running = False
-                elif view.primary is not None:
+                elif view.primary is None:
+                    if self._is_forward:
+                        await self._begin(store, view, self._any_candidate())
+                elif self._context.world.now_s >= self._waits_until_s:
                     await self._begin(store, view, view.primary.node)
             await clock.sleep(POLL_S)
 
@@ -80,6 +124,8 @@ class RestoreFaults:
         if protocol.is_complete(view):
             trace.sometimes("restore completed")
             await store.txn(protocol.end_txn(view))
+        elif not self._is_archived and self._is_forward:
+            self._give_up_writes(view, record)
         elif not self._is_archived:
             self._archive(view, record)
         elif self._is_cancelled:
@@ -87,16 +133,30 @@ class RestoreFaults:
             await store.txn(protocol.end_txn(view))
         elif record.failure or context.world.now_s - self._seen_s > SILENT_TTLS * context.ttl_s:
             trace.sometimes("restore begun again")
-            able = [each for each in context.data if each not in node.policy.never_promote]
-            await self._begin(store, view, self._lot.choice(able))
+            await self._begin(store, view, self._any_candidate())
         elif record.attempt not in self._staged:
             await clock.sleep(self._lot.uniform(0.0, STAGING_MAX_S))
             if node.is_up:
                 self._staged.add(record.attempt)
                 node.engine.seeds.add(record.attempt)
         elif not record.first_epoch:
-            ahead = 3 * (len(self._staged) % 2 == 0)  # As if the archive were newer than the store.
-            await store.txn(protocol.switch_txn(view, record, view.epoch + ahead))
+            await store.txn(protocol.switch_txn(view, record, self._archived_epoch))
+
+    def _any_candidate(self) -> NodeId:
+        nodes = self._context.nodes
+        able = [each for each in self._context.data if each not in nodes[each].policy.never_promote]
+        return self._lot.choice(able)
+
+    def _give_up_writes(self, view: StoreView, record: RestoreRecord) -> None:
+        context = self._context
+        if record.stopped_at is None:
+            if view.primary is not None:
+                return
+            context.world.trace.sometimes("rolled forward without a primary")
+        context.ledger.restores.archive(context.ledger.acknowledged.values())
+        for name in context.data:
+            context.ledger.restores.archive(context.nodes[name].engine.files.log)
+        self._is_archived = True
 
     def _archive(self, view: StoreView, record: RestoreRecord) -> None:
         end = record.stopped_at
