@@ -23,6 +23,7 @@ RENEWAL_SHARE = 0.8
 
 PLANNER_KEYS = {
     "cache_size",
+    "delay_s",
     "dr_site",
     "failovers_before_back_off",
     "minor_updates",

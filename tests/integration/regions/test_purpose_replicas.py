@@ -17,6 +17,7 @@ from tests import servers
 from tests.integration.regions.support import as_json, command, query, start
 from tests.polling import until
 
+from primacy.daemon.components import router_pid_file
 from primacy.daemon.store_access import store_of
 from primacy.daemon.verify.roster import read_statuses
 
@@ -116,7 +117,10 @@ def starts(cluster):
         async with store_of(cluster.config) as store:
             return await read_statuses(store)
 
-    return {node: (each.agent, each.server_start) for node, each in asyncio.run(read()).items()}
+    return {
+        node: (each.agent, each.server_start, router_pid_file(cluster.config, node).read_text())
+        for node, each in asyncio.run(read()).items()
+    }
 
 
 def follow_recipe(cluster, engine):
@@ -129,7 +133,8 @@ def follow_recipe(cluster, engine):
     recipes = re.findall(r"(?s)```sh\n(.*?)```", GUIDE.read_text().partition("### Copying")[2])
     recipe = recipes[["sqlite", "postgresql", "mariadb", "mysql"].index(engine)]
     folders = [Path(sys.executable).parent]
-    folders += [servers.directory(each) / "bin" for each in ("mysql",) * (engine == "mysql")]
+    if engine == "mysql":
+        folders.append(servers.directory(engine) / "bin")
     environment = {
         "PATH": os.pathsep.join([*map(str, folders), os.environ["PATH"]]),
         "PRIMACY_CONFIG": str(cluster.config_path),
@@ -149,7 +154,8 @@ def test_the_delay_changes_without_a_restart_and_the_table_is_copied_back(engine
     with start(engine, nodes=2, settings=settings) as cluster:
         delayed = cluster.tag_urls["delayed"]
         before = starts(cluster)
-        query(cluster.url, "CREATE TABLE orders (id INTEGER PRIMARY KEY)")
+        query(cluster.url, "CREATE TABLE orders (id INTEGER)")
+        query(cluster.url, "CREATE INDEX by_id ON orders (id)")
         query(cluster.url, "INSERT INTO orders VALUES (1)")
         query(cluster.url, "CREATE TABLE t AS SELECT 1 AS id")
         until(lambda: rows_if_any(delayed))
@@ -160,6 +166,7 @@ def test_the_delay_changes_without_a_restart_and_the_table_is_copied_back(engine
         time.sleep(max(0, mistake_s + short_s + 2 - time.monotonic()))
         follow_recipe(cluster, engine)
         assert query(cluster.url, orders) == [1]
+        query(cluster.url, "DROP INDEX by_id" + " ON orders" * (engine in ("mariadb", "mysql")))
 
         query(cluster.url, "INSERT INTO t VALUES (2)")
         set_delay(cluster, 1)

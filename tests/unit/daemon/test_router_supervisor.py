@@ -85,6 +85,13 @@ def test_router_is_kept_when_its_settings_are_unchanged(
     assert (router_digest(before) == router_digest(after)) == is_same
 
 
+def test_router_is_kept_when_a_delay_changes(tmp_path: Path) -> None:
+    hosts = tuple((name, f"127.0.0.{number}") for number, name in enumerate("abc", 1))
+    text = rendered(InitOptions(name="shop", engine="sqlite", nodes=hosts))
+    before, after = (checked(f"{text}delay_s = {each}\n", tmp_path) for each in (60, 3600))
+    assert router_digest(before) == router_digest(after)
+
+
 def test_pid_file_begins_with_pid(tmp_path: Path) -> None:
     with pid_file(tmp_path / "router.pid", note="0123abcd") as is_written:
         assert is_written
