@@ -17,11 +17,6 @@ def stop(cluster):
         cluster.kill(node)
 
 
-def resume(cluster):
-    for node in cluster.config.members:
-        cluster.start(node)
-
-
 def copy(sources, folder):
     folder.mkdir(exist_ok=True)
     for source in sources:
@@ -30,15 +25,16 @@ def copy(sources, folder):
 
 
 def advance(cluster, number):
-    resume(cluster)
-    cluster.wait_until_ready()
+    cluster.start()
     sql(cluster, f"INSERT INTO orders VALUES ({number})")
     stop(cluster)
 
 
 def roll_forward(cluster):
     until(lambda: "newer than all nodes" in str(status(cluster).get("problems")), within_s=400)
-    assert "Check the speed" not in str(status(cluster))
+    answer = status(cluster)
+    assert "newer than all nodes" in answer["problems"][0]
+    assert "Check the speed" not in str(answer)
 
     def is_accepted():
         argv = command(cluster, "restore", "--in-place", "--dry-run")
@@ -62,8 +58,7 @@ def test_primary_of_the_snapshots_gives_way_to_the_archive(engine, tmp_path):
         copy([node := cluster.config.state_dir("a")], tmp_path / "snapshot")
         advance(cluster, 2)
         copy([tmp_path / "snapshot" / node.name], node.parent)
-        resume(cluster)
-        cluster.wait_until_ready()
+        cluster.start()
         sql(cluster, *(f"INSERT INTO orders VALUES ({each})" for each in range(100, 200)))
 
         roll_forward(cluster)
@@ -88,7 +83,7 @@ def test_cluster_that_cannot_elect_a_primary_rolls_forward(tmp_path):
             copy([node / "store"], snapshot / node.name)
         advance(cluster, 3)
         copy([snapshot / each.name for each in nodes], nodes[0].parent)
-        resume(cluster)
+        cluster.start(wait=False)
         until(lambda: "older copy" in str(status(cluster).get("problems")))
         assert status(cluster)["primary"] is None
 

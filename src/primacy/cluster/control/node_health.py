@@ -119,8 +119,9 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
         )
     elif mark.cause == "older" and snapshot.primary is None:
         remedy = (
-            "Start any data node that is down. If no other node has the missing writes, accept"
-            f" their loss with `primacy failover --accept-loss {node}`, naming every such node."
+            "Start any data node that is down. If there is still no primary, and the archive is not"
+            " reported to be newer than all nodes, accept the loss of the missing writes with"
+            f" `primacy failover --accept-loss {node}`, naming every node with an older copy."
         )
     elif has_intact:
         remedy = (

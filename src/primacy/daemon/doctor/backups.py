@@ -16,6 +16,7 @@ FAILING_MIN_S = 5.0
 BASE_GRACE_S = HOUR_S
 GAP_SHOWN_S = DAY_S
 RESTORE_POINT_AGE_MAX_S = 180
+NEWER_ARCHIVE = "the archive is newer than all nodes"
 
 _VERIFY = (
     "Run `primacy backup verify` at least weekly, or let a replica do it with backup.prove_every_s."
@@ -32,7 +33,7 @@ _UNPROVEN = (
 )
 _ROLL_FORWARD = (
     "Before anything else, run `primacy restore --in-place` to roll forward to there. To go on"
-    " without those writes, or if this is a copy of a running cluster, set a new backup.url."
+    " without those writes, or if another copy of the cluster made them, set a new backup.url."
 )
 _STORAGE = "Remove that cause. If it is the storage, check backup.url and the primary's access."
 
@@ -53,8 +54,8 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
         yield critical("archiving has not started, so nothing can be restored", remedy)
     elif newer := newer_archive(evidence.archive_access, state, now_s):
         message = (
-            f"the archive is newer than all nodes: it has the log up to {when(newer.time_s)} UTC"
-            f" ({newer.position}), so their disks have probably been put back to an earlier state"
+            f"{NEWER_ARCHIVE}: it has the log up to {when(newer.time_s)} UTC ({newer.position}),"
+            " so their disks have probably been put back to an earlier state"
         )
         yield critical(message, _ROLL_FORWARD, is_problem=True)
     else:

@@ -23,7 +23,7 @@ from primacy.config import Config, is_loopback
 from primacy.config.regions import has_successor
 from primacy.coordination.api import Store
 from primacy.daemon.doctor.addresses import check_address_rules
-from primacy.daemon.doctor.backups import check_backups
+from primacy.daemon.doctor.backups import NEWER_ARCHIVE, check_backups
 from primacy.daemon.doctor.configuration import check_configuration
 from primacy.daemon.doctor.copies import check_copies
 from primacy.daemon.doctor.evidence import Evidence, evidence_for
@@ -73,7 +73,8 @@ def results(evidence: Evidence) -> list[Finding]:
         else:
             own = check.run(evidence)
         found += [msgspec.structs.replace(each, name=check.name) for each in own]
-    return found
+    # Its remedy must be read first, because those of the other findings would lose writes.
+    return sorted(found, key=lambda each: not each.message.startswith(NEWER_ARCHIVE))
 
 
 def findings(found: Iterable[Finding]) -> list[Finding]:
