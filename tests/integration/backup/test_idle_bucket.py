@@ -29,7 +29,9 @@ def test_only_writes_are_uploaded_at_once(engine, bucket, tmp_path):
     more = {"backup": {"credentials_file": bucket.credentials}}
     if engine == "sqlite":
         more["sqlite"] = {}
-    with start(engine, more=more, backup=bucket.url, nodes=1) as cluster:
+    # Autovacuum's first visit to each database writes statistics, which must be uploaded at once.
+    variables = {"autovacuum": "off"} if engine == "postgresql" else {}
+    with start(engine, variables, more, backup=bucket.url, nodes=1) as cluster:
         sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)")
         time.sleep(WANTED_FOR_S + 2)
         bucket.requests.clear()
