@@ -43,6 +43,7 @@ class Prover:
     reader: Callable[[Any], Reader]
     """Makes a reader from what `ComparableRestorer.opened` yields."""
     look_up: LookUp
+    feature_level: int
     report: Report
 
     def prove(self, base: Base, taken: ArchivedSample, parent: Path) -> str:
@@ -61,7 +62,7 @@ class Prover:
             replay(archive, plan, engine, scratch / "data", self.report)
             self._compare(base, taken, scratch / "data")
             verdict = judge(engine.check(scratch / "data", self.report), self.look_up)
-        record(archive, base.id, verdict)
+        record(archive, base.id, verdict, self.feature_level)
         return verdict.summary
 
     def _compare(self, base: Base, taken: ArchivedSample, data: Path) -> None:

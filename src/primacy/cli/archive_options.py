@@ -23,6 +23,8 @@ from primacy.daemon.backup.access import open_archive
 from primacy.daemon.backup.engines import backup_adapter
 from primacy.engines.archiving import Restorer
 from primacy.errors import Rejected
+from primacy.model import NodeId
+from primacy.runtime.features import FIRST_LEVEL, FeatureGate
 
 CATCH_UP_S = 4.0
 POLL_S = 0.1
@@ -61,13 +63,23 @@ class Opened:
 
     def live_look_up(self) -> LookUp | None:
         """Return the means to check the archive's live database, if this host has a node of it."""
+        config, node = self.config, self._local_node()
+        if config is None or node is None:
+            return None
+        return backup_adapter(config.cluster.engine).backup_source(config, node).look_up
+
+    def feature_level(self) -> int:
+        """Without a node on this host, the cluster may be at any level."""
+        config, node = self.config, self._local_node()
+        return FeatureGate(config.state_dir(node)).level if config and node else FIRST_LEVEL
+
+    def _local_node(self) -> NodeId | None:
         if (config := self.config) is None or not self.is_configured:
             return None
         for node in config.data_nodes:
-            if not config.node(node).delay_s and os.access(
-                config.state_dir(node) / "data", os.F_OK
-            ):
-                return backup_adapter(config.cluster.engine).backup_source(config, node).look_up
+            is_here = os.access(config.state_dir(node) / "data", os.F_OK)
+            if is_here and not config.node(node).delay_s:
+                return node
         return None
 
 

@@ -105,3 +105,50 @@ def test_small_temporary_directory_and_an_unusable_table_fail_no_backup(engine, 
         assert not state(cluster).failed_verification
         assert live(cluster, "a", "`app`.`t`") is Presence.ABSENT
         assert live(cluster, "a", "`app`.`gone`") is Presence.REPLACED
+
+
+@pytest.mark.parametrize("engine", ["postgresql", "postgresql-18"], indirect=True)
+def test_lost_toast_value_of_the_live_database_fails_no_backup(engine, tmp_path):
+    with start(engine.partition("-")[0], backup=tmp_path / "archive", nodes=1) as cluster:
+        admin(
+            cluster,
+            "CREATE TABLE t (t text)",
+            "ALTER TABLE t ALTER t SET STORAGE EXTERNAL",
+            "INSERT INTO t VALUES ('short'), (repeat('x', 10000))",
+        )
+        identity = "SELECT oid || ' ' || relfilenode FROM pg_class WHERE relname = 't'"
+        oid, file_node = sql(cluster, identity)[0].split()
+        assert live(cluster, "a", "app", oid, file_node, "toast") is Presence.ABSENT
+        kill = f"SELECT heap_force_kill('pg_toast.pg_toast_{oid}', ARRAY[tid '(0,1)'])"
+        admin(cluster, "CREATE EXTENSION pg_surgery", kill)
+        cluster.wait_until_archived()
+        [finding] = run(cluster, "backup", "verify")["findings"]
+        assert "the table public.t of database app fails amcheck: toast" in finding["message"]
+
+        admin(cluster, "UPDATE t SET t = '' WHERE ctid = '(0,2)'")
+        cluster.wait_until_archived()
+        assert run(cluster, "backup", "verify")["findings"] == []
+
+
+@pytest.mark.parametrize("engine", ["mariadb", "mysql"], indirect=True)
+def test_wrong_innodb_index_is_found_in_the_live_database_and_stays_usable(engine, tmp_path):
+    """The row's entry depends on the time zone, so that the deletion does not find it."""
+    with start(engine, backup=tmp_path / "archive", nodes=1) as cluster:
+        admin(
+            cluster,
+            "CREATE TABLE t (id int PRIMARY KEY, at timestamp NULL, day date AS (date(at)),"
+            " KEY by_day (day))",
+            "SET time_zone = '+12:00'",
+            "INSERT INTO t (id, at) VALUES (1, '2020-01-02 06:00'), (2, '2020-02-02 06:00')",
+        )
+        assert live(cluster, "a", "`app`.`t`", "`by_day`") is Presence.ABSENT
+        assert live(cluster, "a", "`app`.`t`", "`gone`") is Presence.REPLACED
+        admin(cluster, "SET time_zone = '-12:00'", "DELETE FROM t WHERE id = 1")
+        run(cluster, "backup", "create")
+        [finding] = run(cluster, "backup", "verify")["findings"]
+        assert "by_day" in finding["message"]
+        assert sql(cluster, "SELECT id FROM t FORCE INDEX (by_day) WHERE day = '2020-02-02'") == [2]
+
+        admin(cluster, finding["remedy"].partition("with ")[2].partition(",")[0])
+        cluster.wait_until_archived()
+        assert run(cluster, "backup", "verify")["findings"] == []

@@ -222,7 +222,7 @@ def verify(  # noqa: PLR0913 - one parameter per option.
         run_to_end(_announce(found))
         raise
     try:
-        faults.record(archive, plan.base.id, verdict)
+        faults.record(archive, plan.base.id, verdict, found.feature_level())
         run_to_end(_announce(found))
     except Unavailable as error:
         complain(f"warning: the verification was not recorded: {error.what}")

@@ -29,6 +29,7 @@ from primacy.errors import PrimacyError, Unavailable
 from primacy.model import NodeId, Position
 from primacy.replication.backup_proofs import Proof
 from primacy.runtime import loops
+from primacy.runtime.features import FeatureGate
 from primacy.runtime.files import free_bytes, make_open_folder
 from primacy.verification.model import Reader
 from primacy.verification.samples import take_sample
@@ -58,7 +59,8 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
     taken = ArchivedSample(node=node, position=position, sample=sample if is_exact else None)
     engine = cast(ComparableRestorer, adapter.restorer(config))
     reader = cast(Callable[[Any], Reader], type(own))
-    prover = Prover(archive, engine, reader, source.look_up, lambda _: None)
+    level = FeatureGate(config.state_dir(node)).level
+    prover = Prover(archive, engine, reader, source.look_up, level, lambda _: None)
     try:
         summary = prover.prove(base, taken, config.state_dir(node) / SCRATCH)
     except (PrimacyError, OSError) as error:

@@ -3,8 +3,10 @@
 import re
 from collections.abc import Sequence
 
+import pymysql
+
 from primacy.engines.archiving import Checked, Fault, Presence
-from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.programs import is_lack_of_host
 from primacy.engines.seed import Report
 from primacy.errors import Corrupt, Unavailable
@@ -17,8 +19,12 @@ _TABLES = (
     " WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED')"
     " AND TABLE_SCHEMA NOT IN ('mysql', 'sys', 'performance_schema', 'primacy')"
 )
-_DAMAGED_PAGES = re.compile(r"[BR]-tree of|entries, should be|marked as corrupt")
-"""Each node builds its own pages. The check would also disable such an index on a live server."""
+_DAMAGED_PAGES = re.compile(r"[BR]-tree of")
+"""Each node builds its own pages, so a backup of another node may be intact."""
+_WRONG_INDEX = re.compile(
+    r"Index ['`]?(.*?)['`]? (?:contains \d+ entries, should be|is marked as corrupt)"
+)
+_INDEX_CORRUPT, _NO_TABLE, _NO_INDEX, _NO_DATABASE = 1712, 1146, 1176, 1049
 _LOCKED = "Lock wait timeout"
 _MISSING = re.compile(r"doesn't exist$|Unknown database")
 
@@ -37,10 +43,12 @@ def check_tables(sql: Connection, report: Report) -> Checked:
             raise Unavailable(message, hint="Check the free disk space and memory of this host.")
         if _DAMAGED_PAGES.search(said):
             raise Corrupt(message, hint="Check the node from which the backup was taken.")
-        if NEEDS_PLUGIN.search(said) or _LOCKED in said:
+        repair = f"Rebuild it with ALTER TABLE {name} FORCE, load it again, or drop it."
+        if index := _WRONG_INDEX.search("\n".join(complaints)):
+            faults.append(Fault((name, _quoted(index[1])), message, repair))
+        elif NEEDS_PLUGIN.search(said) or _LOCKED in said:
             skipped.append(f"{name}: {complaints[0]}")
         else:
-            repair = f"Rebuild it with ALTER TABLE {name} FORCE, load it again, or drop it."
             faults.append(Fault((name,), message, repair))
     summary = f"{len(names)} table{'s' * (len(names) != 1)}"
     if skipped:
@@ -49,16 +57,32 @@ def check_tables(sql: Connection, report: Report) -> Checked:
 
 
 def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:
-    presences = []
-    for fault in faults:
-        complaints = _complaints(sql, *fault.subject)
-        if any(_LOCKED in each for each in complaints):
-            raise Unavailable("that table is locked", hint="Try again.")
-        if any(map(_MISSING.search, complaints)):
-            presences.append(Presence.REPLACED)
-        else:
-            presences.append(Presence.PRESENT if complaints else Presence.ABSENT)
-    return presences
+    return [_presence(sql, *each.subject) for each in faults]
+
+
+def _presence(sql: Connection, table: str, index: str = "") -> Presence:
+    if index:
+        return _count_entries(sql, table, index)
+    complaints = _complaints(sql, table)
+    if any(_LOCKED in each for each in complaints):
+        raise Unavailable("that table is locked", hint="Try again.")
+    if any(map(_MISSING.search, complaints)):
+        return Presence.REPLACED
+    return Presence.PRESENT if complaints else Presence.ABSENT
+
+
+def _count_entries(sql: Connection, table: str, index: str) -> Presence:
+    """CHECK TABLE would disable a wrong index, and the application's queries would then fail."""
+    count = f"SELECT COALESCE(SUM(1), 0) FROM {table}"  # MySQL ignores hints for COUNT(*).
+    try:
+        differs = integer(sql, f"SELECT ({count} FORCE INDEX ({index})) <> ({count} USE INDEX ())")
+    except pymysql.Error as error:
+        if error.args[0] in (_NO_TABLE, _NO_INDEX, _NO_DATABASE):
+            return Presence.REPLACED
+        if error.args[0] == _INDEX_CORRUPT:
+            return Presence.PRESENT
+        raise
+    return Presence.PRESENT if differs else Presence.ABSENT
 
 
 def _quoted(*names: object) -> str:

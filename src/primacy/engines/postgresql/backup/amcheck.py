@@ -11,7 +11,7 @@ from primacy.engines.archiving import Fault, Presence, encodable
 from primacy.engines.postgresql.backup.scratch import ScratchServer
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.settings import PostgresSettings
-from primacy.errors import Corrupt, Unavailable
+from primacy.errors import Unavailable
 from primacy.model import NodeId
 
 FAULTS_MAX = 20
@@ -36,6 +36,7 @@ BEGIN
   CASE method
   WHEN 'btree' THEN PERFORM pg_temp.bt_index_check(relation, true);
   WHEN 'gin' THEN PERFORM pg_temp.gin_index_check(relation);
+  WHEN 'values' THEN EXECUTE format('SELECT max(length(ROW(t.*)::text)) FROM ONLY %s t', relation);
   ELSE SELECT msg INTO fault
     FROM pg_temp.verify_heapam(relation, true, with_toast, 'none', NULL, NULL);
   END CASE;
@@ -90,10 +91,11 @@ Single-user mode prints the name `result` only for a column that the last step c
 _LOOK_UP = f"""
 BEGIN;
 {_FUNCTIONS}
-SELECT ARRAY(SELECT pg_temp.fault(c.oid, amname, false)
+SELECT ARRAY(SELECT pg_temp.fault(c.oid, {{}}, false)
   FROM pg_class c JOIN pg_am ON pg_am.oid = relam WHERE c.oid = {{}} AND relfilenode = {{}})
 """
-"""It is never committed. TOAST values are left out, since damaged ones could crash the server."""
+"""It is never committed. TOAST values are read as by any query, with the method `values`, because
+amcheck's examination of damaged ones could crash the server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +124,6 @@ class Outcome:
 
 
 def check(server: ScratchServer, database: str) -> Outcome:
-    """Raises `Corrupt` if a value cannot be read."""
     if server.query(database, _IS_AVAILABLE) == ["0"]:
         return Outcome(is_available=False)
     rows = [each.split("_") for each in server.query(database, " ".join(_CHECK.split()))]
@@ -154,7 +155,8 @@ def _fault(database: str, row: Sequence[str]) -> Fault:
     if kind == "index":
         return Fault(subject, message, reindex)
     if "toast" in reason:
-        raise Corrupt(message, hint="Check that the cluster can read all values of that table.")
+        repair = "Overwrite or delete the rows that cannot be read."
+        return Fault((*subject, "toast"), message, repair)
     return Fault(subject, message, "Copy its rows to a new table, and check them.")
 
 
@@ -163,9 +165,11 @@ async def look_up(settings: PostgresSettings, faults: Sequence[Fault]) -> list[P
     primary = await _primary(settings)
     presences = []
     for fault in faults:
-        database, oid, file_node = fault.subject
+        database, oid, file_node, *part = fault.subject
+        method = "'values'" if part == ["toast"] else "amname"
+        query = _LOOK_UP.format(method, int(oid), int(file_node))
         with peer_pool(settings, primary, database) as sql:
-            results = await sql.value(_LOOK_UP.format(int(oid), int(file_node)), within_s=None)
+            results = await sql.value(query, within_s=None)
         if not results:
             presences.append(Presence.REPLACED)
         elif results[0] is None and fault.is_conclusive:
