@@ -100,6 +100,7 @@ nav:
       - metrics.md
       - reference/events.md
       - reference/notifications.md
+      - reference/backups.md
       - reference/compatibility.md
       - reference/connection-state.md
       - reference/sessions.md
