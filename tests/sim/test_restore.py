@@ -17,7 +17,7 @@ def test_restores_with_a_delayed_node_keep_every_invariant():
 
 
 def test_cluster_whose_logs_have_all_gone_back_rolls_forward_without_a_primary():
-    verdict = run_seed(ROLL_FORWARD_SEEDS[0], 25.0)
+    verdict = run_seed(ROLL_FORWARD_SEEDS[3], 25.0)
     assert verdict.broken is None, verdict
     for event in ("all logs shortened", "rolled forward without a primary", "restore completed"):
         assert verdict.counters[event] > 0
@@ -42,3 +42,11 @@ def test_mutant_is_detected(mutant, invariant):
     broken = run_seed(FOUND_AT[mutant], DURATION_S, assembly=MUTANTS[mutant]).broken
     assert broken is not None
     assert broken.name == invariant
+
+
+@pytest.mark.soak
+def test_writes_after_the_first_step_of_rolling_forward_are_detected():
+    mutant = MUTANTS["reopened-after-the-stop"]
+    broken = run_seed(ROLL_FORWARD_SEEDS[0], 25.0, assembly=mutant).broken
+    assert broken is not None
+    assert broken.name == "discarded-history-is-archived"

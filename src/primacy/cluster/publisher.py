@@ -171,11 +171,8 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
     acted on.
     """
     engine = view.engine
-    undismissed = [
-        each
-        for each in view.store.diverged.values()
-        if each.node == view.node and not each.dismissed_wall_s
-    ]
+    diverged = [each for each in view.store.diverged.values() if each.node == view.node]
+    undismissed = [each for each in diverged if not each.dismissed_wall_s]
     members = view.store.durability.members if view.store.durability else ()
     # Under load, some commit is always waiting briefly for its acknowledgement.
     waiting = engine.sending.waiting_commits if view.blocked_for_s >= BLOCKED_SHOWN_AFTER_S else 0

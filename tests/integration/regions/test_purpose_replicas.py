@@ -18,7 +18,7 @@ from tests.integration.regions.support import as_json, command, query, start
 from tests.polling import until
 
 from primacy.daemon.components import router_pid_file
-from primacy.daemon.store_access import store_of
+from primacy.daemon.store.access import store_of
 from primacy.daemon.verify.roster import read_statuses
 
 pytestmark = pytest.mark.integration
