@@ -35,6 +35,10 @@ from primacy.runtime import loops
 from primacy.runtime.ports import PortBlocks
 
 WARM_UP_S = 0.2
+SELF_SIGNED = [
+    *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
+    *("-subj", "/CN=localhost", "-keyout", "server.key", "-out", "server.crt"),
+]
 WORKLOADS = {
     "read1": ("Point read, 1 client", "read", 1),
     "read64": ("Point read, 64 clients", "read", 64),
@@ -82,7 +86,7 @@ class Postgres(Primacy):
 
 
 @contextmanager
-def postgres_servers(programs: Path) -> Iterator[tuple[str, tuple[int, ...]]]:
+def postgres_servers(programs: Path, *, tls: bool) -> Iterator[tuple[str, tuple[int, ...]]]:
     """A primary with two standbys. Yields its URL and the three postmasters' pids."""
     user = "nobody" if os.geteuid() == 0 else None
     with ExitStack() as stack:
@@ -99,6 +103,10 @@ def postgres_servers(programs: Path) -> Iterator[tuple[str, tuple[int, ...]]]:
         run("initdb", "-D", "a", "-U", "postgres", "-A", "trust", "--no-sync")
         with (root / "a/postgresql.conf").open("a") as file:
             file.write("synchronous_standby_names = 'ANY 1 (*)'\nunix_socket_directories = ''\n")
+            file.write(f"ssl = {tls}\n")
+        if tls:
+            subprocess.run(SELF_SIGNED, cwd=root / "a", user=user, check=True, capture_output=True)
+            (root / "a/pg_hba.conf").write_text("hostssl all,replication all all trust\n")
         for name, port in zip("abc", ports, strict=True):
             if name != "a":
                 run("pg_basebackup", "-D", name, "-d", url, "-R", "-c", "fast", "--no-sync")
@@ -246,6 +254,9 @@ def main():
     parser.add_argument("--rounds", type=int, default=9, help="at least two for each system")
     parser.add_argument("--only", nargs="+", choices=[*WORKLOADS, "idle"])
     parser.add_argument("--round-trip-ms", type=float, default=0, help="between hosts, as 0.5")
+    parser.add_argument(
+        "--tls", action="store_true", help="for clients and replicas, on both sides"
+    )
     parser.add_argument("--chart", type=Path, help="write an SVG chart to this file")
     parser.add_argument("--postgres-bin", type=Path, default=installed, required=not installed)
     options = parser.parse_args()
@@ -253,8 +264,8 @@ def main():
         wire_delay.isolate()
     with (
         wire_delay.delayed(options.round_trip_ms / 1000) as delay,
-        postgres_servers(options.postgres_bin) as peer,
-        primacy.local_cluster(partitions=False) as cluster,
+        postgres_servers(options.postgres_bin, tls=options.tls) as peer,
+        primacy.local_cluster(partitions=False, tls=options.tls or None) as cluster,
     ):
         nodes, primary = cluster.processes, cluster.primary
         pids = tuple(each.pid for node in cluster.config.nodes for each in nodes.all_of(node))
