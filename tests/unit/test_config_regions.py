@@ -10,7 +10,7 @@ from primacy.cli.main import exit_code_of
 from primacy.config import ENGINES, load, parse
 from primacy.config.changes import refusals
 from primacy.config.presets import PRESETS
-from primacy.daemon.agent_wiring import policy
+from primacy.daemon.policy import policy
 from primacy.daemon.store.access import roster
 from primacy.daemon.tags import tag_url
 from primacy.local.options import merged

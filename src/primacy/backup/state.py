@@ -116,8 +116,8 @@ async def read_state(store: Store, *, is_serializable: bool = False) -> BackupSt
     return decoded(BackupState, found.items[0].value) if found.items else None
 
 
-async def read_proofs(store: Store, url: str) -> Proofs:
-    items = (await store.range(PROOF_KEY)).items
+async def read_proofs(store: Store, url: str, *, is_serializable: bool = False) -> Proofs:
+    items = (await store.range(PROOF_KEY, is_serializable=is_serializable)).items
     proofs = decoded(Proofs, items[0].value) if items else Proofs()
     return proofs if proofs.url == url else Proofs(url=url)
 

@@ -10,13 +10,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from primacy.cli.current_nodes import update_nodes
 from primacy.cli.options import loaded, run_to_end
-from primacy.cli.remote import ApiClient
 from primacy.clock import SystemClock
 from primacy.cluster.control.operations import AnswerT, BodyT, Call, Operation
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
@@ -26,6 +25,9 @@ from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
+
+if TYPE_CHECKING:
+    from primacy.cli.remote import ApiClient
 
 REMOTE_SLACK_S = 15.0
 """Extra time for an agent to withdraw a request that timed out, and then respond."""
@@ -68,7 +70,7 @@ class StoreAccess:
 class HttpAccess:
     """Has an agent run the operations."""
 
-    client: ApiClient
+    client: "ApiClient"
 
     async def call(
         self,
@@ -104,6 +106,8 @@ class AccessOptions:
     async def connect(self) -> AsyncIterator[ClusterAccess]:
         """Use `api` if it is given, else the store. Raises `Rejected` for a bad file or URL."""
         if self.api is not None:
+            from primacy.cli.remote import ApiClient  # HTTP is slow to import.
+
             yield HttpAccess(ApiClient.at(self.api, self.token_file, _cluster_ca(self.config)))
             return
         config = loaded(self.config)

@@ -35,7 +35,7 @@ from primacy.daemon.agent_tasks.registry_publisher import publish_services
 from primacy.daemon.agent_tasks.router_supervisor import RouterSupervisor
 from primacy.daemon.agent_tasks.service_supervisor import supervise_services
 from primacy.daemon.agent_tasks.witness import WitnessTasks
-from primacy.daemon.agent_wiring import agent_of, hooks_of, policy, store_server
+from primacy.daemon.agent_wiring import agent_of, hooks_of, store_server
 from primacy.daemon.backup import restored
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
@@ -45,6 +45,7 @@ from primacy.daemon.event_log import event_sink, flush_log
 from primacy.daemon.host_monitor import reporting_host_errors
 from primacy.daemon.lifecycle import Halt, ProcessLifecycle, pid_file, until_signal
 from primacy.daemon.membership.follower import NodeFollower, removal_file, stop_services
+from primacy.daemon.policy import policy
 from primacy.daemon.store.external import announce, join
 from primacy.daemon.store.member import first_error, report_older_disk, run_member
 from primacy.daemon.upgrade.update_schedule import schedule_updates

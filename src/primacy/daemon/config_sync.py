@@ -48,7 +48,7 @@ RETRY_S = 1.0
 LOOK_AGAIN_AFTER_S = 2.0
 """The retry interval while this host cannot apply the published file."""
 CHECK_AGAIN_AFTER_S = 10.0
-FILE_POLL_S = 0.5
+FILE_POLL_S = 1.0
 PREVIOUS = ".previous"
 LOCK_TRIES = 100
 LOCK_PAUSE_S = 0.02

@@ -12,11 +12,11 @@ from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import ENGINES, Config, is_loopback
 from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.adapter import adapter_for
-from primacy.daemon.agent_wiring import policy
 from primacy.daemon.components import Components, router_socket
 from primacy.daemon.diagnostics.logs import read_log
 from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.http_reload import following_nodes
+from primacy.daemon.policy import policy
 from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.daemon.verify.copies import reader_for
 from primacy.model import Address

@@ -11,13 +11,13 @@ from urllib.parse import quote, urlencode
 from primacy.config import Config
 from primacy.coordination.records import read, read_prefix
 from primacy.daemon.store.access import store_of
-from primacy.engines.installations import series_name, short_version
+from primacy.engines.installations import short_version
 from primacy.engines.mariadb import installation as mariadb
 from primacy.engines.postgresql import programs as postgresql
 from primacy.errors import Unavailable
 from primacy.net.keepalive import SILENT_S, libpq_keepalive
 from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus, PrimaryRecord
-from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
+from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord, series_name
 
 LOGIN_WITHIN_S = 60
 CONNECT_TO_ONE_S = 4

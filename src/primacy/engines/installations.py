@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from primacy.engines.process import SEARCH_PATH
 from primacy.engines.programs import Owner, run_briefly
 from primacy.errors import Corrupt, Rejected
-from primacy.replication.upgrade import series_of
+from primacy.replication.upgrade import series_name
 from primacy.runtime.features import check_version
 from primacy.runtime.files import replace_file
 
@@ -81,10 +81,6 @@ def write_installations(state_dir: Path, installations: Installations) -> None:
 
 def real_directory(program: str) -> str:
     return str(Path(program).resolve().parent)
-
-
-def series_name(version: str) -> str:
-    return ".".join(map(str, series_of(version)))
 
 
 def program_version(program: str | Path, owner: Owner = None) -> str:

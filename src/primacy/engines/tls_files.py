@@ -16,7 +16,7 @@ from primacy.net.tls import Tls
 from primacy.runtime.files import make_open_folder, replace_file
 from primacy.telemetry import Event, Sink
 
-CHECK_EVERY_S = 0.5
+CHECK_EVERY_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +57,7 @@ class ServerTlsFiles:
         reported = ""
         while True:
             try:
-                digest = await asyncio.to_thread(self.install)
-                if digest != await asyncio.to_thread(self._loaded):
+                if digest := await asyncio.to_thread(self._install_unloaded):
                     if reload is not None:
                         await reload()
                     await asyncio.to_thread(self.ca.with_name("loaded").write_text, digest)
@@ -67,6 +66,11 @@ class ServerTlsFiles:
                     reported = str(error)
                     events(Event("tls-reload-failed", {"reason": reported}))
             await clock.sleep(CHECK_EVERY_S)
+
+    def _install_unloaded(self) -> str:
+        """Bring the copy up to date, and return its digest unless the server has loaded it."""
+        digest = self.install()
+        return "" if digest == self._loaded() else digest
 
     def _loaded(self) -> str:
         path = self.ca.with_name("loaded")

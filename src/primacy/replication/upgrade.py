@@ -36,6 +36,10 @@ def numbers_of(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)))
 
 
+def series_name(version: str) -> str:
+    return ".".join(map(str, series_of(version)))
+
+
 def series_of(version: str) -> Series:
     """Return the major version: (15,) for 15.4 and (10, 11) for 10.11.9. Empty if unknown."""
     return numbers_of(version)[:-1]

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from primacy.config.changes import digest, refusals
-from primacy.daemon.agent_wiring import policy
 from primacy.daemon.config_sync import take_over
 from primacy.daemon.membership import checks
 from primacy.daemon.membership.change import NodeChange, checked, edited
 from primacy.daemon.membership.nodes import assign_ports
+from primacy.daemon.policy import policy
 from primacy.errors import Conflict, Rejected
 from primacy.replication.records import ConfigRecord
 

@@ -1,5 +1,6 @@
 """The store operations and task handling that several recipes share."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
@@ -39,3 +40,10 @@ async def next_change(store: Store, key: str, after: int, *, is_prefix: bool = T
             async for batch in watch:
                 if batch.changes:
                     return
+
+
+async def change_within(store: Store, key: str, after: int, within_s: float) -> None:
+    """Like `next_change`, but return after `within_s` at the latest."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(within_s):
+            await next_change(store, key, after)

@@ -35,12 +35,12 @@ async def publish_services(parts: Components, store: Store) -> None:
     while True:
         with suppress(PrimacyError):  # The agent reports store outages itself.
             now_s = parts.clock.boottime_s()
-            found = await store.range(PRIMARY_KEY)
+            # A linearizable read costs a round of messages, and `_publish` compares this record.
+            found = await store.range(PRIMARY_KEY, is_serializable=True)
             primary = confirmed(RouterView(), found, sent_at_s=now_s).primary
             if primary is None or primary.node != parts.node:
                 await next_change(store, PRIMARY_KEY, found.revision)
                 continue
-            # Each linearizable read costs a round of messages, and these may be a moment old.
             items = found.items + (await store.range(DURABILITY_KEY, is_serializable=True)).items
             items += (await store.range(NODES_PREFIX, is_prefix=True, is_serializable=True)).items
             view = listed(view, RangeResult(items, found.revision), sent_at_s=now_s, now_s=now_s)
@@ -66,7 +66,8 @@ def _instances(parts: Components, view: RouterView, now_s: float) -> list[Instan
 
 
 async def _publish(store: Store, primary: KeyValue, instances: list[Instance]) -> None:
-    present = {item.key for item in (await store.range(CLUSTER_PREFIX, is_prefix=True)).items}
+    found = await store.range(CLUSTER_PREFIX, is_prefix=True, is_serializable=True)
+    present = {item.key for item in found.items}
     ops: list[Put | Delete] = [Delete(key) for key in present - {each.key for each in instances}]
     for each in instances:
         if each.key not in present:

@@ -25,12 +25,13 @@ from primacy.cluster.suspects import mark_suspect, read_suspects
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.jobs import ACTIVE_PREFIX, Job, JobRun, Jobs, Step
+from primacy.coordination.recipes.operations import change_within
 from primacy.coordination.records import read_prefix
 from primacy.daemon.backup.access import in_thread, own_archive
 from primacy.daemon.backup.engines import backup_adapter
 from primacy.engines.archiving import SourceDamaged
-from primacy.errors import Compacted, Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
-from primacy.model import ORIGIN, Member, NodeId, Revision
+from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.model import ORIGIN, Member, NodeId
 from primacy.replication.records import NODES_PREFIX, NodeStatus
 from primacy.runtime.features import FeatureGate, Level
 
@@ -63,12 +64,7 @@ async def next_job(jobs: Jobs) -> Job | None:
     """Return the active job, after waiting a while for one if there is none."""
     found = await jobs.store.range(key := ACTIVE_PREFIX + KIND)
     if not found.items:
-        watch = jobs.store.watch(key, from_revision=Revision(found.revision + 1))
-        with suppress(TimeoutError, Compacted):
-            async with asyncio.timeout(WATCH_S), watch as batches:
-                async for batch in batches:
-                    if batch.changes:
-                        break
+        await change_within(jobs.store, key, found.revision, WATCH_S)
     return await active_job(jobs)
 
 

@@ -91,11 +91,12 @@ class BackupProver:
         """When this node first saw that the next proof is due."""
 
     async def prove_if_due(self) -> None:
+        """The records may be a moment old, because `_prove` reads the proofs again."""
         every_s = self._config.backup.prove_every_s
-        state = await read_state(self._store) if every_s else None
+        state = await read_state(self._store, is_serializable=True) if every_s else None
         if state is None or state.url != self._config.backup.url:
             return
-        proofs = await read_proofs(self._store, state.url)
+        proofs = await read_proofs(self._store, state.url, is_serializable=True)
         waiting = wait_s(state, proofs, every_s)
         if waiting is None or self._elapsed_s(waiting[0]) < waiting[1]:
             self._due_s = math.inf

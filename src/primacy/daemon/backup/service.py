@@ -9,19 +9,20 @@ import asyncio
 import shutil
 import socket
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from functools import partial
 
 from primacy.backup.clock_steps import ClockWatch
 from primacy.backup.state import HOLD_MARKER, STATE_KEY, read_state
 from primacy.coordination.api import Delete, KeyValue, Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Jobs
+from primacy.coordination.recipes.operations import change_within
 from primacy.coordination.records import read
 from primacy.daemon.backup import base_job
 from primacy.daemon.backup.access import in_thread
 from primacy.daemon.backup.archiver import Archiver
 from primacy.daemon.backup.engines import backup_adapter
-from primacy.daemon.backup.missing_log import LogSupplier
+from primacy.daemon.backup.missing_log import REQUEST_KEY, LogSupplier
 from primacy.daemon.backup.proof import AccessProof
 from primacy.daemon.backup.prover import SCRATCH as PROOF_SCRATCH
 from primacy.daemon.backup.prover import BackupProver
@@ -38,12 +39,16 @@ from primacy.replication.records import (
     PrimaryRecord,
     decoded,
 )
+from primacy.replication.restore import ORDERS_PREFIX
 from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import free_bytes, make_open_folder
 from primacy.runtime.memory import use_one_heap
 from primacy.telemetry import Event
 
 POLL_S = 1.0
+WATCH_S = 60.0
+"""A duty that waits for a change in the store looks again after this time in any case."""
+LEVEL_POLL_S = 0.1
 HOLD_EVERY_S = 3.0
 PROOF_POLL_S = 2.0
 BEHIND_S = 10.0
@@ -58,7 +63,7 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
     shutil.rmtree(directory / PROOF_SCRATCH, ignore_errors=True)
     make_open_folder(directory / base_job.SCRATCH)
     while not FeatureGate(directory).allows(Level.V3):
-        await parts.clock.sleep(POLL_S)
+        await parts.clock.sleep(LEVEL_POLL_S)
     client = store_client(parts.config, parts.clock, near=parts.node)
     async with client as store, asyncio.TaskGroup() as tasks:
         node = _Node(parts, store)
@@ -67,8 +72,10 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
             tasks.create_task(node.repeat("hold", node.hold_log, HOLD_EVERY_S))
             tasks.create_task(node.repeat("base", node.take_backup, POLL_S))
             tasks.create_task(node.repeat("log", node.archive_while_primary, POLL_S))
-            tasks.create_task(node.repeat("supply", LogSupplier(parts, store).answer, POLL_S))
-            tasks.create_task(node.repeat("restore", RestoreWorker(parts, store).answer, POLL_S))
+            supply = partial(node.attend, REQUEST_KEY, LogSupplier(parts, store).answer)
+            tasks.create_task(node.repeat("supply", supply, POLL_S))
+            restore = partial(node.attend, ORDERS_PREFIX, RestoreWorker(parts, store).answer)
+            tasks.create_task(node.repeat("restore", restore, POLL_S))
             prover = BackupProver(parts, store)
             tasks.create_task(node.repeat("proof", prover.prove_if_due, PROOF_POLL_S))
             tasks.create_task(
@@ -106,6 +113,14 @@ class _Node:
                     reported = str(error)
                     self._parts.events(Event("backup-failed", {"task": duty, "reason": reported}))
             await self._clock.sleep(every_s)
+
+    async def attend(self, prefix: str, answer: Callable[[], Awaitable[None]]) -> None:
+        """Answer the requests under `prefix`. If there are none, wait for the first."""
+        requests = await self._store.range(prefix, is_prefix=True)
+        await answer()
+        if not requests.items:
+            await change_within(self._store, prefix, requests.revision, WATCH_S)
+            await answer()
 
     async def hold_log(self) -> None:
         state = await read_state(self._store)
@@ -155,30 +170,42 @@ class _Node:
             self._parts.events(Event("backup-taken", {"id": job.data["id"]}))
 
     async def archive_while_primary(self) -> None:
-        if (election := await self._election()) is None:
-            return
+        election = await self._election()
         wall_s, now_s = self._primary_clock or (self._clock.wall_s(), self._clock.now_s())
         self._primary_clock = None
         watch = ClockWatch(self._clock.now_s, wall_s - now_s)
         archiver = Archiver(self._parts, self._store, election, watch)
-        task = asyncio.get_running_loop().create_task(archiver.run())
+        loop = asyncio.get_running_loop()
+        tasks = [loop.create_task(archiver.run()), loop.create_task(self._end_of(election))]
         try:
-            while not task.done():
-                with suppress(PrimacyError):  # Archiving is safe without the store.
-                    if (await self._store.range(PRIMARY_KEY)).items != (election,):
-                        return
-                await asyncio.wait([task], timeout=POLL_S)
-            task.result()
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
         finally:
-            task.cancel()
-            await asyncio.wait([task])
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
 
-    async def _election(self) -> KeyValue | None:
-        """The primary record, if it names this node and its epoch has opened."""
-        for item in (await self._store.range(PRIMARY_KEY)).items:
-            primary = decoded(PrimaryRecord, item.value)
-            if primary.node == self._name:
-                opened, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
-                if opened is not None and opened.epoch == primary.epoch:
-                    return item
-        return None
+    async def _election(self) -> KeyValue:
+        """Wait until the primary record names this node and its epoch has opened."""
+        while True:
+            found = await self._store.range(PRIMARY_KEY)
+            awaited, within_s = PRIMARY_KEY, WATCH_S
+            for item in found.items:
+                primary = decoded(PrimaryRecord, item.value)
+                if primary.node == self._name:
+                    opened, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
+                    if opened is not None and opened.epoch == primary.epoch:
+                        return item
+                    awaited, within_s = DURABILITY_KEY, POLL_S
+            await change_within(self._store, awaited, found.revision, within_s)
+
+    async def _end_of(self, election: KeyValue) -> None:
+        while True:
+            try:
+                found = await self._store.range(PRIMARY_KEY)
+                if found.items != (election,):
+                    return
+                await change_within(self._store, PRIMARY_KEY, found.revision, WATCH_S)
+            except PrimacyError:  # Archiving is safe without the store.
+                await self._clock.sleep(POLL_S)

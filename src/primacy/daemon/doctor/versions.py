@@ -16,10 +16,9 @@ from primacy.daemon.upgrade.update_plan import (
     next_step,
     restart_by_hand,
 )
-from primacy.engines.installations import series_name
 from primacy.model import Finding
 from primacy.replication.records import NodeStatus
-from primacy.replication.upgrade import numbers_of, series_of
+from primacy.replication.upgrade import numbers_of, series_name, series_of
 
 _UPGRADE = "Run `primacy upgrade --bin-dir PATH` with the directory of the newer programs."
 

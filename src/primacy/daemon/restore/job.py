@@ -25,7 +25,7 @@ from primacy.config import Config
 from primacy.coordination.api import Delete, Store, Txn
 from primacy.coordination.jobs import Job, JobRun, Step
 from primacy.coordination.records import read
-from primacy.daemon.agent_wiring import policy as configured_policy
+from primacy.daemon.policy import policy as configured_policy
 from primacy.daemon.restore.orders import Order, Staged, read_order
 from primacy.daemon.restore.stranded import nodes_to_restore_on
 from primacy.errors import OutcomeUnknown, Rejected, Unavailable

@@ -15,7 +15,7 @@ from primacy.config import Config
 from primacy.coordination.api import Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, JobRun
-from primacy.daemon.agent_wiring import policy
+from primacy.daemon.policy import policy
 from primacy.daemon.upgrade.orders import Kind, ask
 from primacy.daemon.upgrade.steps import SILENT_S, Steps
 from primacy.engines.upgrading import Assessment

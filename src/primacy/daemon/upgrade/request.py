@@ -14,9 +14,9 @@ from primacy.cluster.view_builder import Records
 from primacy.config import Config
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.coordination.pagination import read_all
-from primacy.daemon.agent_wiring import policy as configured_policy
 from primacy.daemon.links.control import is_site
 from primacy.daemon.membership.change import JOB_GROUP
+from primacy.daemon.policy import policy as configured_policy
 from primacy.daemon.upgrade.orders import ask
 from primacy.engines.installations import check_path
 from primacy.engines.upgrading import Assessment

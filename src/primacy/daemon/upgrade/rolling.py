@@ -13,7 +13,7 @@ from primacy.cluster.view import StoreView
 from primacy.config import Config
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, JobRun
-from primacy.daemon.agent_wiring import policy
+from primacy.daemon.policy import policy
 from primacy.daemon.store.access import roster
 from primacy.daemon.upgrade.steps import Steps
 from primacy.errors import Conflict, Rejected

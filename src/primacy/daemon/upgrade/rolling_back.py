@@ -15,8 +15,8 @@ from primacy.config import Config
 from primacy.coordination.api import Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, JobRun
-from primacy.daemon.agent_wiring import policy
 from primacy.daemon.backup.base_job import request_backup
+from primacy.daemon.policy import policy
 from primacy.daemon.restore.job import ARCHIVER_ROUNDS
 from primacy.daemon.upgrade.converting import Converting, failure_of, stored_record
 from primacy.daemon.upgrade.orders import ask

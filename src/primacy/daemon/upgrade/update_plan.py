@@ -14,9 +14,9 @@ from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.left_behind import lasting, left_behind, named, remedies
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import StoreView
-from primacy.daemon.agent_wiring import policy as configured_policy
 from primacy.daemon.doctor.evidence import Evidence
 from primacy.daemon.membership.change import JOB_GROUP
+from primacy.daemon.policy import policy as configured_policy
 from primacy.model import NodeId
 from primacy.replication.records import NodeStatus
 from primacy.replication.upgrade import numbers_of, series_of

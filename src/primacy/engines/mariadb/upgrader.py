@@ -21,7 +21,6 @@ from primacy.engines.installations import (
     program_version,
     read_installations,
     real_directory,
-    series_name,
     write_installations,
 )
 from primacy.engines.installed_programs import InstalledPrograms
@@ -35,7 +34,7 @@ from primacy.engines.seed import Report
 from primacy.engines.trust import check_trusted
 from primacy.engines.upgrading import Assessment
 from primacy.errors import Rejected, Unavailable
-from primacy.replication.upgrade import Series, numbers_of, series_of
+from primacy.replication.upgrade import Series, numbers_of, series_name, series_of
 from primacy.runtime.threads import to_its_end
 
 CHECK_TABLE_S = 3600.0

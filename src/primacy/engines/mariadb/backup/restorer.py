@@ -26,7 +26,7 @@ from primacy.engines.archiving import (
     library_hint,
     prepared_warnings,
 )
-from primacy.engines.installations import program_version, series_name, short_version
+from primacy.engines.installations import program_version, short_version
 from primacy.engines.lending import lent
 from primacy.engines.mariadb import variables
 from primacy.engines.mariadb.backup import checks, summary
@@ -50,7 +50,7 @@ from primacy.engines.seed import Report
 from primacy.engines.unpacking import BaseReader
 from primacy.errors import Corrupt, Rejected, Unavailable
 from primacy.model import Position
-from primacy.replication.upgrade import series_of
+from primacy.replication.upgrade import series_name, series_of
 from primacy.runtime.files import sync_tree
 
 IDLE_POLLS_MAX = 300

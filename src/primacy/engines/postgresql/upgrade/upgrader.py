@@ -13,7 +13,6 @@ from primacy.engines.installations import (
     program_version,
     read_installations,
     real_directory,
-    series_name,
     short_version,
     write_installations,
 )
@@ -34,7 +33,7 @@ from primacy.engines.programs import run_collecting
 from primacy.engines.seed import Report
 from primacy.engines.upgrading import Assessment
 from primacy.errors import Conflict, Rejected
-from primacy.replication.upgrade import series_of
+from primacy.replication.upgrade import series_name, series_of
 from primacy.runtime.threads import to_its_end
 
 RECEIVER_FAILURES_MIN = 6
