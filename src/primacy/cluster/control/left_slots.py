@@ -69,7 +69,8 @@ def _left_slots(snapshot: ClusterStatus) -> dict[str, _LeftSlot]:
 
 def _remedy(snapshot: ClusterStatus, name: str, former: NodeId | None) -> str:
     """A replica drops a synchronised slot that the primary lacks, even if it is the original."""
-    kept = slots_of(snapshot.nodes[former]).get(name) if former in snapshot.nodes else None
+    status = snapshot.nodes.get(former) if former else None
+    kept = slots_of(status).get(name) if status else None
     if kept is None or kept.is_copy:
         return "The slot is gone, so its consumer needs a new slot and a new copy of the data."
     return (
