@@ -38,7 +38,7 @@ def parts(
         index = read_index(archive, base) if base.format >= SHARING_FORMAT else None
     count = base.parts if index is None else len(index)
 
-    def download(number: int) -> list[bytes]:
+    def download(number: int) -> Sequence[bytes]:
         with _as_lost_part():
             if index is not None:
                 return read_segment(archive, index[number][1])

@@ -41,7 +41,6 @@ from primacy.engines.unpacking import BaseReader, Mark
 from primacy.errors import Corrupt, NotFound, Rejected, Unavailable
 from primacy.model import Position
 from primacy.runtime.files import replace_file, sync_directory
-from primacy.runtime.memory import use_one_heap
 
 __all__ = [
     "Plan",
@@ -177,7 +176,6 @@ def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its
     base_id: str | None = None,
 ) -> Restored:
     """Restore from `base_id`, or else from the best base backup that turns out to be intact."""
-    use_one_heap()
     target = Locator(archive, catalog, engine, report).located(target)
     first = plan_restore(catalog, target, base_id)
     skipped: list[LostPart] = []

@@ -121,17 +121,22 @@ def layers_by_hash(segment: Segment, frame: bytes) -> dict[bytes, Layer]:
     return dict(zip(found.each_hash(), (segment.layers[n] for n in found.sources), strict=True))
 
 
-def assembled(segment: Segment, layers: Sequence[Sequence[bytes]]) -> list[bytes]:
+def assembled(segment: Segment, layers: Sequence[Sequence[bytes]]) -> Sequence[bytes]:
     """Return the data of a segment from the frames of its layers, with every block checked."""
     wanted = _own_map(segment, b"".join(layers[0][:1]))
     stored = [_blocks_in(*each) for each in zip(segment.layers, layers, strict=True)]
-    blocks = []
-    for each, source in zip(wanted.each_hash(), wanted.sources, strict=True):
+    hashes = wanted.each_hash()
+    blocks = {}
+    for each, source in dict(zip(hashes, wanted.sources, strict=True)).items():
         block = stored[source].get(each)
         if block is None or hash_of(block) != each:
             raise damaged(segment.layers[source].name, "a block does not match its hash")
-        blocks.append(block)
-    return list(in_frames(blocks))
+        blocks[each] = block
+    own_frames = layers[0][1:]
+    is_stored_in_order = not any(wanted.sources) and len(blocks) == len(hashes)
+    if is_stored_in_order and sum(map(len, own_frames)) == sum(map(len, blocks.values())):
+        return own_frames
+    return list(in_frames(map(blocks.__getitem__, hashes)))
 
 
 def _own_map(segment: Segment, frame: bytes) -> BlockMap:

@@ -25,7 +25,7 @@ from primacy.backup.catalog import (
     part_name,
 )
 from primacy.backup.envelope import damaged
-from primacy.backup.parallel import SMALL_REQUESTS, in_order
+from primacy.backup.parallel import SMALL_REQUESTS, in_order, spawn
 from primacy.backup.segments import (
     Blocks,
     Layer,
@@ -83,7 +83,7 @@ def read_index(archive: Archive, base: Base) -> Index:
         raise damaged(name, str(error)) from error
 
 
-def read_segment(archive: Archive, encoded: msgspec.Raw) -> list[bytes]:
+def read_segment(archive: Archive, encoded: msgspec.Raw) -> Sequence[bytes]:
     """A damaged object is marked if the archive is writable, so that no later backup shares it."""
 
     def frames_of(layer: Layer) -> list[bytes]:
@@ -95,7 +95,9 @@ def read_segment(archive: Archive, encoded: msgspec.Raw) -> list[bytes]:
             raise
 
     segment = _decoded(encoded)
-    return assembled(segment, list(in_order(frames_of, segment.layers)))
+    first, *others = segment.layers
+    reading = [spawn(partial(frames_of, each)) for each in others]
+    return assembled(segment, [frames_of(first), *(each.result() for each in reading)])
 
 
 def _decoded(encoded: msgspec.Raw) -> Segment:

@@ -20,7 +20,8 @@ from primacy.runtime.decoding import from_json
 from primacy.runtime.files import lock_directory, replace_file, sync_directory
 
 FORMAT = 1
-SAVE_EVERY_S = 0.5
+SAVE_EVERY_S = 5.0
+"""A crash loses this much unpacking. Each save syncs the files, which the end does again."""
 _SCRATCH = ".backup-"
 _MODE = 0o711
 """Under root, an engine's programs run as another user."""

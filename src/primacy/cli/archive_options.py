@@ -25,6 +25,7 @@ from primacy.engines.archiving import Restorer
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.runtime.features import FIRST_LEVEL, FeatureGate
+from primacy.runtime.memory import use_one_heap
 
 CATCH_UP_S = 4.0
 POLL_S = 0.1
@@ -97,6 +98,7 @@ def opened(
     url: str | None, path: Path | None, key: Path | None, credentials: Path | None
 ) -> Opened:
     """Open `url`, or the configured archive. The latter uses the configured key and credentials."""
+    use_one_heap()
     config = configured(path) if url is None else loaded(path) if path else None
     with suppress(Rejected, OSError):
         config = config or loaded(None)

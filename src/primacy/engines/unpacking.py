@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO, NamedTuple, Protocol, cast
 
 from primacy.errors import Corrupt
-from primacy.runtime.files import PRIVATE
+from primacy.runtime.files import PRIVATE, write_behind
 
 
 class PartStart(NamedTuple):
@@ -92,9 +92,11 @@ class BaseReader:
             while offset < end:
                 if not (piece := self._next(end - offset)):
                     raise malformed("it ends in the middle of a file")
+                start = offset
                 while piece:
                     written = os.pwrite(fd, piece, offset)
                     piece, offset = piece[written:], offset + written
+                write_behind(fd, start, offset)
                 self.journal.changed(path)
         finally:
             os.close(fd)

@@ -13,6 +13,8 @@ from primacy.errors import Conflict, Unavailable
 PRIVATE = 0o600
 """The mode of files that only their owner may access."""
 SYNC_THREADS = 16
+WRITE_STEP_BYTES = 8 << 20
+CACHED_STEPS = 8
 
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """The errors that mean that a disk is full or has failed."""
@@ -103,6 +105,19 @@ def sync_directory(directory: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def write_behind(fd: int, start: int, end: int) -> None:
+    """Call this after each sequential write to a large file that will be synced.
+
+    Linux then starts to write the range to disk, and frees the earlier pages that are there by now.
+    The sync has little left to do, and the file does not push other data out of the cache.
+    """
+    if start // WRITE_STEP_BYTES < end // WRITE_STEP_BYTES and hasattr(os, "posix_fadvise"):
+        last = end - end % WRITE_STEP_BYTES
+        first = max(0, last - CACHED_STEPS * WRITE_STEP_BYTES)
+        with suppress(OSError):  # It is only advice.
+            os.posix_fadvise(fd, first, last - first, os.POSIX_FADV_DONTNEED)
 
 
 def sync_tree(root: Path) -> None:

@@ -2,14 +2,19 @@
 
 import ctypes
 
-_M_ARENA_MAX = -8
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+REUSED_BYTES = 32 << 20
 
 
 def use_one_heap() -> None:
     """Call this before starting threads. It does nothing unless the C library is glibc.
 
     glibc gives threads heaps of their own, and each heap keeps the memory that it has once needed.
+    The one heap keeps up to `REUSED_BYTES` that are free, because a fresh page costs more than
+    filling it does.
     """
     libc = ctypes.CDLL(None)
     if hasattr(libc, "gnu_get_libc_version"):
         libc.mallopt(_M_ARENA_MAX, 1)
+        libc.mallopt(_M_MMAP_THRESHOLD, REUSED_BYTES)
+        libc.mallopt(_M_TRIM_THRESHOLD, REUSED_BYTES)

@@ -24,10 +24,6 @@ SELECT statement FROM ({DEFAULTS}) defaults
 WHERE setting ~* '^synchronous_commit=(?!(on|true|yes|1|remote_apply)$)'
 """
 TABLESPACES = "SELECT spcname::text FROM pg_tablespace WHERE spcname !~ '^pg_'"
-UNLOGGED = """
-SELECT format('%I.%s', current_database(), oid::regclass) FROM pg_class
-WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
-"""
 INDISPENSABLE_UNLOGGED = f"SELECT format('%I.%s', current_database(), name) FROM ({RELATIONS}) r"
 
 

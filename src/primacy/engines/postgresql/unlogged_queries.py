@@ -6,6 +6,10 @@ READ_BYTES_MAX = 1 << 20
 TABLES_READ_MAX = 50
 """Larger and further tables are taken to have rows."""
 
+NAMES = """
+SELECT format('%I.%s', current_database(), oid::regclass) FROM pg_class
+WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
+"""
 RELATIONS = f"""
 SELECT c.oid, relname, c.oid::regclass::text AS name, CASE
   WHEN pg_is_in_recovery() THEN 'empty'

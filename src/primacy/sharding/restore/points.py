@@ -1,6 +1,7 @@
 """A restore point, and the objects that hold them in the archive of the map's cluster."""
 
 import re
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -8,7 +9,9 @@ from primacy.backup.archive import Archive
 from primacy.backup.storage import Storage
 from primacy.runtime.features import check_version
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.sessions import ShardSession
+
+if TYPE_CHECKING:  # Every restore imports this module, and few need the drivers.
+    from primacy.sharding.sessions import ShardSession
 
 FORMAT = 1
 POINTS = "points/"
@@ -46,7 +49,7 @@ class RestorePoint(msgspec.Struct, frozen=True, kw_only=True):
         return f"{POINTS}{round(self.time_s * 1e6):020d}"
 
 
-def read_serial(session: ShardSession) -> int:
+def read_serial(session: "ShardSession") -> int:
     sql = f"SELECT decided_s FROM {session.decisions_table} WHERE id = '{SERIAL_ROW}'"
     return next((int(serial) for (serial,) in session.query(sql)), 0)
 

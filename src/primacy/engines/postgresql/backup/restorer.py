@@ -26,8 +26,8 @@ from primacy.engines.archiving import (
     abridged,
     prepared_warnings,
 )
-from primacy.engines.postgresql import risks, unlogged
-from primacy.engines.postgresql.backup import amcheck, tablespaces
+from primacy.engines.postgresql import unlogged, unlogged_queries
+from primacy.engines.postgresql.backup import tablespaces
 from primacy.engines.postgresql.backup.chunks import WalChunk
 from primacy.engines.postgresql.backup.names import decoded_name
 from primacy.engines.postgresql.backup.records import PAGE_BYTES, WalRange
@@ -63,7 +63,7 @@ _READ_TABLES = (
 _UNLOGGED = (
     "SELECT pg_char_to_encoding(getdatabaseencoding()) || '_' || encode(textsend(name), 'hex')"
     " AS result"
-    f" FROM ({' '.join(risks.UNLOGGED.split())}) AS tables (name)"
+    f" FROM ({' '.join(unlogged_queries.NAMES.split())}) AS tables (name)"
 )
 _OLDER_BACKUP = "Restore to an earlier point, and take a new base backup."
 
@@ -131,6 +131,8 @@ class PostgresRestorer:
         return prepared_warnings(others, _PREPARED_OUTCOME)
 
     def check(self, output: Path, report: Report) -> Checked:
+        from primacy.engines.postgresql.backup import amcheck  # A plain restore needs no driver.
+
         server = self._server(output)
         tables = 0
         checked = amcheck.Outcome()
@@ -205,8 +207,10 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
         (output / name).unlink(missing_ok=True)
     (output / "recovery.signal").touch(mode=0o600)
     if server.owner:
-        for path in (output, *output.rglob("*")):
-            os.lchown(path, *server.owner)
+        os.lchown(output, *server.owner)
+        for _, folders, files, parent in os.fwalk(output):
+            for name in (*folders, *files):
+                os.chown(name, *server.owner, dir_fd=parent, follow_symlinks=False)
     options = ("--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
     with _reporting(report, f"replaying WAL up to {format_lsn(end)}"):
         prepared = server.query(None, _PREPARED, *options)

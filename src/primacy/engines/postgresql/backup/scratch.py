@@ -14,17 +14,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
-
-import psycopg
+from typing import TYPE_CHECKING, Any
 
 from primacy.engines.archiving import Settings, library_hint
 from primacy.engines.postgresql.backup import parameters
 from primacy.engines.postgresql.config_file import OVERRIDES_NAME, conninfo
-from primacy.engines.postgresql.connection import LOGIN_TRIGGERS_VERSION, SESSION
 from primacy.engines.postgresql.programs import data_version
 from primacy.engines.programs import DIRECTORY, Sandbox, run_blocking, start_blocking
 from primacy.errors import Rejected, Unavailable
+
+if TYPE_CHECKING:  # Importing the driver would take a tenth of a small restore.
+    import psycopg
 
 _OPTIONS = (
     "--config-file=/dev/null",
@@ -46,7 +46,7 @@ _NO_WORKERS = (
 )
 POLL_S = 0.1
 
-Connect = Callable[[str], psycopg.Connection[Any]]
+Connect = Callable[[str], "psycopg.Connection[Any]"]
 
 
 def _is_ready(pid_file: Path) -> bool:
@@ -96,6 +96,10 @@ class ScratchServer:
     @contextmanager
     def serving(self, superuser: str) -> Iterator[Connect]:
         """Run a server with several connections, on a socket that only this user can reach."""
+        import psycopg
+
+        from primacy.engines.postgresql.connection import LOGIN_TRIGGERS_VERSION, SESSION
+
         with ExitStack() as stack:
             private = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-")))
             (private / "hba.conf").write_text("local all all trust\n")

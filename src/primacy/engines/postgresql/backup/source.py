@@ -21,7 +21,7 @@ from primacy.engines.archiving import (
     Presence,
     Settings,
 )
-from primacy.engines.postgresql import risks, unlogged
+from primacy.engines.postgresql import unlogged, unlogged_queries
 from primacy.engines.postgresql.backup import amcheck
 from primacy.engines.postgresql.backup import parameters as replayed
 from primacy.engines.postgresql.backup.base_stream import BaseStream
@@ -156,7 +156,7 @@ class PostgresBackupSource:
         found = []
         for name in (name for name, oid, _, is_open in databases if is_open and oid in oids):
             with self._connect(dbname=name) as sql:
-                found += [each for (each,) in sql.execute(risks.UNLOGGED)]
+                found += [each for (each,) in sql.execute(unlogged_queries.NAMES)]
         return sorted(found)
 
     def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
