@@ -18,12 +18,11 @@ from pathlib import Path
 
 import psycopg
 from backup import command
-from backup_postgresql import Bench, as_postgres, service_pid, timed
+from backup_postgresql import Bench, as_postgres, fill_with_pgbench, service_pid, timed
 
 import primacy
 from primacy.cli.archive_options import CATCH_UP_S
 from primacy.daemon.backup.access import open_archive
-from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.local.engines.postgresql import superuser
 
 ROWS_PER_SCALE = {"postgresql": 100_000, "sqlite": 150_000}
@@ -120,8 +119,7 @@ def measure(bench, options):
     with started(bench, options.engine, options.scale, row_count) as cluster:
         series = Series(bench, cluster, row_count)
         if series.has_peer:
-            fill = [find_bin_dir() / "pgbench", "-iq", "-IdtGvp", f"-s{options.scale}", cluster.url]
-            subprocess.run(fill, check=True, capture_output=True)
+            fill_with_pgbench(cluster, options.scale)
             series.execute("VACUUM FREEZE pgbench_accounts")
             with superuser(cluster.config, cluster.primary) as sql:
                 sql.execute("CHECKPOINT")

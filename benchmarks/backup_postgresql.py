@@ -1,9 +1,11 @@
 """Compares a PostgreSQL backup and restore with pgBackRest's, and measures the cost of latency.
 
-    sudo .venv/bin/python benchmarks/backup_postgresql.py [--size-mb 2000] [--only peer|latency]
+    sudo .venv/bin/python benchmarks/backup_postgresql.py [--data pgbench|text] [--size-mb 750]
 
 Both tools back up the same server to a local directory, pgBackRest with zstd and two processes.
-A restore includes recovery. The second part uses MinIO behind a proxy, without and with a delay.
+Each is timed as a whole command. pgBackRest's restore leaves the recovery to the server, so a
+server in single-user mode is timed with it. Every restored directory must be shut down cleanly
+and have the source's rows. The second part uses MinIO behind a proxy, without and with a delay.
 """
 
 import argparse
@@ -24,7 +26,7 @@ import primacy
 from primacy.cli.archive_options import CATCH_UP_S
 from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.programs import find_bin_dir
-from primacy.local.engines.postgresql import superuser
+from primacy.local.engines.postgresql import DATABASE, superuser
 from primacy.runtime.processes import arguments_of
 
 sys.path.append(str(Path(__file__).parents[1]))
@@ -37,10 +39,19 @@ HASHES = " || ".join(f"md5((i * 8 + {each})::text)" for each in range(8))
 FILL = f"""CREATE TABLE t AS SELECT i, {HASHES} AS hashes, repeat('order ' || i % 1000, 80) AS note
 FROM generate_series(1::int8, {{}}) i"""
 ROWS_PER_MB = 970
+MB_PER_SCALE = 15
+TABLES = {"pgbench": "pgbench_accounts", "text": "t"}
+FINGERPRINT = "SELECT sum(hashtextextended(r::text, 0)) AS fingerprint FROM {} r"
 
 
 def as_postgres(*argv):
     subprocess.run(argv, check=True, user="postgres", cwd="/", stdout=subprocess.DEVNULL)
+
+
+def single_user(data, sql=""):
+    server = [find_bin_dir() / "postgres", "--single", "-D", data, "--config-file=/dev/null"]
+    argv = [*server, "--log-min-messages=fatal", "--hot-standby=off", DATABASE]
+    return subprocess.check_output(argv, input=sql, text=True, user="postgres", cwd="/")
 
 
 def timed(work, pids=()):
@@ -58,8 +69,9 @@ def timed(work, pids=()):
 
 
 class Bench:
-    def __init__(self, directory, rounds):
-        self.directory, self.rounds = directory, rounds
+    def __init__(self, directory, rounds, data="pgbench"):
+        self.directory, self.rounds, self.data = directory, rounds, data
+        self.fingerprint = None
         self.peer_directory = directory / "peer"
         self.peer_directory.mkdir()
         shutil.chown(self.peer_directory, "postgres")
@@ -81,17 +93,29 @@ class Bench:
         )
 
     def fill(self, cluster, size_mb):
-        with superuser(cluster.config, cluster.primary) as sql:
-            sql.execute(FILL.format(size_mb * ROWS_PER_MB))
+        with superuser(cluster.config, cluster.primary, DATABASE) as sql:
+            if self.data == "text":
+                sql.execute(FILL.format(size_mb * ROWS_PER_MB))
+            else:
+                fill_with_pgbench(cluster, size_mb // MB_PER_SCALE)
             sql.execute("VACUUM FREEZE")
             sql.execute("CHECKPOINT")
             [(size,)] = sql.execute("SELECT pg_database_size(current_database())")
+            [(self.fingerprint,)] = sql.execute(FINGERPRINT.format(TABLES[self.data]))
         cluster.wait_until_archived()
         print(f"database: {size / 1e6:.0f} MB", flush=True)
 
-    def own_backup(self, cluster):
+    def check_and_remove(self, data):
+        control = subprocess.check_output([find_bin_dir() / "pg_controldata", data], text=True)
+        if not re.search(r"state: +shut down$", control, re.M) or any(data.glob("*.signal")):
+            raise SystemExit(f"{data} still needs recovery")
+        if f'"{self.fingerprint}"' not in single_user(data, FINGERPRINT.format(TABLES[self.data])):
+            raise SystemExit(f"{data} does not have the source's rows")
+        shutil.rmtree(data)
+
+    def own_backup(self, cluster, *options):
         pids = service_pid(cluster), postmaster_pid(cluster)
-        create = ("backup", "create", "--full", "--config", cluster.config_path)
+        create = ("backup", "create", *options, "--config", cluster.config_path)
         times = timed(lambda: command(*create), pids)
         status = Path(f"/proc/{pids[0]}/status").read_text()
         return *times, int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
@@ -99,13 +123,13 @@ class Bench:
     def own_restore(self, *archive):
         output, results = self.directory / "restored", []
         times = timed(lambda: results.extend(command("restore", *archive, "--output", output)))
-        shutil.rmtree(output)
+        self.check_and_remove(output)
         output.with_suffix(".store").unlink()
         return *times, results[1]
 
-    def peer_backup(self, cluster):
-        full = [*self.peer, "--type=full", "backup"]
-        return timed(lambda: as_postgres(*full), [postmaster_pid(cluster)])
+    def peer_backup(self, cluster, kind):
+        backup = [*self.peer, f"--type={kind}", "backup"]
+        return timed(lambda: as_postgres(*backup), [postmaster_pid(cluster)])
 
     def configure_peer(self, cluster):
         settings, home = postgres_settings(cluster.config, cluster.primary), self.peer_directory
@@ -123,13 +147,10 @@ class Bench:
 
         def restore():
             as_postgres(*self.peer, f"--pg1-path={data}", "restore")
-            options = ["--config-file=/dev/null", "--log-min-messages=fatal", "--hot-standby=off"]
-            server = [find_bin_dir() / "postgres", "--single", "-D", data, *options]
-            quiet = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL}
-            subprocess.run([*server, "postgres"], check=True, user="postgres", cwd="/", **quiet)
+            single_user(data)
 
         times = timed(restore)
-        shutil.rmtree(data)
+        self.check_and_remove(data)
         return times
 
     def against_peer(self, size_mb):
@@ -138,7 +159,8 @@ class Bench:
             self.fill(cluster, size_mb)
             self.configure_peer(cluster)
             own, peer = partial(self.own_backup, cluster), partial(self.peer_backup, cluster)
-            self.compare("backup", own, "pgBackRest", peer)
+            self.compare("full backup", partial(own, "--full"), "pgBackRest", partial(peer, "full"))
+            self.compare("backup of unchanged data", own, "pgBackRest", partial(peer, "incr"))
         time.sleep(CATCH_UP_S)  # A restore waits for an archive that has just been written to.
         self.compare("restore", partial(self.own_restore, archive), "pgBackRest", self.peer_restore)
         (self.peer_directory / "conf").unlink()
@@ -156,7 +178,7 @@ class Bench:
         with minio(self.directory) as (direct, credentials), proxied(direct) as (proxy, url):
             with self.cluster(url=url, credentials_file=str(credentials)) as cluster:
                 self.fill(cluster, size_mb)
-                compare("backup", partial(self.own_backup, cluster))
+                compare("backup", partial(self.own_backup, cluster, "--full"))
             time.sleep(CATCH_UP_S)
             compare("restore", partial(self.own_restore, url, "--credentials-file", credentials))
 
@@ -168,9 +190,14 @@ class Bench:
         print(
             f"{what}: {own_s:.1f} s, {own_cpu_s:.1f} s of CPU, {peak_mb:.0f} MB;"
             f" {name}: {other_s:.1f} s, {other_cpu_s:.1f} s of CPU;"
-            f" {other_s / own_s:.2f} of the speed",
+            f" {own_s / other_s:.2f} of the time",
             flush=True,
         )
+
+
+def fill_with_pgbench(cluster, scale):
+    fill = [find_bin_dir() / "pgbench", "-iq", "-IdtGvp", f"-s{scale}", cluster.url]
+    subprocess.run(fill, check=True, capture_output=True)
 
 
 def service_pid(cluster):
@@ -185,7 +212,8 @@ def postmaster_pid(cluster):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--size-mb", type=int, default=2000)
+    parser.add_argument("--size-mb", type=int, default=750)
+    parser.add_argument("--data", choices=sorted(TABLES), default="pgbench")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", choices=("peer", "latency"))
     options = parser.parse_args()
@@ -193,7 +221,7 @@ def main():
         if options.only in (None, name):
             with tempfile.TemporaryDirectory() as directory:
                 Path(directory).chmod(0o755)
-                part(Bench(Path(directory), options.rounds), options.size_mb)
+                part(Bench(Path(directory), options.rounds, options.data), options.size_mb)
 
 
 if __name__ == "__main__":

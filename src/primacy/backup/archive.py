@@ -152,7 +152,7 @@ class Archive:
             file.writelines(self.envelope.encode(name, pieces))
             self.put_encoded(name, file)
 
-    def write_small(self, name: str, pieces: Iterable[bytes | bytearray]) -> int:
+    def write_small(self, name: str, pieces: Iterable[bytes | bytearray | memoryview]) -> int:
         """Write an object that fits into memory, and return its stored size."""
         encoded = b"".join(self.envelope.encode(name, pieces))
         self.put_encoded(name, io.BytesIO(encoded))

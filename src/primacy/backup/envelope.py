@@ -59,7 +59,9 @@ class Envelope:
         """Distinguishes a wrong key from damage. Empty without encryption."""
         return hmac.digest(self._key, b"check", "sha256").hex() if self._key else ""
 
-    def encode(self, name: str, pieces: Iterable[bytes | bytearray]) -> Iterator[bytes]:
+    def encode(
+        self, name: str, pieces: Iterable[bytes | bytearray | memoryview]
+    ) -> Iterator[bytes]:
         head = MAGIC + secrets.token_bytes(SALT_BYTES)
         cipher = self._cipher(head)
         context = head + self._id + name.encode()

@@ -62,7 +62,7 @@ class Blocks:
 
     def __init__(self, cut: Cut) -> None:
         self._lengths = list(cut.block_lengths())
-        view = memoryview(cut.data)
+        self._data = view = memoryview(cut.data)
         blocks = [view[start:end] for start, end in pairwise(accumulate(self._lengths, initial=0))]
         self._hashes = list(map(hash_of, blocks))
         self._distinct = dict(zip(self._hashes, blocks, strict=True))
@@ -90,19 +90,30 @@ class Blocks:
         encoded = msgspec.msgpack.encode(BlockMap(b"".join(self._hashes), self._lengths, sources))
         return encoded, [block for each, block in self._distinct.items() if not source_of[each]]
 
+    def frames(self, new: Sequence[memoryview]) -> Iterator[bytes | memoryview]:
+        """Group the blocks of `new_layer`. If they are the whole segment, nothing is copied."""
+        if len(new) < len(self._lengths):
+            return in_frames(new)
+        ends = accumulate((sum(map(len, each)) for each in _groups(new)), initial=0)
+        return (self._data[start:end] for start, end in pairwise(ends))
+
 
 def in_frames(blocks: Iterable[memoryview]) -> Iterator[bytes]:
     """Join blocks, so that none is split between two frames."""
+    return map(b"".join, _groups(blocks))
+
+
+def _groups(blocks: Iterable[memoryview]) -> Iterator[list[memoryview]]:
     group: list[memoryview] = []
     size_bytes = 0
     for block in blocks:
         if size_bytes + len(block) > FRAME_BYTES:
-            yield b"".join(group)
+            yield group
             group, size_bytes = [], 0
         group.append(block)
         size_bytes += len(block)
     if group:
-        yield b"".join(group)
+        yield group
 
 
 def decode_map(name: str, frame: bytes) -> BlockMap:

@@ -31,7 +31,6 @@ from primacy.backup.segments import (
     Layer,
     Segment,
     assembled,
-    in_frames,
     layers_by_hash,
 )
 from primacy.backup.splitting import Cut, Splitter
@@ -194,7 +193,7 @@ class SharingWriter:
         with self._lock:
             layer = Layer(self._id, self.parts, sum(map(len, new)), 0)
             self.parts += 1
-        frames = itertools.chain([block_map], in_frames(new))
+        frames = itertools.chain([block_map], blocks.frames(new))
         stored_bytes = self._archive.write_small(layer.name, frames)
         layer = msgspec.structs.replace(layer, stored_bytes=stored_bytes)
         return Segment(blocks.digest, len(block_map), (layer, *kept))

@@ -20,6 +20,8 @@ FILES_PER_SEGMENT = 256
 """The average, if the files are tiny."""
 SPANS_MAX = 4096
 
+_ROOM_BYTES = SEGMENT_BYTES + (1 << 16)
+"""Allocated at once, since a buffer that grows in small steps is copied many times."""
 _ENDLESS = 1 << 62
 _TAR_BYTES = 512
 _MBSTREAM = b"XBSTCK01"
@@ -64,7 +66,9 @@ class Splitter:
         self._emit = emit
         self._spans = _stream()
         self._span = next(self._spans)
-        self._cut = Cut(b"")
+        self._cut = Cut(b"", bytearray(_ROOM_BYTES))
+        self._size = 0
+        """How much of the cut's data is in use."""
         self._last_key = b""
         self._left = self._taken = 0
         """The bytes that remain of the current stretch, and that have been taken of the span."""
@@ -75,7 +79,11 @@ class Splitter:
             if not self._left:
                 self._begin_stretch()
             piece, rest = rest[: self._left], rest[self._left :]
-            self._cut.data += piece
+            end = self._size + len(piece)
+            if end > len(self._cut.data):
+                self._cut.data += bytes(end - len(self._cut.data) + _ROOM_BYTES)
+            memoryview(self._cut.data)[self._size : end] = piece
+            self._size = end
             self._left -= len(piece)
             self._taken += len(piece)
 
@@ -86,12 +94,13 @@ class Splitter:
         """A stretch is a header, or the part of a span that lies within one segment."""
         while self._taken == self._span.size_bytes:
             is_header = self._span.name is None and self._taken
-            header = bytes(self._cut.data[-self._taken :]) if is_header else b""
+            start = self._size - self._taken
+            header = bytes(self._cut.data[start : self._size]) if is_header else b""
             self._span, self._taken = self._spans.send(header), 0
         count, name, offset = self._span
         count, offset = count - self._taken, offset + self._taken
         cut = self._cut
-        is_overfull = len(cut.data) >= 2 * SEGMENT_BYTES or len(cut.starts) >= SPANS_MAX
+        is_overfull = self._size >= 2 * SEGMENT_BYTES or len(cut.starts) >= SPANS_MAX
         if name is None:
             key, is_due = cut.key, False
         else:
@@ -102,16 +111,18 @@ class Splitter:
             count = min(count, SEGMENT_BYTES - offset % SEGMENT_BYTES)
         if is_due or is_overfull:
             self._end_segment(key)
-        self._cut.starts.append((len(self._cut.data), offset))
+        self._cut.starts.append((self._size, offset))
         self._left = count
 
     def _begins_group(self, key: bytes, count: int) -> bool:
         """A file's name decides, so that other files can come and go without moving this cut."""
         chance = max(2 * count / SEGMENT_BYTES, 1 / FILES_PER_SEGMENT)
-        return int.from_bytes(key) < chance * (1 << 64) or len(self._cut.data) >= SEGMENT_BYTES
+        return int.from_bytes(key) < chance * (1 << 64) or self._size >= SEGMENT_BYTES
 
     def _end_segment(self, next_key: bytes) -> None:
-        cut, self._cut = self._cut, Cut(next_key)
+        cut, self._cut = self._cut, Cut(next_key, bytearray(_ROOM_BYTES))
+        del cut.data[self._size :]
+        self._size = 0
         if cut.data:
             self._emit(cut)
 
