@@ -22,6 +22,7 @@ from primacy.backup.location import Location
 from primacy.backup.parallel import in_order
 from primacy.clock import SystemClock
 from primacy.errors import NotFound, Unavailable
+from primacy.runtime.temporary import large_files_directory
 
 __all__ = ["STAGING", "Storage", "Stored", "spool"]
 
@@ -42,7 +43,7 @@ _CLOCK = SystemClock()
 
 
 def spool() -> IO[bytes]:
-    return tempfile.SpooledTemporaryFile(MEMORY_BYTES)
+    return tempfile.SpooledTemporaryFile(MEMORY_BYTES, dir=large_files_directory())
 
 
 class Storage:

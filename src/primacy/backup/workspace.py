@@ -18,6 +18,7 @@ from primacy.errors import Conflict, Rejected
 from primacy.model import Position
 from primacy.runtime.decoding import from_json
 from primacy.runtime.files import lock_directory, replace_file, sync_directory
+from primacy.runtime.temporary import large_files_directory
 
 FORMAT = 1
 SAVE_EVERY_S = 5.0
@@ -79,7 +80,8 @@ def locked_directory(directory: Path) -> Iterator[Path]:
 @contextmanager
 def scratch_directory(parent: Path | None) -> Iterator[Path]:
     """A temporary directory. Those that killed processes have left in `parent` are removed."""
-    for old in Path(parent or tempfile.gettempdir()).glob(f"{_SCRATCH}*"):
+    parent = parent or large_files_directory()
+    for old in parent.glob(f"{_SCRATCH}*"):
         with suppress(Conflict, OSError):
             if _is_own(old) and (old / "in-use").exists():
                 os.close(lock_directory(old))

@@ -6,6 +6,7 @@ import stat
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from primacy.errors import Conflict, Unavailable
@@ -124,18 +125,20 @@ def sync_tree(root: Path) -> None:
     """Make a directory durable. Concurrent syncs share the file system's journal commits."""
     with ThreadPoolExecutor(SYNC_THREADS) as pool:
         for folder, _, names in os.walk(root):
-            list(pool.map(_sync_contents, (Path(folder, name) for name in names)))
+            shares = (names[n::SYNC_THREADS] for n in range(min(SYNC_THREADS, len(names))))
+            list(pool.map(partial(_sync_files, Path(folder)), shares))
             sync_directory(Path(folder))
 
 
-def _sync_contents(path: Path) -> None:
-    """Sync a regular file. Other entries, such as symbolic links, are synced with the directory."""
-    if stat.S_ISREG(path.lstat().st_mode):
-        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+def _sync_files(folder: Path, names: Iterable[str]) -> None:
+    """Other entries than regular files, such as symbolic links, are synced with the directory."""
+    for path in (folder / name for name in names):
+        if stat.S_ISREG(path.lstat().st_mode):
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
 
 
 def lock_directory(directory: Path) -> int:

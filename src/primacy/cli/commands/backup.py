@@ -39,6 +39,7 @@ from primacy.daemon.backup.request import create_backup
 from primacy.daemon.store.access import store_of
 from primacy.engines.archiving import Target
 from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.runtime.temporary import large_files_directory, large_files_in
 
 ANNOUNCE_WITHIN_S = 2.0
 POINT_WITHIN_S = 90.0
@@ -191,7 +192,7 @@ def verify(  # noqa: PLR0913 - one parameter per option.
         Path | None,
         typer.Option(
             help="A directory with room for the database.",
-            show_default="the temporary directory",
+            show_default="$TMPDIR or /var/tmp",
             exists=True,
             file_okay=False,
         ),
@@ -210,14 +211,11 @@ def verify(  # noqa: PLR0913 - one parameter per option.
         base = catalog.whole_bases[-1].id  # A restore would avoid it.
     try:
         plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
-        point, verdict = inspection.verify(
-            archive,
-            plan,
-            found.restorer(),
-            scratch,
-            progress_printer(),
-            look_up=found.live_look_up(),
-        )
+        with large_files_in(scratch or large_files_directory()):
+            engine, look_up = found.restorer(), found.live_look_up()
+            point, verdict = inspection.verify(
+                archive, plan, engine, scratch, progress_printer(), look_up=look_up
+            )
     except PrimacyError:  # The cluster then lists the archive, and reports what is missing.
         run_to_end(_announce(found))
         raise

@@ -25,6 +25,7 @@ from primacy.cli.options import ConfigOption, JsonOption
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.errors import Rejected
+from primacy.runtime.temporary import large_files_in
 from primacy.sharding import MAP_KEY
 
 OutputOption = Annotated[
@@ -103,7 +104,8 @@ def restore(  # noqa: PLR0913 - one parameter per option.
                 "--to-position and --backup refer to one shard, but this archive has several",
                 hint="Use --to-time, or give the archive of one shard.",
             )
-        restore_database(found, shards or [], time_s, output, as_json=as_json)
+        with large_files_in(output.parent):
+            restore_database(found, shards or [], time_s, output, as_json=as_json)
         return
     if shards:
         raise Rejected(
@@ -111,7 +113,8 @@ def restore(  # noqa: PLR0913 - one parameter per option.
             hint="Give the URL of the archive of the cluster that holds the map.",
         )
     restoring.check_output(output)
-    _restore_copy(opened(url, config, key_file, credentials_file), goal, output, as_json=as_json)
+    with large_files_in(output.parent):
+        _restore_copy(opened(url, config, *files), goal, output, as_json=as_json)
 
 
 def _check_in_place(*unused: object) -> None:

@@ -30,6 +30,7 @@ from primacy.engines.mariadb.sites import row_events
 from primacy.engines.mariadb.sites.catalog import positions
 from primacy.engines.mariadb.sites.identity import position_text
 from primacy.engines.mariadb.sites.row_events import RowEvent, RowWriter, Table
+from primacy.runtime.temporary import large_files_directory
 
 IN_MEMORY_BYTES_MAX = 4 << 20
 """A larger transaction is buffered in a temporary file."""
@@ -139,7 +140,7 @@ def _transactions(events: Iterator[bytes]) -> Iterator[Transaction]:
     file = ""
     trailer_bytes = 0
     current = None
-    with SpooledTemporaryFile(IN_MEMORY_BYTES_MAX) as buffer:
+    with SpooledTemporaryFile(IN_MEMORY_BYTES_MAX, dir=large_files_directory()) as buffer:
         for event in events:
             _, kind, server_id, size, end, _ = HEADER.unpack_from(event)
             body = event[HEADER.size : len(event) - trailer_bytes]

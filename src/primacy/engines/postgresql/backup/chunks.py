@@ -31,9 +31,8 @@ class WalChunk:
 
     @classmethod
     def read(cls, chunk: Chunk) -> Self:
-        line, _, data = chunk.data.read().partition(b"\n")
-        header = msgspec.json.decode(line, type=Header)
-        data = data[: chunk.last.sequence - header.start]
+        header = msgspec.json.decode(chunk.data.readline(), type=Header)
+        data = chunk.data.read(chunk.last.sequence - header.start)
         return cls(header, WalRange(header.start, data, header.segment_bytes))
 
     def write(self, out: IO[bytes]) -> None:

@@ -21,6 +21,8 @@ _MANAGER_OFFSET = 17
 _LOOKAHEAD_BYTES = 64
 _LIKE_A_CREATION = re.compile(rb"\x05\0\0....(?:\xff.|\xfe....)..../", re.DOTALL)
 """A record from its resource manager to the first character of the path."""
+_BLANK = bytes(PAGE_BYTES - 24)
+"""The contents of the pages after a switch of segments, which ends each backup of a primary."""
 _CASTAGNOLI = 0x82F63B78
 
 NAMES = "SELECT encode(textsend(spcname), 'hex') AS result FROM pg_tablespace WHERE oid >= 16384"
@@ -44,7 +46,8 @@ def redirections(wal: WalRange, until: int) -> Iterator[tuple[int, int]]:
     Parsing every record would take longer than the replay, so only likely pages are parsed.
     """
     for page in range(wal.start, until, PAGE_BYTES):
-        content = wal.page_content(page)
+        if (content := wal.page_content(page)) == _BLANK:
+            continue
         ahead = wal.page_content(page + PAGE_BYTES)[:_LOOKAHEAD_BYTES]
         if _LIKE_A_CREATION.search(content + ahead, _MANAGER_OFFSET):
             limit = page + PAGE_BYTES

@@ -43,6 +43,7 @@ from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Kind, Point, decode
 from primacy.replication.log.spans import gtids_of, spans_of
 from primacy.replication.log.transactions import Transaction, transactions
+from primacy.runtime.temporary import large_files_directory
 from primacy.sqlwire.shards import PREPARED_TABLE
 from primacy.telemetry import ignore
 
@@ -147,7 +148,7 @@ class SqliteRestorer:
     def transactions(self, info: BaseInfo, chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
         info, chunks = _from_first_record(info, chunks)
         after = info.position.sequence
-        with _scratch_log(info, None) as log:
+        with _scratch_log(info, large_files_directory()) as log:
             for batch in _batches(chunks, after, Target()):
                 log.append_received(batch)
                 for each in transactions(log, after=after, until=log.end.index):
@@ -192,7 +193,7 @@ def _prepared(path: Path) -> set[str]:
 
 
 @contextmanager
-def _scratch_log(info: BaseInfo, parent: Path | None) -> Iterator[Log]:
+def _scratch_log(info: BaseInfo, parent: Path) -> Iterator[Log]:
     start = Point(info.position.epoch, info.position.sequence, int(info.details["chain"]))
     gtids = GtidSet.parse(info.details["gtids"])
     with (
