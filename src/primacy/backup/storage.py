@@ -43,7 +43,7 @@ _CLOCK = SystemClock()
 
 
 def spool() -> IO[bytes]:
-    return tempfile.SpooledTemporaryFile(MEMORY_BYTES, dir=large_files_directory())
+    return tempfile.SpooledTemporaryFile(MEMORY_BYTES, dir=str(large_files_directory()))
 
 
 class Storage:

@@ -50,12 +50,11 @@ def restore_and_verify(archive, tmp_path):
 
 @pytest.mark.parametrize("engine", TEXT, indirect=True)
 def test_replay_sorts_beside_the_data(engine, tmp_path):
-    with start(engine, backup=tmp_path / "archive", nodes=1) as cluster:
+    key = "integer" if engine == "sqlite" else "serial"
+    with in_place.start(tmp_path, engine, nodes=1) as cluster:
         execute(
             cluster,
-            "CREATE TABLE t (v varchar(400))"
-            if engine in ("sqlite", "postgresql")
-            else "CREATE TABLE t (id serial, v varchar(400))",
+            f"CREATE TABLE t (id {key} PRIMARY KEY, v varchar(400))",
             "INSERT INTO t (v) VALUES ('first')",
             *[f"INSERT INTO t (v) SELECT {TEXT[engine]} FROM t"] * DOUBLINGS,
         )

@@ -140,7 +140,7 @@ def _transactions(events: Iterator[bytes]) -> Iterator[Transaction]:
     file = ""
     trailer_bytes = 0
     current = None
-    with SpooledTemporaryFile(IN_MEMORY_BYTES_MAX, dir=large_files_directory()) as buffer:
+    with SpooledTemporaryFile(IN_MEMORY_BYTES_MAX, dir=str(large_files_directory())) as buffer:
         for event in events:
             _, kind, server_id, size, end, _ = HEADER.unpack_from(event)
             body = event[HEADER.size : len(event) - trailer_bytes]
