@@ -15,6 +15,7 @@ import shutil
 import threading
 import time
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 
 import psycopg
@@ -107,7 +108,7 @@ def writing(cluster):
     if lost := acknowledged.keys() - stored:
         raise SystemExit(f"{len(lost)} acknowledged writes are lost")
     times = [*acknowledged.values(), time.monotonic()]
-    pause_s = max(later - earlier for earlier, later in zip(times, times[1:], strict=False))
+    pause_s = max(later - earlier for earlier, later in pairwise(times))
     print(f"  {len(acknowledged)} writes, none lost, longest pause {pause_s:.1f} s", flush=True)
 
 
