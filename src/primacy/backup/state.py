@@ -19,6 +19,8 @@ CREATED_KEY = PREFIX + "created"
 """The URL at which this cluster has created its archive."""
 CHANGED_KEY = PREFIX + "changed"
 WANTED_KEY = PREFIX + "wanted"
+AWAITED_KEY = PREFIX + "awaited"
+"""Written when a base backup lacks only the log up to its end."""
 PROVING_KEY = PREFIX + "proving"
 """The name of the replica that is proving a backup, under a lease."""
 ACCESS_PREFIX = PREFIX + "access/"
@@ -125,6 +127,11 @@ async def read_proofs(store: Store, url: str, *, is_serializable: bool = False) 
 async def request_log(store: Store) -> None:
     """Make the primary upload its log for the next seconds, even if it has only heartbeats."""
     await store.txn(Txn(then=(Put(WANTED_KEY, b""),)))
+
+
+async def hasten_log(store: Store) -> None:
+    """Make the primary begin its next round of archiving now."""
+    await store.txn(Txn(then=(Put(AWAITED_KEY, b""),)))
 
 
 async def announce_change(store: Store) -> None:

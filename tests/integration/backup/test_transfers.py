@@ -166,6 +166,7 @@ def test_backup_outlasts_a_stall_with_much_log_and_a_killed_restore_continues(
             *(f"INSERT INTO digits VALUES ({x})" for x in range(10)),
         )
         fill(cluster, "early", 100)
+        cluster.wait_until_archived()  # The backup's checkpoint would remove this WAL.
         bucket.requests.clear()
         bucket.fault = lambda method, path: 503 if "/part." in path and method == "PUT" else None
         command = [sys.executable, "-m", "primacy.cli.main"]

@@ -15,6 +15,7 @@ from primacy.backup.catalog import BASE_AHEAD_MAX_S, KEYS, SPARE
 from primacy.backup.claims import Claims, claim_epoch
 from primacy.backup.clock_steps import ClockWatch
 from primacy.backup.keys import StoreCopy, is_backed_up
+from primacy.backup.state import AWAITED_KEY
 from primacy.backup.writing import LogArchiver
 from primacy.cluster.restore import read_first_epoch, read_stop
 from primacy.cluster.upgrade import amend, without_awaiting
@@ -71,6 +72,7 @@ class Archiver:
         self._publisher = Publisher(parts, store, election)
         self._loop = asyncio.get_running_loop()
         self._progress_s = self._head_saved_s = self._clock.now_s()
+        self._is_awaited = asyncio.Event()
         self._busy_count = 0
         """That of the log when its head was last saved."""
 
@@ -78,6 +80,7 @@ class Archiver:
         await self._publisher.load()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._publisher.run())
+            tasks.create_task(self._watch_for_backups())
             await self._retrying("log", self._session)
 
     async def _retrying(self, duty: str, work: Callable[[], Coroutine[None, None, None]]) -> None:
@@ -203,15 +206,35 @@ class Archiver:
                 raise
 
     async def _pause(self, until_s: float) -> None:
-        """End a long pause early if a restore in place or an upgrade is waiting for the log."""
+        """End early if a base backup, a restore in place or an upgrade is waiting for the log."""
         while until_s - self._clock.now_s() > 2 * POLL_S:
-            await self._clock.sleep(POLL_S)
+            if await self._is_awaited_within(POLL_S):
+                return
             with suppress(PrimacyError):
                 orders = await self._store.range(ORDERS_PREFIX, is_prefix=True)
                 is_stopped = await read_stop(self._store, self._epoch) or await self._upgrade()
                 if orders.items or is_stopped:
                     return
-        await self._clock.sleep(until_s - self._clock.now_s())
+        await self._is_awaited_within(until_s - self._clock.now_s())
+
+    async def _is_awaited_within(self, duration_s: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(duration_s):
+                await self._is_awaited.wait()
+            self._is_awaited.clear()
+            return True
+        return False
+
+    async def _watch_for_backups(self) -> None:
+        """Without the store, a base backup only waits for the next round."""
+        while True:
+            with suppress(PrimacyError):
+                following = Revision((await self._store.range(AWAITED_KEY)).revision + 1)
+                async with self._store.watch(AWAITED_KEY, from_revision=following) as batches:
+                    async for batch in batches:
+                        if batch.changes:
+                            self._is_awaited.set()
+            await self._clock.sleep(RETRY_S)
 
     async def _note_progress(self, log: LogArchiver) -> None:
         head = log.head

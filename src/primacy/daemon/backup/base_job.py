@@ -16,7 +16,7 @@ from primacy.backup.catalog import BASE_FORMAT, SHARING_FORMAT, Base
 from primacy.backup.parallel import spawn
 from primacy.backup.pins import publish
 from primacy.backup.sharing import choose_parent, is_second_copy_due
-from primacy.backup.state import BackupState, announce_change, read_state
+from primacy.backup.state import BackupState, announce_change, hasten_log, read_state
 from primacy.backup.storage import RETRY_FOR_S
 from primacy.backup.uploading import Upload, new_base_id, remove_unfinished, upload_base
 from primacy.backup.workspace import scratch_directory
@@ -262,6 +262,8 @@ class _Attempt:
     async def _confirmed(self, archive: Archive, base: Base) -> Base:
         """Wait until the archive has the log up to the backup, and check that it is complete."""
         await self._run.progress("waiting for the log to be archived")
+        with suppress(Unavailable, OutcomeUnknown):
+            await hasten_log(self._store)
         position = base.info.position
         state = await wait_for_state(
             self._config, self._store, lambda s: s.has_archived(position), RETRY_FOR_S
