@@ -138,6 +138,8 @@ def fill(cluster, options):
             if batch % 10 == 0:
                 values["noise"] = rng.randbytes(BATCH_ROWS * NOISE_BYTES)
             sql.execute(FILL.format(NOISE if "noise" in values else TEXT), values)
+            if batch % 10 == 9:  # Otherwise the nodes could retain as much WAL as there is data.
+                cluster.wait_until_archived()
         cluster.wait_until_archived()
         [(size,)] = sql.execute("SELECT pg_database_size(current_database())")
     print(f"  database: {size / 1e9:.2f} GB", flush=True)

@@ -15,8 +15,9 @@ from primacy.backup.directory import Directory
 from primacy.backup.downloading import LostPart
 from primacy.backup.location import parse_location
 from primacy.backup.restoring import plan_restore
+from primacy.backup.segments import Blocks, Layer, Segment, assembled
 from primacy.backup.sharing import is_second_copy_due
-from primacy.backup.splitting import BLOCK_BYTES
+from primacy.backup.splitting import BLOCK_BYTES, Cut
 from primacy.backup.storage import Storage
 from primacy.backup.uploading import remove_unfinished
 from primacy.config.backup import NEW_CLUSTER_BACKUP, Backup
@@ -248,3 +249,17 @@ def test_encryption_hides_the_blocks_and_their_hashes(tmp_path):
     block = bytes(database.data[BLOCK_BYTES : 2 * BLOCK_BYTES])
     assert not [each for each in (block[:32], segments.hash_of(block)) if each in stored]
     assert contents(archive, base) == database.data
+
+
+@pytest.mark.parametrize("blocks", [b"abc", b"aba"], ids=["distinct", "repeated"])
+def test_every_block_is_checked_whether_or_not_its_frame_is_copied(blocks):
+    data = bytearray(b"".join(bytes([each]) * BLOCK_BYTES for each in blocks))
+    cut = Blocks(Cut(b"", data, [(0, 0)]))
+    block_map, new = cut.new_layer({}, [])
+    [frame] = map(bytes, cut.frames(new))
+    segment = Segment(cut.digest, len(block_map), (Layer("owner", 1, len(frame), 0),))
+    assert b"".join(assembled(segment, [[block_map, frame]])) == data
+    assert b"".join(assembled(segment, [[block_map, frame + b"surplus"]])) == data
+    for offset in range(1, len(frame), BLOCK_BYTES):
+        with pytest.raises(Corrupt, match="does not match its hash"):
+            assembled(segment, [[block_map, frame[:offset] + b"!" + frame[offset + 1 :]]])

@@ -16,6 +16,8 @@ from primacy.backup.restoring import restore_target
 from primacy.backup.state import read_state, request_log
 from primacy.backup.storage import Storage
 from primacy.cli import archive_options
+from primacy.coordination.jobs import Jobs
+from primacy.daemon.backup import base_job
 from primacy.daemon.backup.access import open_archive
 from primacy.engines.archiving import Target
 from primacy.errors import Rejected
@@ -27,6 +29,20 @@ MONTH_S = 31 * 86_400
 
 def opened(cluster):
     return open_archive(cluster.config.backup, cluster.config.directory)
+
+
+def test_base_backup_does_not_wait_for_the_next_round_of_archiving(tmp_path):
+    cluster = CountedCluster(tmp_path, log_every_s=60)
+
+    async def scenario():
+        await asyncio.sleep(200)
+        jobs = Jobs(cluster.store, cluster.clock)
+        for _ in range(3):
+            job = await base_job.request_backup(jobs)
+            await asyncio.sleep(5)
+            assert (await jobs.get(job.id)).state == "done"
+
+    cluster.run(scenario)
 
 
 def test_idle_cluster_makes_few_requests(tmp_path):
