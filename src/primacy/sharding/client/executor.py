@@ -18,7 +18,7 @@ from primacy.sharding.client.found_rows import FoundRows
 from primacy.sharding.client.maps import MapWatcher
 from primacy.sharding.client.options import Options
 from primacy.sharding.client.state import SessionState
-from primacy.sharding.control import EVICT_AFTER_S
+from primacy.sharding.control import EVICT_AFTER_S, close_sessions
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.query import api
@@ -26,15 +26,24 @@ from primacy.sharding.query.ddl.transaction import SchemaTransaction
 from primacy.sharding.query.router import Router, Statement
 from primacy.sharding.query.writes.effects import Effects, effects_of
 from primacy.sharding.sessions import Result, ShardSession, StaleMap
-from primacy.sharding.sessions.errors import Deadlock, NotSchemaOwner, PartlyApplied, explain
+from primacy.sharding.sessions.errors import (
+    Deadlock,
+    NotSchemaOwner,
+    PartlyApplied,
+    TransactionConflict,
+    explain,
+)
 from primacy.sharding.sessions.group import SessionGroup, name_shard
 from primacy.sharding.sessions.results import Parameters, Row
-from primacy.sharding.transactions.coordinator import Coordinator, Participant
+from primacy.sharding.transactions.coordinator import Coordinator
 
 if TYPE_CHECKING:
     from primacy.sharding.sessions.postgresql import PostgresSession
 
 T = TypeVar("T")
+
+CATALOG_LOCK_WAIT_S = 5.0
+"""A second session that reads the catalog could be waiting for the transaction itself."""
 
 
 class Executor:
@@ -52,8 +61,8 @@ class Executor:
         self._maps = maps
         self._is_planning = False
         self._context: object = None
-        self._catalog_reader: Participant | None = None
-        """The transaction whose snapshot, which may be old, has given the router its catalog."""
+        self._catalog_readers: dict[str, ShardSession] = {}
+        """The sessions that the running planner has opened. See `_planning_session`."""
         self._changed_sessions: set[str] = set()
         self._effects = WeakKeyDictionary[Statement, Effects | None]()
         self._schema_version = maps.current.schema_version
@@ -208,28 +217,40 @@ class Executor:
 
     def _plan(self, sql: str, parameters: Parameters) -> Statement:
         """Planning may read the catalog, which must not add a shard to the transaction."""
-        reader = self._catalog_reader
-        if reader and reader is not self._first_participant():
-            self._catalog_reader = None
-            self.router.forget()
         shard_map = self.sessions.map
         self._is_planning = True
         try:
             plan = self.router.plan(sql, parameters, self.planning_map(), self)
         finally:
             self._is_planning = False
+            close_sessions(self._catalog_readers)
         if shard_map.schema_version != self._schema_version:
             self._schema_version = shard_map.schema_version
             plan.context.ids.forget_columns()
         if plan.context is not self._context:  # Also after SET ROLE, or DDL in this transaction.
             self._context = plan.context
             plan.context.ids.sequences.clear()
-            if self._first_participant() and not self._sees_latest_rows():
-                self._catalog_reader = self._first_participant()
         return plan
 
-    def _first_participant(self) -> Participant | None:
-        return self.transaction.participants.get(self.sessions.map.first_shard)
+    def _planning_session(self, shard: str) -> ShardSession:
+        """A snapshot shows the catalog of its time, but statements use the present definitions."""
+        transaction = self.transaction
+        if (
+            shard not in transaction.participants
+            or transaction.schema_version == self.sessions.map.schema_version
+            or transaction.is_snapshot
+            or transaction.schema_changes is not None
+            or self._sees_latest_rows()
+        ):
+            return self.sessions[shard]
+        if (session := self._catalog_readers.get(shard)) is None:
+            session = self._catalog_readers[shard] = self.sessions.open(shard)
+            session.begin()
+            session.limit_lock_waits(CATALOG_LOCK_WAIT_S)
+            for step in transaction.steps:
+                if step.is_setting:
+                    session.execute(step.sql, step.parameters)
+        return session
 
     def _effects_of(self, plan: Statement) -> Effects | None:
         try:
@@ -285,7 +306,8 @@ class Executor:
             with self.transaction.using(shard, write=write) as session:
                 return request(session)
         try:
-            return request(self.sessions[shard])
+            session = self._planning_session(shard) if self._is_planning else self.sessions[shard]
+            return request(session)
         except exceptions.Error as error:
             name_shard(error, shard)
             raise
@@ -366,6 +388,9 @@ class Executor:
         if begins and transaction.is_explicit and transaction.schema_changes is None:
             self.check_may_change_schema()
             has_begun = bool(transaction.participants)
+            is_behind = transaction.schema_version != self._maps.current.schema_version
+            if has_begun and is_behind and not self._sees_latest_rows():
+                raise TransactionConflict("the schema has changed since the transaction's snapshot")
             transaction.schema_changes = SchemaTransaction(
                 self, self.sessions.map, self.router.forget, has_begun=has_begun
             )

@@ -87,6 +87,8 @@ class Coordinator:
         self.has_only_table_locks = False
         """A restart would lose nothing but the locks of the tables that it has queried."""
         self.schema_changes: SchemaTransaction | None = None
+        self.schema_version = 0
+        """That of the map when the first shard joined."""
         self.modes = ""
         self.participants: dict[str, Participant] = {}
         self._sessions = sessions
@@ -115,6 +117,7 @@ class Coordinator:
         if (participant := self.participants.get(shard)) is None:
             session = self._sessions[shard]
             if not self.participants:
+                self.schema_version = self._sessions.map.schema_version
                 now_ms = int(SystemClock().wall_s() * 1000)
                 number = next(self._numbers) % 2**32
                 self._branch = Branch(f"{now_ms:012x}{self.name}{number:08x}", shard)

@@ -112,7 +112,19 @@ def test_open_transaction_finds_a_table_of_which_it_has_not_heard(group, db, dea
     assert on_second_shard(group, "SELECT * FROM late") == [(300,)]
 
 
-@pytest.mark.only_on("postgresql", reason="only PostgreSQL shows a transaction an old catalog")
+def test_old_snapshot_routes_rows_by_the_present_columns(group, db):
+    declare(group, "shifted")
+    db.execute("CREATE TABLE shifted (gone int, id int PRIMARY KEY, n int)")
+    with connect(group) as old:
+        old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        old.execute("SELECT count(*) FROM accounts")
+        db.execute("ALTER TABLE shifted DROP COLUMN gone")
+        old.execute("SELECT count(*) FROM accounts")
+        old.execute("INSERT INTO shifted VALUES (300, 1)")
+        old.execute("COMMIT")
+    assert on_second_shard(group, "SELECT * FROM shifted") == [(300, 1)]
+
+
 def test_catalog_of_an_old_snapshot_ends_with_its_transaction(group, db):
     declare(group, "wide")
     db.execute("CREATE TABLE wide (id int PRIMARY KEY)")
@@ -123,3 +135,13 @@ def test_catalog_of_an_old_snapshot_ends_with_its_transaction(group, db):
         report.execute("SELECT sum(n) FROM accounts")
         report.execute("COMMIT")
         report.execute("INSERT INTO wide (id, n) VALUES (1, 1), (300, 1)")
+
+
+@pytest.mark.only_on("postgresql", reason="only PostgreSQL changes the schema in a transaction")
+def test_old_snapshot_cannot_change_a_schema_that_it_does_not_see(group, db):
+    with connect(group) as old:
+        old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        old.execute("SELECT count(*) FROM accounts")
+        db.execute("CREATE TABLE unseen (id int)")
+        with pytest.raises(primacy.Conflict, match="schema has changed"):
+            old.execute("ALTER TABLE unseen ADD n int")
