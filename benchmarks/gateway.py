@@ -18,6 +18,7 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from itertools import cycle, islice, permutations
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -91,8 +92,8 @@ def point_queries(group, plain, options):
                 output(*argv, "-T1", url)
             before_s = {name: cpu_s(pids) for name, (_, pids) in running.items()}
             rates, done = {name: [] for name in urls}, Counter()
-            for _ in range(options.rounds):
-                for name, url in urls.items():
+            for order in islice(cycle(permutations(urls.items())), options.rounds):
+                for name, url in order:
                     report = output(*argv, url)
                     rates[name].append(float(re.search(r"tps = ([\d.]+)", report)[1]))
                     done[name] += int(re.search(r"processed: (\d+)", report)[1])
@@ -102,6 +103,11 @@ def point_queries(group, plain, options):
                 cost_us = (cpu_s(pids) - before_s[name]) / done[name] * 1e6
                 ratio = f"{rate[name] / rate['router']:.2f} of the router's rate"
                 print(f"  {name}: {ratio}, {rate[name]:,.0f}/s, {cost_us:.0f} µs of CPU each")
+            if options.against:
+                pairs = zip(rates["gateway"], rates[options.against], strict=True)
+                ratios = sorted(ours / theirs for ours, theirs in pairs)
+                spread = f"rounds from {ratios[0]:.2f} to {ratios[-1]:.2f}"
+                print(f"  relative to {options.against}: {statistics.median(ratios):.2f}, {spread}")
 
 
 def timed_s(url, sql, **files):

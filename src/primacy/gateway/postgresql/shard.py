@@ -30,8 +30,9 @@ from primacy.sharding.sessions.errors import (
     rejection,
 )
 from primacy.sharding.sessions.postgresql import PostgresSession
-from primacy.sharding.sessions.postgresql_fence import is_stale, with_fence
+from primacy.sharding.sessions.postgresql_fence import is_stale, with_fence, with_fence_cached
 from primacy.sharding.sessions.results import CopyInput, Parameters, Result, Row, copy_input
+from primacy.sqlwire.lexer import REMEMBERED_CHARS_MAX
 
 PREPARED_MAX = 200
 RESULT_BYTES_MAX = 64 << 20
@@ -252,7 +253,8 @@ class WireSession(PostgresSession):
         """
         if not self.is_configured or self._stream is not None or version != self._fences_read_for:
             return b""
-        sql = with_fence(request.sql, self._fences, version)
+        is_repeated = request.bind is not None and len(request.sql) < REMEMBERED_CHARS_MAX
+        sql = (with_fence_cached if is_repeated else with_fence)(request.sql, self._fences, version)
         if not sql or (
             request.bind and (sql, request.types, request.prepare_as) not in self._prepared
         ):

@@ -79,9 +79,8 @@ class Shortcut:
     def _extended(self, request: bytes, schema: Schema) -> bytes:
         start = _end(request, 0) if request[0] == FrontendType.PARSE else 0
         end = _end(request, start)
-        if (is_described := _ENDINGS.get(request[end:])) is None or request[
-            start
-        ] != FrontendType.BIND:
+        is_described = _ENDINGS.get(request[end:])
+        if is_described is None or request[start] != FrontendType.BIND:
             return b""
         bind = queries.decode_bind(request[start + 5 : end])
         statements = self._database.statements.items
