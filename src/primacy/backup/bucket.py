@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import IO, Any
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError, GenericError
+from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, PermissionDeniedError
 from obstore.store import AzureStore, GCSStore, ObjectStore, S3Store
 
 from primacy.backup.directory import PAGE_OBJECTS, Stored
@@ -71,7 +71,11 @@ class Bucket:
         return [each.rpartition("/")[2] for each in found["common_prefixes"]]
 
     def stat(self, name: str, timeout_s: float) -> Stored:
-        return _stored(obstore.head(self.store(timeout_s), name))
+        try:
+            return _stored(obstore.head(self.store(timeout_s), name))
+        except PermissionDeniedError:
+            self.head_of(name, 1, timeout_s)  # Only the refusal of a GET gives its reason.
+            raise
 
     def get(self, name: str, file: IO[bytes], timeout_s: float) -> None:
         for piece in obstore.get(self.store(timeout_s), name).stream(1 << 20):

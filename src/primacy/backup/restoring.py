@@ -254,8 +254,9 @@ def _build(
         warnings.append(f"{doubt}, so check the restored data")
     if _is_in_quiet_end(plan.catalog, plan.target):
         warnings.append(
-            f"the archive has no write between {format_time(plan.catalog.end_s)} and the target."
-            " Any that the cluster could not upload before it stopped are missing"
+            f"the archive has no write between {format_time(plan.catalog.end_s)} and the target,"
+            " as is usual for an idle cluster. Writes can be missing only if the cluster stopped"
+            " or lost its access to the archive in that time"
         )
     warnings += step_warnings(plan.catalog, plan.target, plan.base.sequence, end)
     warnings += _doubtful_settings(archive, plan, engine, end, report)

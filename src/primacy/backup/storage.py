@@ -6,6 +6,7 @@ that a request that hangs is soon replaced, and doubles until it suits the link.
 
 import io
 import itertools
+import re
 import secrets
 import tempfile
 import threading
@@ -39,6 +40,7 @@ PAUSE_MIN_S = 0.1
 PAUSE_MAX_S = 5.0
 
 T = TypeVar("T")
+_REFUSAL = re.compile(r"401 Unauthorized|403 Forbidden|NoSuchBucket")
 _CLOCK = SystemClock()
 
 
@@ -200,6 +202,8 @@ class Storage:
                 what = f"the archive {self.url} cannot be used: {summary(error)}"
                 if is_late or self._is_closed.is_set() or not self._backend.is_transient(error):
                     hint = "Check the storage, its free space and the credentials."
+                    if _REFUSAL.search(what):
+                        hint = "Check the URL, the credentials and their permissions."
                     raise Unavailable(what, hint=hint) from error
                 self.on_retry(what)
                 if has_timed_out(error):

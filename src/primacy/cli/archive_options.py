@@ -150,7 +150,9 @@ def _after_last_write(
         return found.end_s < wanted_s and clock.wall_s() < min(due_s, found.end_s + silence_max_s)
 
     if is_behind(catalog):
+        report = progress_printer()
         while is_behind(archive.tail()):
+            report("waiting for the cluster's next upload of the log; see backup.log_every_s")
             run_to_end(clock.sleep(5 * POLL_S))
         catalog = archive.catalog()
     return replace(catalog, quiet_until_s=min(wanted_s, catalog.end_s + silence_max_s))

@@ -74,6 +74,14 @@ def test_every_request_outlasts_passing_faults(bucket, fault, monkeypatch):
     assert (found.getvalue(), storage.list()) == (data, {})
 
 
+def test_refused_look_at_an_object_has_the_reason_of_the_storage(server, tmp_path):
+    (tmp_path / "wrong").write_text("AWS_ACCESS_KEY_ID=test\nAWS_SECRET_ACCESS_KEY=wrong\n")
+    storage = storage_of(Backup(url=server[0], credentials_file="wrong"), tmp_path)
+    with pytest.raises(Unavailable, match="SignatureDoesNotMatch") as raised:
+        storage.exists("archive.json")
+    assert "space" not in raised.value.hint
+
+
 def test_refusal_is_not_retried_and_an_outage_ends_with_its_reason(bucket):
     left = fail_with(bucket, 403, 403)
     with pytest.raises(Unavailable, match="403"):

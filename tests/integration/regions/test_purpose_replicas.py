@@ -146,6 +146,14 @@ def follow_recipe(cluster, engine):
     )
 
 
+def move_aside(cluster, engine):
+    [statements] = re.findall(rf"(?im)^\|[\w ]* {engine} [\w ]*\| `(.*?)`", GUIDE.read_text())
+    for statement in statements.split("; "):
+        query(cluster.url, statement)
+    if engine == "sqlite":
+        query(cluster.url, "DROP INDEX by_id")
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("engine", ["sqlite", *SERVERS])
 def test_the_delay_changes_without_a_restart_and_the_table_is_copied_back(engine):
@@ -154,7 +162,7 @@ def test_the_delay_changes_without_a_restart_and_the_table_is_copied_back(engine
     with start(engine, nodes=2, settings=settings) as cluster:
         delayed = cluster.tag_urls["delayed"]
         before = starts(cluster)
-        query(cluster.url, "CREATE TABLE orders (id INTEGER)")
+        query(cluster.url, "CREATE TABLE orders (id SERIAL PRIMARY KEY)")
         query(cluster.url, "CREATE INDEX by_id ON orders (id)")
         query(cluster.url, "INSERT INTO orders VALUES (1)")
         query(cluster.url, "CREATE TABLE t AS SELECT 1 AS id")
@@ -164,6 +172,10 @@ def test_the_delay_changes_without_a_restart_and_the_table_is_copied_back(engine
         mistake_s = time.monotonic()
         set_delay(cluster, 3600)
         time.sleep(max(0, mistake_s + short_s + 2 - time.monotonic()))
+        follow_recipe(cluster, engine)
+        assert query(cluster.url, orders) == [1]
+        query(cluster.url, "UPDATE orders SET id = 0")
+        move_aside(cluster, engine)
         follow_recipe(cluster, engine)
         assert query(cluster.url, orders) == [1]
         query(cluster.url, "DROP INDEX by_id" + " ON orders" * (engine in ("mariadb", "mysql")))

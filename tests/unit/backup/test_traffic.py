@@ -84,6 +84,22 @@ def test_write_and_request_are_archived_within_a_round(tmp_path):
     cluster.run(scenario)
 
 
+def test_request_ends_a_long_pause_between_uploads(tmp_path):
+    cluster = CountedCluster(tmp_path, log_every_s=60)
+
+    async def scenario():
+        await asyncio.sleep(10)
+        assert (await read_state(cluster.store)).backups == 1
+        position = cluster.database.append(WRITE)
+        await asyncio.sleep(10)
+        assert opened(cluster).tail().end < position
+        await request_log(cluster.store)
+        await asyncio.sleep(1.001)
+        assert opened(cluster).tail().end >= position
+
+    cluster.run(scenario)
+
+
 def test_nothing_is_held_back_while_an_earlier_release_may_wait_for_it(tmp_path):
     cluster = CountedCluster(tmp_path, level=Level.V5)
 
