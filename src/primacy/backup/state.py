@@ -20,7 +20,7 @@ CREATED_KEY = PREFIX + "created"
 CHANGED_KEY = PREFIX + "changed"
 WANTED_KEY = PREFIX + "wanted"
 AWAITED_KEY = PREFIX + "awaited"
-"""Written when a base backup lacks only the log up to its end."""
+"""Written when a base backup or a command is waiting for the end of the log."""
 PROVING_KEY = PREFIX + "proving"
 """The name of the replica that is proving a backup, under a lease."""
 ACCESS_PREFIX = PREFIX + "access/"
@@ -125,8 +125,8 @@ async def read_proofs(store: Store, url: str, *, is_serializable: bool = False) 
 
 
 async def request_log(store: Store) -> None:
-    """Make the primary upload its log for the next seconds, even if it has only heartbeats."""
-    await store.txn(Txn(then=(Put(WANTED_KEY, b""),)))
+    """Make the primary upload its log now, and for the next seconds even mere heartbeats."""
+    await store.txn(Txn(then=(Put(WANTED_KEY, b""), Put(AWAITED_KEY, b""))))
 
 
 async def hasten_log(store: Store) -> None:
