@@ -48,9 +48,9 @@ def as_postgres(*argv):
     subprocess.run(argv, check=True, user="postgres", cwd="/", stdout=subprocess.DEVNULL)
 
 
-def single_user(data, sql=""):
+def single_user(data, sql="", *options):
     server = [find_bin_dir() / "postgres", "--single", "-D", data, "--config-file=/dev/null"]
-    argv = [*server, "--log-min-messages=fatal", "--hot-standby=off", DATABASE]
+    argv = [*server, "--log-min-messages=fatal", "--hot-standby=off", *options, DATABASE]
     return subprocess.check_output(argv, input=sql, text=True, user="postgres", cwd="/")
 
 

@@ -14,7 +14,9 @@ import re
 import shutil
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 
@@ -52,7 +54,7 @@ def measured(cluster, name):
     root, has_ended = cluster.config_path.parent, threading.Event()
     before = {pid: own_cpu_s(pid) for pid in pids_under(root)}
     used, peaks = {}, {}
-    for pid in before:
+    for pid in (*before, "self"):  # A command inherits the peak of this process.
         with suppress(OSError):
             Path(f"/proc/{pid}/clear_refs").write_text("5")
 
@@ -117,13 +119,16 @@ def compare(cluster, *others):
     cluster.wait_until_ready()
     with superuser(cluster.config, cluster.primary) as sql:
         [(end,)] = sql.execute("SELECT pg_current_wal_flush_lsn()::text")
-    fingerprints = list(others)
-    for node in cluster.nodes:
+
+    def fingerprint_of(node):
         with superuser(cluster.config, node, DATABASE) as sql:
             is_behind = "SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() < %s::pg_lsn"
             while sql.execute(is_behind, [end]).fetchone()[0]:
                 time.sleep(0.5)
-            fingerprints += sql.execute(FINGERPRINT).fetchone()
+            return sql.execute(FINGERPRINT).fetchone()[0]
+
+    with ThreadPoolExecutor() as pool:
+        fingerprints = [*others, *pool.map(fingerprint_of, cluster.nodes)]
     if len(set(fingerprints)) != 1:
         raise SystemExit(f"the copies differ: {fingerprints}")
     print(f"  {len(fingerprints)} copies are equal: {fingerprints[0]}", flush=True)
@@ -146,19 +151,19 @@ def fill(cluster, options):
 
 
 def backup(cluster, _options):
-    for name, flags in (("full backup", ["--full"]), ("incremental backup", [])):
-        with writing(cluster), measured(cluster, name) as run:
-            run("backup", "create", *flags, "--config", cluster.config_path)
-        with psycopg.connect(cluster.url, autocommit=True) as sql:
-            sql.execute("UPDATE t SET n = n + 1 WHERE id % 1000 = 0")
+    with writing(cluster), measured(cluster, "full backup") as run:
+        run("backup", "create", "--full", "--config", cluster.config_path)
 
 
 def restore(cluster, options):
     output = options.directory / "restored"
-    cluster.wait_until_archived()
+    with psycopg.connect(cluster.url) as sql:
+        [(last_ns,)] = sql.execute("SELECT max(id) FROM ledger")
+    target = ("--to-time", datetime.fromtimestamp(last_ns / 1e9 + 2, UTC).isoformat())
     with measured(cluster, "restore") as run:
-        run("restore", options.directory / "archive", "--output", output)
-    [fingerprint] = re.findall(r'fingerprint = "(.+?)"', single_user(output, FINGERPRINT))
+        run("restore", options.directory / "archive", *target, "--output", output)
+    answer = single_user(output, FINGERPRINT, "--fsync=off", "--full-page-writes=off")
+    [fingerprint] = re.findall(r'fingerprint = "(.+?)"', answer)
     shutil.rmtree(output)
     output.with_suffix(".store").unlink()
     compare(cluster, fingerprint)

@@ -29,6 +29,7 @@ from primacy.model import NodeId
 from primacy.replication.records import SITE_KEY
 from primacy.runtime import loops
 from primacy.runtime.answering import answering
+from primacy.runtime.memory import use_one_heap
 from primacy.runtime.tasks import background
 from primacy.sharding import MAP_KEY
 from primacy.telemetry import Event
@@ -53,11 +54,13 @@ class Service:
     """If false, a service with a port starts without waiting for a connection."""
     key: str = ""
     """If set, the process is not started until this key exists in the store."""
+    has_large_buffers: bool = False
 
 
 SERVICES: dict[str, Service] = {
     "backup": Service(
         module="primacy.daemon.backup.service",
+        has_large_buffers=True,
         is_enabled=lambda config, node: (
             node in config.data_nodes
             and bool(config.backup.url or (config.state_dir(node) / HOLD_MARKER).exists())
@@ -129,6 +132,8 @@ def main() -> int:
     parser.add_argument("digest", help="Identifies the settings and the release to the next agent.")
     options = parser.parse_args()
     service = SERVICES[options.name]
+    if service.has_large_buffers:
+        use_one_heap()
     clock = SystemClock()
     listener = None
     if service.port is not None:  # The launcher can pass a socket only as standard output.

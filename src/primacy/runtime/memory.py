@@ -4,6 +4,8 @@ import ctypes
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 REUSED_BYTES = 32 << 20
+HEAP_BUFFER_BYTES_MAX = 10 << 20
+"""A segment of a base backup fits. The larger chunks of log would leave holes in the heap."""
 
 
 def use_one_heap() -> None:
@@ -16,5 +18,5 @@ def use_one_heap() -> None:
     libc = ctypes.CDLL(None)
     if hasattr(libc, "gnu_get_libc_version"):
         libc.mallopt(_M_ARENA_MAX, 1)
-        libc.mallopt(_M_MMAP_THRESHOLD, REUSED_BYTES)
+        libc.mallopt(_M_MMAP_THRESHOLD, HEAP_BUFFER_BYTES_MAX)
         libc.mallopt(_M_TRIM_THRESHOLD, REUSED_BYTES)

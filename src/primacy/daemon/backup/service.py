@@ -42,7 +42,6 @@ from primacy.replication.records import (
 from primacy.replication.restore import ORDERS_PREFIX
 from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import free_bytes, make_open_folder
-from primacy.runtime.memory import use_one_heap
 from primacy.telemetry import Event
 
 POLL_S = 1.0
@@ -57,7 +56,6 @@ RETRY_MAX_S = 900.0
 
 
 async def serve(parts: Components, _listener: socket.socket | None) -> None:
-    use_one_heap()
     directory = parts.config.state_dir(parts.node)
     shutil.rmtree(directory / base_job.SCRATCH, ignore_errors=True)
     shutil.rmtree(directory / PROOF_SCRATCH, ignore_errors=True)
