@@ -3,7 +3,7 @@
     sudo .venv/bin/python benchmarks/large_postgresql.py DIRECTORY [STEP...] [--size-gb 10]
 
 The steps are fill, backup, restore, grow and fail_over. The cluster stays in DIRECTORY, so a later
-run can do the remaining steps. It needs room for four times the size. A tenth of the data is random
+run can do the remaining steps. It needs room for five times the size. A tenth of the data is random
 bytes, and the rest compresses well. After each step, every copy must have the same rows.
 """
 
