@@ -1,4 +1,7 @@
-"""The passwords that earlier releases exposed are replaced at feature level 5, under load."""
+"""The passwords that earlier releases exposed are replaced at feature level 5, under load.
+
+At level 6, their verifiers get a single iteration.
+"""
 
 from contextlib import nullcontext
 
@@ -14,6 +17,10 @@ from primacy.errors import Unavailable
 from primacy.runtime.features import FeatureGate, Level
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
+
+ITERATIONS = r"""
+SELECT string_agg(DISTINCT substring(rolpassword FROM '\$(\d+):'), ' ')
+FROM pg_authid WHERE rolname LIKE 'primacy%'"""
 
 
 async def accepts(settings, role, version):
@@ -54,6 +61,23 @@ async def check_renewal(cluster):
     assert [await accepts(settings[B], role, 1) for role in roles] == [False, False]
 
 
+async def check_iterations(cluster):
+    async def iterations(node):
+        await cluster[node].upkeep.run_once()
+        assert not (await cluster.seen(node)).findings
+        return await cluster.harness.sql(node, ITERATIONS)
+
+    assert await iterations(B) == "4096"
+    FeatureGate(cluster.harness.settings[B].state_dir).record(Level.V6)
+    assert await iterations(B) == "1"
+    await cluster.write(B)
+    await cluster.equal(B, A, C)
+    await cluster.hand_over(B, C, A)  # C has not heard of either level.
+    assert await iterations(C) == "1"
+    await cluster.write(C)
+    await cluster.equal(C, A, B)
+
+
 async def test_passwords_are_renewed_without_breaking_replication():
     with folder_for_all() as root:
         harness = PostgresHarness(root)
@@ -61,5 +85,6 @@ async def test_passwords_are_renewed_without_breaking_replication():
             await harness.make_template()
             await (cluster := EngineCluster(harness)).ready()
             await check_renewal(cluster)
+            await check_iterations(cluster)
         finally:
             await harness.close()

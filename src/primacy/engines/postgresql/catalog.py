@@ -13,12 +13,17 @@ from primacy.engines.postgresql.connection import Pool
 from primacy.engines.postgresql.settings import (
     AGENT_ROLE,
     APPLICATION,
+    PASSWORD_VERSIONS,
     PostgresSettings,
     node_role,
     password_versions,
 )
+from primacy.runtime.features import FeatureGate, Level
 
 SCRAM_ITERATIONS = 4096
+FAST_ITERATIONS = 1
+"""From feature level 6. Iterations protect only passwords that can be guessed, and those of
+primacy's roles have 256 random bits. They would slow down each login during a failover."""
 MARKER = "SELECT pg_logical_emit_message(true, 'primacy', '') - '0/0'"
 """Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump."""
 
@@ -91,19 +96,28 @@ async def disconnect(sql: Pool, condition: str, *values: object) -> int:
     return int(await sql.value(f"SELECT count(pg_terminate_backend(pid)) {sessions}", *values))
 
 
-def verifiers(settings: PostgresSettings, version: int = 0) -> dict[str, str]:
+def verifiers(settings: PostgresSettings, version: int = 0, iterations: int = 0) -> dict[str, str]:
     """Return the password verifier of each of primacy's roles, by default the one to be set."""
     version = version or password_versions(settings.state_dir)[0]
+    if not iterations:
+        is_fast = version > 1 and FeatureGate(settings.state_dir).allows(Level.V6)
+        iterations = FAST_ITERATIONS if is_fast else SCRAM_ITERATIONS
     names = (AGENT_ROLE, *map(node_role, settings.peers))
-    return {name: _verifier(settings.password(name, version), name) for name in names}
+    return {name: _verifier(settings.password(name, version), name, iterations) for name in names}
 
 
-@lru_cache(maxsize=64)
-def _verifier(password: str, role: str) -> str:
+def generations(settings: PostgresSettings) -> list[dict[str, str]]:
+    """Return the verifiers that any release may have set, newest first."""
+    slow = (verifiers(settings, version, SCRAM_ITERATIONS) for version in PASSWORD_VERSIONS)
+    return [verifiers(settings, PASSWORD_VERSIONS[0], FAST_ITERATIONS), *slow]
+
+
+@lru_cache(maxsize=256)
+def _verifier(password: str, role: str, iterations: int) -> str:
     """Return a SCRAM verifier. Its salt is fixed, so it can be compared with the stored one."""
     salt = hashlib.sha256(role.encode()).digest()[:16]
-    key = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, SCRAM_ITERATIONS)
+    key = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
     stored = hashlib.sha256(hmac.digest(key, b"Client Key", "sha256")).digest()
     parts = (salt, stored, hmac.digest(key, b"Server Key", "sha256"))
     encoded = (base64.b64encode(part).decode() for part in parts)
-    return "SCRAM-SHA-256${}:{}${}:{}".format(SCRAM_ITERATIONS, *encoded)
+    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *encoded)

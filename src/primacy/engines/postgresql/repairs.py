@@ -4,6 +4,8 @@ What is missing is created only once no session seems to be loading a dump, beca
 then fail to create it.
 """
 
+from itertools import dropwhile
+
 from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.notices import listed
@@ -12,7 +14,6 @@ from primacy.engines.postgresql.settings import (
     AGENT_ROLE,
     DATABASES,
     NODE_PREFIX,
-    PASSWORD_VERSIONS,
     node_role,
 )
 from primacy.errors import Unavailable
@@ -91,14 +92,16 @@ class Repairs:
         to be of the same version as the agent's. Open connections are not affected.
         """
         settings = self._server.settings
-        newest, older = (catalog.verifiers(settings, version) for version in PASSWORD_VERSIONS)
+        allowed, generations = catalog.verifiers(settings), catalog.generations(settings)
         # This node may hear of the feature level later than the previous primary did.
-        wanted = newest if newest.items() & present.items() else catalog.verifiers(settings)
-        if wanted == newest and (outdated := [n for n in older if present.get(n) == older[n]]):
+        wanted, *older = dropwhile(
+            lambda each: each != allowed and each.items().isdisjoint(present.items()), generations
+        )
+        if outdated := [n for n in wanted if any(present.get(n) == each[n] for each in older)]:
             await self._sql.value(
-                "; ".join(f"ALTER ROLE {name} PASSWORD '{newest[name]}'" for name in outdated)
+                "; ".join(f"ALTER ROLE {name} PASSWORD '{wanted[name]}'" for name in outdated)
             )
-            present.update({name: newest[name] for name in outdated})
+            present.update({name: wanted[name] for name in outdated})
         return wanted
 
     async def database(self) -> list[Finding]:
