@@ -3,6 +3,7 @@
 import os
 import shlex
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -159,11 +160,13 @@ def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_jso
         os.close(lock)
     cluster.resize(options.nodes)
     use_archive(cluster, options.backup)
-    warn_unless_archived(cluster, timeout_s)
+    with ThreadPoolExecutor(1) as thread:
+        facts = thread.submit(cluster.describe)  # This may have to start the forwarder.
+        warn_unless_archived(cluster, timeout_s)
     if as_json:
-        echo_json(cluster.describe())
+        echo_json(facts.result())
     else:
-        _introduce(cluster)
+        _introduce(cluster, facts.result())
 
 
 def down(
@@ -250,8 +253,7 @@ def parse_setting(text: str) -> dict[str, Any]:
         return nested(key.strip(), value.strip())
 
 
-def _introduce(cluster: Cluster) -> None:
-    facts = cluster.describe()
+def _introduce(cluster: Cluster, facts: dict[str, Any]) -> None:
     facts |= {f"{tag} url": url for tag, url in facts.pop("tag_urls", {}).items()}
     echo("The cluster is ready.\n")
     width = max(map(len, facts))

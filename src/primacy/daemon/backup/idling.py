@@ -35,8 +35,8 @@ class Idling:
             self._archived, self._held_s = archived, self._clock.now_s()
         try:
             async with asyncio.timeout(STORE_WITHIN_S):
-                request = tuple((await self._store.range(WANTED_KEY)).items)
-                waiting = [key for key in _WAITING_KEYS if (await self._store.range(key)).items]
+                request = await self._read(WANTED_KEY)
+                waiting = [key for key in _WAITING_KEYS if await self._read(key)]
         except (PrimacyError, TimeoutError):
             return False
         now_s = self._clock.now_s()
@@ -44,3 +44,7 @@ class Idling:
             self._request, self._requested_s = request, now_s
         is_wanted = bool(waiting) or now_s - self._requested_s < WANTED_FOR_S
         return not is_wanted and now_s - self._held_s < IDLE_UPLOAD_S
+
+    async def _read(self, key: str) -> tuple[KeyValue, ...]:
+        """The nearest member answers. What it does not have yet is seen in the next round."""
+        return tuple((await self._store.range(key, is_serializable=True)).items)

@@ -16,6 +16,7 @@ from primacy.cluster.features import cluster_level
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Jobs
+from primacy.coordination.recipes.operations import change_within
 from primacy.coordination.records import read_prefix
 from primacy.daemon.backup import base_job
 from primacy.daemon.backup.access import in_thread
@@ -68,8 +69,8 @@ class Upkeep:
         while True:
             # Read the job first, because it announces its backup before it ends.
             job = await base_job.active_job(self._jobs)
-            changes = (await self._store.range(CHANGED_KEY)).items
-            version = (changes, self._log.head.restarts)
+            changes = await self._store.range(CHANGED_KEY)
+            version = (changes.items, self._log.head.restarts)
             is_idle = self._log.head.write_within_s and self._log.busy_count == busy_count
             every_s = IDLE_EVERY_S if is_idle else EVERY_S
             if version != seen or self._clock.now_s() - listed_s >= every_s:
@@ -90,13 +91,16 @@ class Upkeep:
                 is_new = await cluster_level(self._store) >= Level.V5
                 await base_job.request_backup(self._jobs, self._doubted if is_new else ())
             self._publisher.report("schedule", base_job.lasting_failure(job) if job else "")
-            await self._clock.sleep(POLL_S)
+            if self.is_range_open:
+                await self._clock.sleep(POLL_S)
+            else:  # Nothing can be restored until the next backup has been listed.
+                await change_within(self._store, CHANGED_KEY, changes.revision, POLL_S)
 
     async def _mark_damaged_donors(self) -> bool:
         """Nobody knows since when a node has been damaged, unless a backup of it was verified."""
         catalog = self._catalog
-        suspects = (await read_prefix(self._store, SUSPECTS_PREFIX, SuspectRecord)).values()
-        wrong = {(each.node, each.incarnation) for each in suspects if each.is_wrong}
+        marks = await read_prefix(self._store, SUSPECTS_PREFIX, SuspectRecord, is_serializable=True)
+        wrong = {(each.node, each.incarnation) for each in marks.values() if each.is_wrong}
         if catalog is None or not wrong:
             return False
         copies = [each for each in catalog.sound_bases if (each.node, each.incarnation) in wrong]
