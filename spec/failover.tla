@@ -369,10 +369,10 @@ RecordOwn(p) ==
                                   members |-> members, lossy |-> Acks = 0]
     IN
     /\ IsCurrent(p) /\ ~HasOwn(e) /\ rev < RecordMax
-    /\ Acks = 0 \/ ~On("others-are-kept-out") \/ Node \ {p} \subseteq holders \cup quiet
     /\ \E d \in {Record(Acks, {Self(n) : n \in holders})} \cup
                (IF MayDegrade THEN {Record(0, {})} ELSE {}) :
         /\ Cardinality(d.members) >= d.acks
+        /\ Acks = 0 \/ ~On("others-are-kept-out") \/ Node \ {p} \subseteq Nodes(d.members) \cup quiet
         /\ LET swap == [epoch |-> e, base |-> rev, new |-> IF d.acks = 0
                             THEN [d EXCEPT !.members = {}] ELSE d] IN
             /\ swap \notin swaps
@@ -478,10 +478,10 @@ Relax(p) ==
 \* Persist epoch e, then follow its primary, acknowledging if d names this node. A replica that
 \* already follows that node only changes its settings. Any other attaches only if its log is a
 \* prefix of the primary's and it is not locked out.
-FollowBy(n, e, r) ==
+FollowBy(n, e, r, isEarly) ==
     LET p == winners[e].node
         d == durs[r]
-        acks == d.epoch = e /\ Names(d, n)
+        acks == (d.epoch = e \/ isEarly) /\ Names(d, n)
         new == [node |-> p, epoch |-> e, acks |-> acks]
         isPrefix == IsPrefix(log[n], log[p])
         isThere == source[n] # None /\ source[n].node = p /\ isPrefix
@@ -501,7 +501,16 @@ Read(n) ==
 
 Follow(n) ==
     /\ held
-    /\ FollowBy(n, epoch, rev)
+    /\ FollowBy(n, epoch, rev, FALSE)
+    /\ acted' = [acted EXCEPT ![n] = [epoch |-> epoch, rev |-> rev]]
+    /\ UNCHANGED <<store, log, life, cut, excluded, leads, access, waits, change, promises, faults>>
+
+\* A member of the inherited record may acknowledge from the start, but never after it has reported
+\* that it follows this epoch without acknowledging.
+FollowEarly(n) ==
+    /\ held /\ D.epoch < epoch
+    /\ acted[n].epoch < epoch \/ ~On("early-only-from-the-start")
+    /\ FollowBy(n, epoch, rev, TRUE)
     /\ acted' = [acted EXCEPT ![n] = [epoch |-> epoch, rev |-> rev]]
     /\ UNCHANGED <<store, log, life, cut, excluded, leads, access, waits, change, promises, faults>>
 
@@ -509,7 +518,7 @@ Follow(n) ==
 FollowLate(n) == \E e \in 1..acted[n].epoch :
     /\ source[n] = None
     /\ HasOwn(e)
-    /\ FollowBy(n, e, IF e = acted[n].epoch THEN acted[n].rev ELSE OwnRevision(e))
+    /\ FollowBy(n, e, IF e = acted[n].epoch THEN acted[n].rev ELSE OwnRevision(e), FALSE)
     /\ UNCHANGED <<store, log, life, cut, excluded, leads, access, waits, change, acted, promises,
                    faults>>
 
@@ -606,6 +615,7 @@ Step ==
         \/ Takes("Adopt") /\ Adopt(n)
         \/ Takes("Mark") /\ (Mark(n) \/ SendSwap(n) \/ EndChange(n) \/ Read(n))
         \/ Takes("Relax") /\ Relax(n)
+        \/ Takes("FollowEarly") /\ FollowEarly(n)
         \/ Takes("FollowLate") /\ FollowLate(n)
         \/ Takes("Cut") /\ (Cut(n) \/ Rewind(n))
         \/ Takes("Clone") /\ Clone(n)

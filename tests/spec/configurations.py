@@ -21,7 +21,7 @@ LOCK = ("OneHolder", "TokensGrow", "NoStaleWriteIsTaken", "OnlyTheOwnKeyGoes")
 INVARIANTS = {"failover": FAILOVER, "lease": LEASE, "lock": LOCK}
 PARTS = frozenset(
     {
-        *("Adopt", "Clone", "Cut", "Exclude", "FollowLate", "LoseStore"),
+        *("Adopt", "Clone", "Cut", "Exclude", "FollowEarly", "FollowLate", "LoseStore"),
         *("Inherit", "Mark", "Offer", "RecordOwn", "Relax", "Return", "Wipe"),
     }
 )
@@ -104,6 +104,9 @@ PASSES: dict[str, Bounds] = {
         CrashMax=1,
         FirstMembers=frozenset({1, 2}),
     ),
+    "failover: early acknowledgements": soaked(
+        failover("Exclude FollowEarly RecordOwn Return", MayDegrade=True), CrashMax=1
+    ),
     "failover: a replica that crashes": failover("FollowLate RecordOwn Return", CrashMax=1),
     "failover: a wiped disk, and the sync set": soaked(
         failover("Clone Exclude Mark Return Wipe", WipeMax=1, LifeMax=2), RecordMax=3
@@ -165,6 +168,7 @@ VARIANTS: dict[str, tuple[str, Bounds]] = {
     # Rule 3: enabling writes.
     "opens-after-its-record": (_UNRECORDED, failover("RecordOwn")),
     "others-are-kept-out": (_UNRECORDED, failover("RecordOwn Return")),
+    "early-only-from-the-start": (_UNRECORDED, failover("FollowEarly RecordOwn Return")),
     "waiting-commits-are-not-released": (_LOST, failover("Return", EpochMax=3)),
     # Rule 4: the seal and the persisted epoch of a replica.
     "seal-is-noted": (_LOST, failover("FollowLate")),

@@ -37,6 +37,7 @@ from primacy.cluster.actions import (
 from primacy.cluster.backoff import NOT_FAILING, RETRY_AFTER_S, ActionBackoff
 from primacy.cluster.executor import Executor
 from primacy.cluster.failure_detector import MEAN_INTERVAL_MIN_S
+from primacy.cluster.members import may_acknowledge_early
 from primacy.cluster.planner.plan import plan
 from primacy.cluster.planner.plan_step_down import write_failure
 from primacy.cluster.policy import Policy
@@ -371,6 +372,7 @@ class Agent:
                 durability=view.store.durability_mod,
                 policy=view.store.policy_mod,
                 donor=decided.donor,
+                may_acknowledge=may_acknowledge_early(view),
             )
             step = self._with_backoff(decided)
             self._record_decision(step, view)

@@ -14,6 +14,9 @@ from primacy.engines.api import Sending
 from primacy.model import Epoch, Incarnation, Member, NodeId
 from primacy.replication.records import DurabilityRecord
 
+EARLY_FOR_S = 2.0
+"""For how long after a claim the members of the inherited sync set may begin to acknowledge."""
+
 
 def incarnation_of(view: View, node: NodeId) -> Incarnation | None:
     status = view.store.nodes.get(node)
@@ -39,6 +42,25 @@ def is_donor(view: View, policy: Policy, node: NodeId) -> bool:
         status.donor == node and not is_silent(view, policy, each)
         for each, status in view.store.nodes.items()
     )
+
+
+def is_inherited_member(view: View) -> bool:
+    """Whether this node is in the sync set of an earlier epoch, which is still in effect."""
+    primary, record = view.store.primary, view.store.durability
+    if primary is None or record is None or record.epoch >= primary.epoch:
+        return False
+    return any(each.node == view.node for each in record.members)
+
+
+def may_acknowledge_early(view: View) -> bool:
+    """Whether this node may attach to a new primary in acknowledging mode before it is recorded.
+
+    That spares the first commit a reconnection. The node reports that it acknowledges for as long
+    as this holds, so the primary either records or excludes it. It must therefore never hold again
+    in the same epoch, not even for a restarted agent. It ends after `EARLY_FOR_S`, so that a node
+    that is locked out can be admitted.
+    """
+    return view.store.claimed_for_s < EARLY_FOR_S and is_inherited_member(view)
 
 
 def is_known_not_to_acknowledge(view: View, policy: Policy, node: NodeId, epoch: Epoch) -> bool:

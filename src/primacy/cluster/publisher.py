@@ -47,6 +47,8 @@ class Activity:
     policy: Revision = Revision(0)
     donor: NodeId | None = None
     """The node from which it is cloning or intends to clone."""
+    may_acknowledge: bool = False
+    """Whether its plan may turn acknowledgements on although the current epoch has no sync set."""
 
 
 class Publisher:
@@ -191,7 +193,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         path=engine.replication.path,
         is_receiving=engine.replication.is_receiving,
         is_applying=engine.replication.is_applying,
-        acknowledges=engine.replication.acknowledges,
+        acknowledges=engine.replication.acknowledges or activity.may_acknowledge,
         lag_bytes=engine.replication.lag_bytes,
         delay_s=engine.replication.delay_s,
         durability_revision=activity.durability,

@@ -3,6 +3,7 @@
 Ages are measured on this node's monotonic clock, never as differences between wall clocks.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -97,6 +98,8 @@ class StoreView:
     """Automatic failovers of the last five minutes."""
     level: int = FIRST_LEVEL
     """The cluster's feature level."""
+    claimed_for_s: float = math.inf
+    """The time since this agent saw the epoch being claimed, if that was at level 6 or later."""
     suspects: Mapping[NodeId, SuspectRecord] = field(default_factory=dict)
     """The marks on the nodes' present data."""
     suspects_for_s: float = 0.0

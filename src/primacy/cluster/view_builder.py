@@ -1,5 +1,6 @@
 """Builds the planner's `View` from store changes, engine observations and elapsed time. No I/O."""
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import TypeVar
@@ -9,7 +10,6 @@ import msgspec
 from primacy.cluster import damage_records
 from primacy.cluster.backoff import ActionBackoff
 from primacy.cluster.failure_detector import FailureDetector
-from primacy.cluster.features import LEVEL_KEY
 from primacy.cluster.members import unexpected_count
 from primacy.cluster.policy import BACK_OFF_WINDOW_S
 from primacy.cluster.progress import ProgressTracker
@@ -59,6 +59,7 @@ from primacy.replication.records import (
 )
 from primacy.replication.restore import FIRST_EPOCH_KEY, RESTORE_KEY, RestoreRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
+from primacy.runtime.features import LEVEL_KEY, Level
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -109,6 +110,7 @@ class Records:
         self._durability_since_s = now_s
         self._task_since_s = now_s
         self._upgrade_since_s = now_s
+        self._claimed_at_s = -math.inf
 
     def load(self, items: Iterable[KeyValue], revision: Revision, now_s: float) -> list[str]:
         """Replace the copy with a listing taken at `revision`. Return the unreadable keys."""
@@ -121,7 +123,9 @@ class Records:
         gone += self._damage.keys()
         missing = [Change(key, None) for key in gone if key not in found]
         changes = [*missing, *(Change(key, item) for key, item in found.items())]
-        return self.apply(changes, revision, now_s)
+        unreadable = self.apply(changes, revision, now_s)
+        self._claimed_at_s = -math.inf  # A listing does not say when the epoch was claimed.
+        return unreadable
 
     def apply(self, changes: Iterable[Change], revision: Revision, now_s: float) -> list[str]:
         """Apply changes, and return the keys that cannot be decoded, such as a newer release's.
@@ -144,6 +148,8 @@ class Records:
         after = change.after
         if key in SINGLE_KEYS:
             self._apply_single(key, after, now_s)
+            if key == EPOCH_KEY:
+                self._note_claim(now_s)
         elif key.startswith(SEALS_PREFIX):
             _put(self._seals, NodeId(key[len(SEALS_PREFIX) :]), after, _seal_with_mod)
         elif key.startswith(TASKS_PREFIX):
@@ -219,6 +225,10 @@ class Records:
         held = self._single.get(key)
         return held[0] if held else None
 
+    def _note_claim(self, now_s: float) -> None:
+        level = self._record(LEVEL_KEY)
+        self._claimed_at_s = now_s if isinstance(level, int) and level >= Level.V6 else -math.inf
+
     @property
     def has_primary(self) -> bool:
         return PRIMARY_KEY in self._single
@@ -250,6 +260,7 @@ class Records:
             switchover_for_s=now_s - self._switchover_since_s,
             durability_for_s=now_s - self._durability_since_s,
             upgrade_for_s=now_s - self._upgrade_since_s,
+            claimed_for_s=now_s - self._claimed_at_s,
             recent_failover_count=self._recent_failovers(wall_s),
         )
         return self._damage.added_to(store, now_s)

@@ -205,7 +205,8 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
             )
     has_timed_out = policy.on_timeout == "degrade" and view.blocked_for_s >= policy.timeout_s
     if len(holders) >= policy.acks or has_timed_out:
-        outsider = may_acknowledge(view, policy, row.epoch, set(holders))
+        recorded = holders if 0 < policy.acks <= len(holders) else []
+        outsider = may_acknowledge(view, policy, row.epoch, recorded)
         if outsider is not None:
             return act(
                 Exclude(

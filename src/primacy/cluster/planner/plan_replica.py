@@ -26,6 +26,7 @@ from primacy.cluster.actions import (
     act,
     wait,
 )
+from primacy.cluster.members import is_inherited_member, may_acknowledge_early
 from primacy.cluster.planner.plan_damage import (
     has_dropped_records,
     is_mismatch_open,
@@ -53,6 +54,7 @@ from primacy.engines.api import ServerState
 from primacy.model import Epoch, Position
 from primacy.replication.records import PrimaryRecord
 from primacy.replication.upgrade import series_of
+from primacy.runtime.features import Level
 
 ERROR_CONFIRMED_AFTER_S = 1.0
 """How long an applier error must persist, since the first observation may be stale."""
@@ -195,13 +197,10 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
         return plan_diverged(view, policy, record, replication.error)
     if is_to_be_copied(view):
         return plan_clone(view, policy, record, "a new copy was requested")
-    wanted = _should_acknowledge(view, record)
-    has_wrong_ack_mode = replication.acknowledges != wanted and (
-        replication.acknowledges or replication.is_receiving
-    )
-    if not is_attached or has_wrong_ack_mode:
+    is_cascaded = source.upstream != record.node
+    wanted = _should_acknowledge(view, record, may_be_early=not is_cascaded)
+    if not is_attached or _has_wrong_ack_mode(view, wanted=wanted):
         verb = "acknowledging" if wanted else "not acknowledging"
-        is_cascaded = source.upstream != record.node
         via = f", through {source.upstream}" if is_cascaded else ""
         why = f" ({source.reason})" if policy.upstreams else ""
         return act(
@@ -259,18 +258,26 @@ def _unknown_clients(view: View, policy: Policy, record: PrimaryRecord) -> tuple
     return tuple(sorted(named))
 
 
-def _should_acknowledge(view: View, record: PrimaryRecord) -> bool:
+def _should_acknowledge(view: View, record: PrimaryRecord, *, may_be_early: bool) -> bool:
     """Whether this node is error-free and its incarnation is in the current epoch's sync set.
 
     A member acknowledges even while `acks` is 0, in preparation for raising it.
     """
     durability = view.store.durability
-    return (
-        durability is not None
-        and durability.epoch == record.epoch
-        and durability.names(view.node, view.incarnation)
-        and view.engine.replication.error is None
-    )
+    if durability is None or view.engine.replication.error is not None:
+        return False
+    is_current = durability.epoch == record.epoch or (may_be_early and may_acknowledge_early(view))
+    return is_current and durability.names(view.node, view.incarnation)
+
+
+def _has_wrong_ack_mode(view: View, *, wanted: bool) -> bool:
+    """A node that began early goes on while it receives the log, however long the opening takes."""
+    replication = view.engine.replication
+    if wanted:
+        return replication.is_receiving and not replication.acknowledges
+    is_healthy = replication.is_receiving and replication.error is None
+    goes_on = is_healthy and view.store.level >= Level.V6 and is_inherited_member(view)
+    return replication.acknowledges and not goes_on
 
 
 def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:
