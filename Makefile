@@ -12,7 +12,7 @@ SEEDS ?= 2
 SOAK_SEEDS ?= 150
 ROUNDS ?= 10
 MINUTES ?= 60
-WORKERS ?= 2
+WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
 BIN := .venv/bin
 STAMP := .venv/.installed

@@ -32,6 +32,8 @@ def pytest_collection_modifyitems(items):
         marker = item.get_closest_marker("soak_on")
         if marker and any(value in marker.args for value in item.callspec.params.values()):
             item.add_marker(pytest.mark.soak)
+        if item.get_closest_marker("soak") or item.get_closest_marker("spec"):
+            item.add_marker(pytest.mark.timeout(0))
 
 
 def fail_if_ci_lacks_something(report):
