@@ -5,14 +5,11 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import typer
+from tests.tidy.command_lines import DOCUMENTS, ROOT, problem_of
 
 from primacy.cli.main import application
-
-ROOT = Path(__file__).parents[2]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 
 FENCED = re.compile(r"^```[^\n]*\n(.*?)^```", re.DOTALL | re.MULTILINE)
 IN_LINE = re.compile(r"`(primacy [a-z][^`]*)`")
@@ -58,18 +55,6 @@ def alternatives(line: str) -> Iterator[list[str]]:
     words = itertools.takewhile(lambda word: word.strip("-#"), line.split()[1:])
     for choice in itertools.product(*(word.split("|") for word in words)):
         yield list(choice)
-
-
-def problem_of(command: object, words: list[str]) -> str:
-    """Describe an unknown command or option, or return an empty string."""
-    commands = getattr(command, "commands", {})
-    if words and words[0] in commands:
-        return problem_of(commands[words[0]], words[1:])
-    if commands and words and not words[0].startswith("-"):
-        return f"no command {words[0]}"
-    known = {name for each in getattr(command, "params", []) for name in each.opts}
-    given = {word.partition("=")[0] for word in words if word.startswith("-")}
-    return f"no option {', '.join(sorted(given - known))}" if given - known else ""
 
 
 def test_generated_references_are_current_and_the_manual_builds(tmp_path):

@@ -3,7 +3,7 @@
 import re
 
 import typer
-from tests.tidy.test_documented import DOCUMENTS, ROOT, problem_of
+from tests.tidy.command_lines import DOCUMENTS, ROOT, problem_of
 
 from primacy.cli.main import application
 

@@ -1,11 +1,9 @@
 """A running cluster accepts only the configuration changes that are explicitly allowed."""
 
-import tomllib
-from pathlib import Path
-
 import pytest
+from tests.unit.configs import FILE, config
 
-from primacy.config import Config, parse
+from primacy.config import Config
 from primacy.config.changes import (
     ABSENT,
     changes,
@@ -13,27 +11,6 @@ from primacy.config.changes import (
     needs_server_restart,
     refusals,
 )
-
-FILE = """
-[cluster]
-name = "shop"
-engine = "mariadb"
-[mariadb.settings]
-max_connections = 200
-[nodes.a]
-host = "127.0.0.1"
-[nodes.b]
-host = "127.0.0.2"
-[nodes.c]
-host = "127.0.0.3"
-"""
-
-
-def config(text: str = FILE) -> Config:
-    found, problems = parse(tomllib.loads(text), Path("/etc/primacy"))
-    assert found is not None
-    assert problems == []
-    return found
 
 
 def edited(old: str, new: str) -> Config:

@@ -1,16 +1,14 @@
 """The command of `primacy lock`, `elect` and `cron` runs as typed and never outlives its lock."""
 
 import os
-import pty
-import select
 import shutil
 import signal
 import tempfile
 import time
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from tests.conformance.locks.locked_commands import locked, terminal_shell
 from tests.conformance.locks.support import PRIMACY, WITHIN_S, python, running
 from tests.polling import until
 from tests.ports import free_ports
@@ -24,10 +22,6 @@ soak = pytest.mark.soak
 
 STUBBORN = "trap '' TERM HUP INT; (setsid sleep 600 &); sh -c 'echo started; sleep 600'; :"
 """Has a step in progress and a daemon, and ignores requests to stop."""
-
-
-def locked(service, name, *rest, command="lock", **options):
-    return running(*PRIMACY, command, name, "--store", service.url, *rest, **options)
 
 
 def started(process):
@@ -140,29 +134,6 @@ def test_other_commands_are_guarded_too(service, name, command):
         _, processes = started(process)
         process.send_signal(signal.SIGKILL if command == "cron" else signal.SIGSTOP)
         until(lambda: not any(map(is_running, processes)))
-
-
-@contextmanager
-def terminal_shell():
-    """Yield a function that types into an interactive shell and waits for some output."""
-    master, slave = pty.openpty()
-    ends = dict.fromkeys(("stdin", "stdout", "stderr"), slave)
-    shell = ("env", "--default-signal", "setsid", "--ctty", "bash", "--norc", "-i")
-
-    def converse(keys, expected):
-        os.write(master, keys.encode())
-        seen = b""
-        while expected.encode() not in seen:
-            assert select.select([master], [], [], WITHIN_S)[0], seen
-            seen += os.read(master, 4096)
-
-    try:
-        with running(*shell, start_new_session=False, **ends) as process:
-            converse("stty -echo; PS1=ready$((1 + 1))\n", "ready2")
-            yield converse, process
-    finally:
-        os.close(master)
-        os.close(slave)
 
 
 def test_command_has_the_terminal_and_its_ctrl_c(service, name):

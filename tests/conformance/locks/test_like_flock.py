@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
+from tests.conformance.locks.locked_commands import locked, terminal_shell
 from tests.conformance.locks.support import PRIMACY, WITHIN_S, running
-from tests.conformance.locks.test_commands import locked, terminal_shell
 from tests.polling import until
 
 import primacy

@@ -4,10 +4,11 @@ import asyncio
 import subprocess
 
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup.test_restore_in_place import run, status
-from tests.integration.backup.test_server_engines import admin, sql, start
-from tests.integration.backup.test_sqlite_backups import state
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup.clusters import run, status
+from tests.integration.backup.server_clusters import admin, sql, start
+from tests.integration.backup.small_tmp import SMALL_TMP
+from tests.integration.backup.sqlite_clusters import state
 from tests.integration.membership.hosts import PRIMACY, wait_for
 from tests.polling import until
 
@@ -25,7 +26,6 @@ pytestmark = [
 ]
 engine = in_place.engine
 SET_READY = "UPDATE pg_index SET indisready = {0}, indisvalid = {0} WHERE indexrelid = {1}"
-SMALL_TMP = 'mount -t tmpfs -o size=4m tmpfs "$0" && TMPDIR="$0" exec "$@"'
 
 
 def live(cluster, node, *subject):

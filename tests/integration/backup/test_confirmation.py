@@ -4,9 +4,9 @@ import time
 
 import psycopg
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup.test_restore_in_place import run, sql, start
-from tests.integration.backup.test_server_engines import admin, superuser_session
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup.clusters import run, sql, start
+from tests.integration.backup.server_clusters import admin, superuser_session
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 engine = in_place.engine

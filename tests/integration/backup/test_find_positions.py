@@ -1,7 +1,7 @@
 """On PostgreSQL, `backup find` recommends a position before the first effect of a statement."""
 
 import pytest
-from tests.integration.backup.test_server_engines import admin, cli, find, sql, start
+from tests.integration.backup.server_clusters import admin, cli, find, sql, start
 
 from primacy.local.engines.postgresql import superuser
 

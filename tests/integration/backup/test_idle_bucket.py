@@ -5,11 +5,11 @@ from contextlib import closing
 from datetime import datetime
 
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
+from tests.integration.backup import clusters as in_place
 from tests.integration.backup import test_transfers as transfers
-from tests.integration.backup.test_restore_in_place import connect, run, sql
-from tests.integration.backup.test_server_engines import start
-from tests.integration.backup.test_sqlite_backups import state
+from tests.integration.backup.clusters import connect, run, sql
+from tests.integration.backup.server_clusters import start
+from tests.integration.backup.sqlite_clusters import state
 from tests.polling import until
 
 from primacy.daemon.backup.idling import WANTED_FOR_S

@@ -1,8 +1,8 @@
 """A long series of base backups that share their blocks, on real clusters of every engine."""
 
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup.test_restore_in_place import ALL_ENGINES, run, sql, start
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup.clusters import ALL_ENGINES, run, sql, start
 
 pytestmark = [
     pytest.mark.integration,

@@ -6,23 +6,15 @@ import sqlite3
 import subprocess
 import time
 from contextlib import closing
-from unittest.mock import Mock
 
 import pytest
-from msgspec.structs import replace
 from tests import servers
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup.test_restore_in_place import command, run, sql, start, status
-from tests.integration.backup.test_sqlite_backups import state
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup.clusters import command, run, sql, start, status
+from tests.integration.backup.proving import change_backup, fill, problems
+from tests.integration.backup.sqlite_clusters import state
 from tests.integration.membership.hosts import wait_for
 from tests.polling import until
-from tests.unit.backup.given import contents
-
-from primacy.backup.archive import Archive
-from primacy.backup.pins import publish
-from primacy.backup.uploading import Upload, upload_base
-from primacy.clock import SystemClock
-from primacy.daemon.backup.access import open_archive
 
 pytestmark = pytest.mark.integration
 engine = in_place.engine
@@ -31,17 +23,6 @@ SERVERS = [
     pytest.param(each, marks=[pytest.mark.servers, pytest.mark.soak])
     for each in ("postgresql", "mariadb", "mysql")
 ]
-
-
-def fill(cluster):
-    sql(
-        cluster,
-        "CREATE TABLE orders (id int PRIMARY KEY, note varchar(20))",
-        "INSERT INTO orders VALUES (1, 'walnut'), (2, 'hazel')",
-    )
-    taken = run(cluster, "backup", "create")
-    sql(cluster, "INSERT INTO orders VALUES (3, 'almond')")
-    return taken
 
 
 def proof_of(cluster, backup):
@@ -53,22 +34,6 @@ def proof_of(cluster, backup):
 
     until(is_proven, within_s=600)
     return status(cluster)["backup_proof"]
-
-
-def change_backup(cluster, backup, old, new):
-    """Change a value as a bad disk on the copied node would, under valid archive checksums."""
-    archive: Archive = open_archive(cluster.config.backup, cluster.config.directory)
-    [base] = [each for each in archive.catalog().bases if each.id == backup]
-    data = contents(archive, base)
-    assert old in data
-    source = Mock(write_base=lambda out, *_: out.write(data.replace(old, new)))
-    upload = Upload(id=base.id, node=base.node, scratch=None, format=base.format)
-    changed = upload_base(archive, source, upload, SystemClock())
-    publish(archive, replace(base, parts=changed.parts, shared={}))
-
-
-def problems(cluster):
-    return " ".join(status(cluster).get("problems", ["no answer"]))
 
 
 @pytest.mark.parametrize("engine", ["sqlite", *SERVERS], indirect=True)

@@ -3,8 +3,8 @@
 import subprocess
 
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup.test_restore_in_place import command, orders, run, sql, start, status
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup.clusters import command, orders, run, sql, start, status
 from tests.polling import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]

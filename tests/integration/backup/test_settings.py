@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.integration.backup import setting_cases as cases
-from tests.integration.backup.test_server_engines import (
+from tests.integration.backup.server_clusters import (
     NEWEST,
     admin,
     cli,

@@ -5,9 +5,9 @@ import subprocess
 from contextlib import closing
 
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup.test_blame import SMALL_TMP
-from tests.integration.backup.test_server_engines import admin, cli, start
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup.server_clusters import admin, cli, start
+from tests.integration.backup.small_tmp import SMALL_TMP
 from tests.integration.membership.hosts import PRIMACY
 
 import primacy

@@ -1,6 +1,5 @@
 """Backups of real SQLite clusters, through the command line."""
 
-import asyncio
 import io
 import json
 import random
@@ -17,14 +16,13 @@ from unittest import mock
 
 import pytest
 from tests.integration.backup.object_stores import azurite, minio
+from tests.integration.backup.sqlite_clusters import state
 from tests.polling import until
 
 import primacy
-from primacy.backup.state import read_state
 from primacy.cli.main import exit_code_of
 from primacy.config.backup import Backup
 from primacy.daemon.backup.access import storage_of
-from primacy.daemon.store.access import store_of
 from primacy.errors import Rejected
 
 pytestmark = pytest.mark.integration
@@ -64,14 +62,6 @@ def sql(cluster, *statements):
 def column(path, query="SELECT x FROM t"):
     with closing(sqlite3.connect(path)) as db:
         return [value for (value,) in db.execute(query)]
-
-
-def state(cluster):
-    async def read():
-        async with store_of(cluster.config) as store:
-            return await read_state(store)
-
-    return asyncio.run(read())
 
 
 def fetch(cluster, path):

@@ -9,9 +9,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup import test_server_engines as servers
-from tests.integration.backup.test_restore_in_place import run, sql, start
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup import server_clusters as servers
+from tests.integration.backup.clusters import run, sql, start
 from tests.integration.membership.hosts import PRIMACY, wait_for
 
 from primacy.daemon.backup.service import HOLD_EVERY_S

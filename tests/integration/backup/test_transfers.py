@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from tests.integration.backup.faulty_proxy import proxied
 from tests.integration.backup.object_stores import SECRET, minio
-from tests.integration.backup.test_server_engines import admin, cli, sql, start
+from tests.integration.backup.server_clusters import admin, cli, sql, start
 from tests.integration.postgresql.conftest import eventually
 
 from primacy.backup.bucket import SINGLE_UPLOAD_BYTES_MAX

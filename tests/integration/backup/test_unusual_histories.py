@@ -5,7 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.integration.backup.test_server_engines import (
+from tests.integration.backup.server_clusters import (
     admin,
     cli,
     execute,

@@ -6,13 +6,13 @@ from contextlib import closing
 
 import pytest
 from tests.integration.administrator import soak
-from tests.integration.cli.test_remedies import (
+from tests.integration.cli.remedies import (
     assert_gone,
     follow,
     remedy_for,
     run_commands,
 )
-from tests.integration.multiprimary.test_mariadb_sites import run
+from tests.integration.multiprimary.mariadb_sql import run
 from tests.integration.security.support import LONG_LEASE, cli, query
 from tests.polling import until
 

@@ -15,7 +15,7 @@ import pymysql
 import pytest
 from tests.integration.cluster.conftest import SETTINGS, Live, live_cluster
 from tests.integration.cluster.http_client import asked
-from tests.integration.web.test_schemathesis import surprises
+from tests.integration.web.generated_requests import surprises
 from tests.ports import free_ports
 
 from primacy.demo.mariadb_client import TABLE

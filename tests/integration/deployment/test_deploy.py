@@ -8,31 +8,19 @@ from contextlib import closing
 
 import pytest
 from tests import servers
-from tests.integration.deployment.machines import INIT, PYTHON
+from tests.integration.deployment.machines import INIT
+from tests.integration.deployment.queries import query
 from tests.integration.manual.blocks import ROOT, blocks_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 TWO_COMMANDS = blocks_of(ROOT / "docs/guides/deployment.md")[0].text
-QUERY = """
-import sys
-from primacy.daemon.drill.connections import open_connection
-cursor = open_connection(sys.argv[1]).cursor()
-for statement in sys.argv[2:]:
-    cursor.execute(statement)
-print(list(cursor.fetchall()))
-"""
 WRITE_AND_READ = (
     "CREATE TABLE t (n INTEGER PRIMARY KEY)",
     "INSERT INTO t VALUES (7)",
     "SELECT n FROM t",
 )
 ODD = 'it\'s $(touch hacked) `touch hacked`; %h "x"'
-
-
-def query(site, url, *statements, directory="."):
-    command = shlex.join([PYTHON, "-c", QUERY, url, *statements])
-    return site.admin.sh(f"cd {shlex.quote(directory)} && {command}").strip()
 
 
 def test_readme_shows_the_commands_of_the_guide():

@@ -4,11 +4,10 @@ import os
 import shutil
 import signal
 import sys
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from tests import releases, servers
+from tests.integration.deployment.interruptions import interrupt, press_ctrl_c
 from tests.integration.deployment.machines import INIT
 from tests.integration.manual import wheels
 from tests.polling import until
@@ -122,10 +121,6 @@ def test_hosts_are_replaced_and_added_and_uninstalled(site):
     assert str(len(stored)) in site.admin.sh(f"{count} -c 'SELECT count(*) FROM ledger'").split()
 
 
-def press_ctrl_c(site, pid):
-    os.kill(pid, signal.SIGINT)
-
-
 def hang_up(site, pid):
     for host in site.hosts.values():
         host.sh(HANG_UP)
@@ -139,27 +134,6 @@ def lose_power_during_pip(site, pid):
     host.boot_systemd()
     hang_up(site, pid)
     site.wait_for_sshd(host)
-
-
-def interrupt(site, step, fault):
-    """Run the command until it shows `step`, and hold it there while the fault happens."""
-    with site.admin.start("exec env --default-signal=INT primacy deploy") as deploy:
-        shown = [deploy.stdout.readline()]
-        pid = int(Path(f"/proc/{deploy.pid}/task/{deploy.pid}/children").read_text())
-        while step not in shown[-1]:
-            shown.append(deploy.stdout.readline())
-            assert shown[-1], f"no {step!r} in:\n{''.join(shown)}"
-        os.kill(pid, signal.SIGSTOP)
-        try:
-            fault(site, pid)
-        finally:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
-            until(lambda: deploy.send_signal(signal.SIGCONT) or deploy.poll() is not None)
-        rest = deploy.stdout.read()
-    assert "Traceback" not in rest
-    assert deploy.returncode == (130 if fault is press_ctrl_c else 1), rest
-    assert "to continue" in rest or step == "Checking"
 
 
 def test_first_run_that_is_interrupted_at_each_step_is_finished_by_the_next(site):

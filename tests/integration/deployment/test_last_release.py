@@ -7,8 +7,8 @@ import zipfile
 import pytest
 from tests import releases, servers
 from tests.integration.deployment import package_updates
+from tests.integration.deployment.interruptions import interrupt, press_ctrl_c
 from tests.integration.deployment.machines import INIT
-from tests.integration.deployment.test_deploy_again import interrupt, press_ctrl_c
 from tests.integration.manual import wheels
 from tests.polling import until
 

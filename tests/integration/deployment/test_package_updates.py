@@ -11,7 +11,7 @@ from tests.integration.deployment.package_updates import (
     update_packages,
     wait_until_updated,
 )
-from tests.integration.deployment.test_deploy import query
+from tests.integration.deployment.queries import query
 from tests.polling import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]

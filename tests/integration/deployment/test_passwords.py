@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.integration.mysql.test_secure_clusters import secure_cluster
+from tests.integration.mysql.secure_clusters import secure_cluster
 
 from primacy.deploy import tasks
 

@@ -17,7 +17,7 @@ import pytest
 from tests import servers
 from tests.integration.deployment import package_updates
 from tests.integration.deployment.machines import INIT, PYTHON
-from tests.integration.deployment.test_deploy import QUERY
+from tests.integration.deployment.queries import QUERY
 from tests.polling import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 import uvloop
-from tests.integration.guard.test_guard_supervisor import in_s
-from tests.integration.runtime.test_launcher import launcher
+from tests.integration.guard.deadlines import in_s
+from tests.integration.runtime.launching import launcher
 
 from primacy.engines.guard.child import GuardSpec
 from primacy.engines.guard.supervisor import attach, start_guard

@@ -14,9 +14,9 @@ from typing import BinaryIO
 
 import pytest
 import uvloop
+from tests.integration.guard.deadlines import CLOCK, in_s
 from tests.polling import eventually
 
-from primacy.clock import SystemClock
 from primacy.engines.guard.child import GuardSpec
 from primacy.engines.guard.client import Client, GuardState, confirmed_state
 from primacy.engines.guard.supervisor import GuardSupervisor, attach, start_guard
@@ -27,7 +27,6 @@ from primacy.runtime.page import PageReader, PageState
 from primacy.runtime.processes import family
 
 pytestmark = pytest.mark.integration
-CLOCK = SystemClock()
 WITHIN_S = 20.0
 SOON_S = 2.0
 """A deadline that should expire, but not before a slow machine has done the earlier steps."""
@@ -44,10 +43,6 @@ async def freeze(guarded: GuardSupervisor) -> None:
     await eventually(lambda: state() == b"S")
     guarded.guard.kill(signal.SIGSTOP)
     await eventually(lambda: state() == b"T")
-
-
-def in_s(seconds: float) -> float:
-    return CLOCK.boottime_s() + seconds
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 from tests.integration.mariadb.conftest import SECRET, STEADY, TIMING, A, B, C
-from tests.integration.mariadb.test_operator_mistakes import configure, warns
+from tests.integration.mariadb.reconfiguring import configure, warns
 
 from primacy.engines.api import ServerState
 from primacy.engines.mariadb import clone

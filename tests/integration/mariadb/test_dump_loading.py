@@ -1,9 +1,8 @@
 """A dump of all databases that is loaded into the cluster it came from, or into another one."""
 
-import subprocess
-
 import pytest
-from tests.integration.mariadb.conftest import WITHIN_S, A, B, C, Node, Trio
+from tests.integration.mariadb.client_programs import program
+from tests.integration.mariadb.conftest import A, B, C, Trio
 
 from primacy.engines.api import ServerState
 from primacy.engines.mariadb import heartbeat
@@ -11,15 +10,6 @@ from primacy.errors import Conflict
 from primacy.model import NodeId
 
 pytestmark = pytest.mark.soak
-
-
-def program(node: Node, *arguments: str, text: str = "") -> str:
-    """Run a MariaDB client program as the database's root user."""
-    name, *options = arguments
-    argv = [name, "-uroot", f"--socket={node.settings.layout.socket}", *options]
-    return subprocess.run(
-        argv, input=text, capture_output=True, text=True, check=True, timeout=WITHIN_S
-    ).stdout
 
 
 async def hand_over(trio: Trio, old: NodeId, new: NodeId, epoch: int) -> None:

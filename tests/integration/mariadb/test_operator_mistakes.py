@@ -5,8 +5,9 @@ import subprocess
 from dataclasses import replace
 
 import pytest
+from tests.integration.mariadb.client_programs import program
 from tests.integration.mariadb.conftest import STEADY, TIMING, A, B, C, Trio
-from tests.integration.mariadb.test_dump_loading import program
+from tests.integration.mariadb.reconfiguring import configure, warns
 
 from primacy.engines.api import Branch, ServerState
 from primacy.engines.mariadb.accounts import ADMIN, Login
@@ -14,10 +15,6 @@ from primacy.engines.mariadb.config_file import NEVER_MS
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.installation import rejected_options
 from primacy.model import Epoch, NodeId
-
-
-def warns(text):
-    return lambda seen: any(text in each.message + each.remedy for each in seen.findings)
 
 
 async def observed(trio, work):
@@ -28,12 +25,6 @@ async def observed(trio, work):
             await node.engine.observe()
         await asyncio.wait([task], timeout=0.1)
     return task.result()
-
-
-def configure(trio, **changes):
-    for node in trio.nodes.values():
-        node.settings = replace(node.settings, **changes)
-        node.restart_agent()
 
 
 async def drift_is_repaired(trio):

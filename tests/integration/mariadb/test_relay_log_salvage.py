@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from tests.integration.mariadb.blocking import blocked_applier
 from tests.integration.mariadb.conftest import STEADY, WITHIN_S, A, B, Node, Trio
-from tests.integration.mariadb.test_replica_role import blocked_applier
 
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.model import Epoch

@@ -4,11 +4,10 @@ import asyncio
 import os
 import re
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
+from tests.integration.mariadb.blocking import blocked_applier
 from tests.integration.mariadb.conftest import SECRET, TIMING, A, B, C, Node, Trio
 
 from primacy.engines.api import Branch, Progress, ServerState
@@ -20,17 +19,6 @@ from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.directory import Directory
 from primacy.errors import Rejected, Unavailable
 from primacy.model import Epoch, Position
-
-
-@asynccontextmanager
-async def blocked_applier(node: Node) -> AsyncIterator[None]:
-    """Block the applier by locking the table that the next transaction changes."""
-    holder = node.session()
-    await holder.run(lambda c: rows(c, "LOCK TABLES shop.t WRITE"), within_s=10)
-    try:
-        yield
-    finally:
-        holder.reset()
 
 
 async def write(node: Node, *ids: int) -> None:

@@ -4,8 +4,8 @@ from random import Random
 
 import pymysql
 import pytest
+from tests.integration.multiprimary.mariadb_sql import run, values
 from tests.integration.multiprimary.sites import LONG_LEASE, command, links, verify, wait_for
-from tests.integration.multiprimary.test_mariadb_sites import run, values
 
 from primacy.local.group import local_group
 

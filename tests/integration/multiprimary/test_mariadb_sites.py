@@ -1,10 +1,10 @@
 """Real MariaDB servers, linked by their own replication."""
 
 from contextlib import contextmanager
-from urllib.parse import urlsplit
 
 import pymysql
 import pytest
+from tests.integration.multiprimary.mariadb_sql import run, values
 from tests.integration.multiprimary.sites import (
     LONG_LEASE,
     command,
@@ -28,26 +28,6 @@ pytestmark = [
 ]
 
 TABLE = "CREATE TABLE t(id INT PRIMARY KEY AUTO_INCREMENT, v VARCHAR(20))"
-
-
-def run(site, sql):
-    url, tls = urlsplit(site.url), site.config.admin_tls()
-    with pymysql.connect(
-        host=url.hostname,
-        port=url.port,
-        user=url.username,
-        password=url.password,
-        database="app",
-        ssl=tls and {"ca": tls.ca_file},
-        autocommit=True,
-    ) as connection:
-        cursor = connection.cursor()
-        cursor.execute(sql)
-        return [row[0] for row in cursor]
-
-
-def values(site):
-    return run(site, "SELECT v FROM t ORDER BY v")
 
 
 def insert(site, value, key="NULL"):

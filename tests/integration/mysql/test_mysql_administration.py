@@ -3,7 +3,7 @@
 import pytest
 from tests.integration.mariadb import test_administration as shared
 from tests.integration.mariadb.conftest import A, B
-from tests.integration.mariadb.test_operator_mistakes import configure, warns
+from tests.integration.mariadb.reconfiguring import configure, warns
 from tests.integration.mysql.conftest import SMALL
 
 from primacy.engines.mariadb.seed import check_contents

@@ -6,28 +6,15 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pymysql
 import pytest
-from tests import servers
-from tests.integration.security.test_deployments import apply, cli
+from tests.integration.mysql.secure_clusters import secure_cluster
+from tests.integration.security.configuring import apply
+from tests.integration.security.support import cli
 
 from primacy.engines.mariadb.accounts import login
-from primacy.local.cluster import local_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 _LINK = itemgetter(3, 10, 11)
 """The upstream's port and the state of both threads, in SHOW REPLICA STATUS."""
-
-
-def secure_cluster(engine, *, tls=True, nodes=3, more=None):
-    server = servers.program(engine, f"{engine}d")
-    settings = {"cluster": {"lease_ttl_s": 10.0}, engine: {"server": server, "user": "nobody"}}
-    return local_cluster(
-        engine=engine,
-        tls=tls,
-        nodes=nodes,
-        settings=settings | (more or {}),
-        partitions=False,
-        timeout_s=240,
-    )
 
 
 def query(cluster, statement, **changes):

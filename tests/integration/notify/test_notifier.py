@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 import tomlkit
-from tests.integration.backup.test_restore_in_place import command, run
+from tests.integration.backup.clusters import command, run
 from tests.polling import until
 
 import primacy

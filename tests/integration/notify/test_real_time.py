@@ -13,9 +13,9 @@ from urllib.parse import urljoin
 from urllib.request import urlopen
 
 import pytest
-from tests.integration.backup import test_restore_in_place as in_place
-from tests.integration.backup.test_proofs import change_backup, fill, problems
-from tests.integration.backup.test_restore_in_place import REFUSALS, command, run, sql, start
+from tests.integration.backup import clusters as in_place
+from tests.integration.backup.clusters import REFUSALS, command, run, sql, start
+from tests.integration.backup.proving import change_backup, fill, problems
 from tests.polling import until
 from tests.receiver import SECRET
 

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
-from tests.integration.sharding.differential.test_against_plain_database import command
+from tests.integration.sharding.differential.commands import command
 
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.gateway.postgresql.connect import connect as connect_wire

@@ -9,7 +9,7 @@ from random import Random
 import psycopg
 import pytest
 from tests.integration.postgresql_gateway import support
-from tests.integration.sharding.differential import test_against_plain_database as scenarios
+from tests.integration.sharding.differential import commands as scenarios
 from tests.integration.sharding.differential.comparison import Comparison, Databases
 from tests.integration.sharding.differential.script import DECLARATIONS, Command, tables
 from tests.integration.sharding.queries import dataset

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.integration.routing.conftest import WITHIN_S, A, B
-from tests.integration.routing.test_session_mode import GREETING, FakePostgres
+from tests.integration.routing.fake_postgresql import GREETING, FakePostgres
 from tests.polling import eventually
 
 from primacy.model import Address

@@ -4,25 +4,19 @@ import json
 import os
 import signal
 import socket
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from tests.integration.runtime.launching import WITHIN_S, launcher
 from tests.polling import until
 
-import primacy
 from primacy.errors import Conflict, Unavailable
 from primacy.runtime.processes import children, process_start_time, watch
 from primacy.runtime.spawn import Launch, connected, launch
 
 pytestmark = pytest.mark.integration
-
-SOURCES = Path(primacy.__file__).parents[1]
 SLEEP = ["/bin/sleep", "600"]
-WITHIN_S = 20.0
 
 
 def is_gone(pid: int) -> bool:
@@ -33,23 +27,6 @@ def is_gone(pid: int) -> bool:
         return found.has_exited()
     finally:
         found.close()
-
-
-@contextmanager
-def launcher(path: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    process = subprocess.Popen(
-        [sys.executable, "-S", "-P", "-m", "primacy.runtime.launcher", str(path)],
-        env={"PYTHONPATH": str(SOURCES)},
-        stderr=subprocess.PIPE,
-    )
-    try:
-        assert process.stderr is not None
-        assert process.stderr.readline().startswith(b"launcher ready at ")
-        yield process
-    finally:
-        if process.poll() is None:
-            process.terminate()
-        process.communicate(timeout=WITHIN_S)
 
 
 def sleeping(path: Path) -> int:

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from tests.integration.security.support import LONG_LEASE, cli, query
-from tests.integration.security.test_tls_cluster import ca_of, http, store_client
+from tests.integration.security.tls_clients import ca_of, http, store_client
 from tests.polling import until
 
 import primacy

@@ -11,7 +11,7 @@ import psycopg
 import pymysql
 import pytest
 from tests.integration.security.support import cli, query
-from tests.integration.sessions.test_mysql import as_root
+from tests.integration.sessions.mysql_support import as_root
 from tests.integration.sharding.clusters import engines, patient_settings
 from tests.polling import until
 

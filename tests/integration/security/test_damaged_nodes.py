@@ -3,9 +3,9 @@
 import shutil
 
 import pytest
-from tests.integration.cli.test_remedies import assert_gone, follow, remedy_for, run_commands
+from tests.integration.cli.remedies import assert_gone, follow, remedy_for, run_commands
 from tests.integration.security.support import cli
-from tests.integration.security.test_tls_cluster import http
+from tests.integration.security.tls_clients import http
 from tests.polling import until
 
 import primacy

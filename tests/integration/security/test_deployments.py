@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
-import tomlkit
+from tests.integration.security.configuring import apply
 from tests.integration.security.support import LONG_LEASE, cli, query, writing
 from tests.polling import until
 from tests.ports import free_ports
@@ -20,17 +20,9 @@ import primacy
 from primacy.cli.main import exit_code_of
 from primacy.config import load
 from primacy.errors import PrimacyError
-from primacy.local.options import merged
 from primacy.runtime.processes import find_processes
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]
-
-
-def apply(cluster, settings, code=0):
-    new = cluster.directory / "new.toml"
-    tree = tomlkit.parse(cluster.config_path.read_text()).unwrap()
-    new.write_text(tomlkit.dumps(merged(tree, settings)))
-    cli(cluster, "config", "apply", new, code=code)
 
 
 def test_a_cluster_with_anonymous_clients_moves_to_tls_under_writes():

@@ -2,13 +2,10 @@
 
 import asyncio
 import os
-import random
 import shutil
 import socket
 import ssl
 import time
-import urllib.error
-import urllib.request
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -16,12 +13,11 @@ import msgspec
 import pytest
 from tests.integration.apps.support import pipeline
 from tests.integration.security.support import LONG_LEASE, cli, query, writing
+from tests.integration.security.tls_clients import ca_of, http, store_client
 from tests.polling import until
 
 import primacy
-from primacy.clock import SystemClock
 from primacy.coordination.api import Delete, Put, Txn, absent
-from primacy.coordination.embedded.client import StoreClient
 from primacy.daemon.store.access import store_of
 from primacy.engines.sqlite.privileges import account_for
 from primacy.errors import PrimacyError, Rejected, Unavailable
@@ -49,10 +45,6 @@ def cluster():
         yield running
 
 
-def ca_of(cluster):
-    return str(cluster.directory / "tls/ca.crt")
-
-
 def url_of(cluster, user, password):
     hosts = ",".join(str(node.rw) for node in cluster.config.nodes.values())
     return f"primacy://{user}:{password}@{hosts}?tls_ca={ca_of(cluster)}"
@@ -60,30 +52,6 @@ def url_of(cluster, user, password):
 
 def user_tls(cluster, name):
     return Tls(ca_of(cluster), cli(cluster, "certs", "issue", "--user", name)["path"])
-
-
-def store_client(cluster, tls, within_s=30):
-    addresses = {name: node.store for name, node in cluster.config.nodes.items()}
-    return StoreClient(addresses, SystemClock(), random.Random(), tls=tls, within_s=within_s)
-
-
-def http(cluster, port, path, *, method="GET", token="wrong"):
-    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-    body = b"{}" if method == "POST" else None
-    request = urllib.request.Request(
-        f"https://127.0.0.1:{port}{path}", body, headers, method=method
-    )
-    context = ssl.create_default_context(cafile=ca_of(cluster))
-    context.verify_flags |= ssl.VERIFY_X509_STRICT
-    opener = urllib.request.build_opener(
-        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
-    )
-    try:
-        response = opener.open(request, timeout=60)
-    except urllib.error.HTTPError as error:
-        response = error
-    with response:
-        return response.status, response.read().decode()
 
 
 def listening_ports(cluster, node):

@@ -1,16 +1,14 @@
 """A new shard gets the whole catalog, and differences are reported, repaired and block moves."""
 
 import json
-from contextlib import closing, contextmanager
+from contextlib import closing
 
-import pymysql
 import pytest
+from tests.integration.sharding.administering import administrator
 from tests.integration.sharding.clusters import engines, patient_settings
 from tests.integration.sharding.moving import Database
 
 from primacy.cli.main import exit_code_of
-from primacy.engines.mariadb.accounts import agent_user
-from primacy.local.engines.postgresql import superuser
 from primacy.local.options import ClusterOptions
 from primacy.local.shards import local_shards
 
@@ -87,17 +85,6 @@ DRIFT = {
         " missing on s1",
     },
 }
-
-
-@contextmanager
-def administrator(cluster):
-    if cluster.config.cluster.engine == "postgresql":
-        with superuser(cluster.config, cluster.primary, "app") as connection:
-            yield connection.execute
-        return
-    socket = cluster.config.state_dir(cluster.primary) / "run" / "db.sock"
-    with pymysql.connect(unix_socket=str(socket), user=agent_user(), database="app") as connection:
-        yield connection.query
 
 
 @pytest.fixture(scope="module", params=engines("sqlite", "postgresql"))

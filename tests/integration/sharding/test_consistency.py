@@ -7,15 +7,15 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
-from tests.integration.sharding import bank, test_restore
-from tests.integration.sharding.test_bank import TIMEOUT_S, running
+from tests.integration.sharding import bank, restoring
+from tests.integration.sharding.bank_runs import TIMEOUT_S, running
 from tests.polling import until
 from tests.servers import program
 
 import primacy
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
-cli, folder = test_restore.cli, test_restore.folder
+cli, folder = restoring.cli, restoring.folder
 READS = 2000
 TOTAL = (bank.ACCOUNTS, bank.ACCOUNTS * bank.BALANCE)
 SUM = "SELECT count(*), sum(balance) FROM accounts"
@@ -35,7 +35,7 @@ def read_totals(url, totals, stop):
                     totals.append((count, total + moved))
 
 
-@test_restore.OWN_SETTINGS
+@restoring.OWN_SETTINGS
 @pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb", "mysql"])
 def test_every_total_is_right(engine, folder, cli, monkeypatch):
     if engine == "mysql":
@@ -61,11 +61,11 @@ def test_every_total_is_right(engine, folder, cli, monkeypatch):
             read_until(READS // 4)
             before = run.latest_map()
             run.start_mover("split", "s1", "--to", "s2")
-            times.append(test_restore.record_point(run.group))
+            times.append(restoring.record_point(run.group))
             run.wait_for_move(before)
             run.group.members["s2"].kill()
             run.wait_for_transfers()
-            times.append(test_restore.record_point(run.group))
+            times.append(restoring.record_point(run.group))
             read_until(max(READS, len(totals) + 100))
         finally:
             stop.set()
@@ -75,7 +75,7 @@ def test_every_total_is_right(engine, folder, cli, monkeypatch):
     for number, time in enumerate(times):
         output = folder / f"restored{number}"
         assert cli("restore", folder / "archive", "-o", output, "--to-time", time)["time"] == time
-        with test_restore.started(engine, output) as copy, closing(primacy.connect(copy.url)) as db:
+        with restoring.started(engine, output) as copy, closing(primacy.connect(copy.url)) as db:
             assert db.execute(SUM).fetchone() == TOTAL
             halves = db.execute("SELECT count(*) FROM entries GROUP BY transfer").fetchall()
             assert set(halves) == {(2,)}

@@ -3,9 +3,9 @@
 from contextlib import closing
 
 import pytest
+from tests.integration.sharding.administering import administrator
 from tests.integration.sharding.clusters import engines, patient_settings
 from tests.integration.sharding.moving import Database
-from tests.integration.sharding.test_catalogs import administrator
 
 import primacy
 from primacy.local.shards import local_shards

@@ -2,14 +2,16 @@
 
 import asyncio
 import json
-import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from tests.integration.sharding.bank import ACCOUNTS, ADD, BALANCE, accounts_on, open_bank, transfer
-from tests.integration.sharding.clusters import engines, patient_settings
+from tests.integration.sharding.clusters import engines
+from tests.integration.sharding.restoring import OWN_SETTINGS, record_point, started
+from tests.integration.sharding.restoring import cli as cli
+from tests.integration.sharding.restoring import folder as folder
 from tests.polling import until
 from tests.servers import program
 
@@ -20,43 +22,13 @@ from primacy.cli.main import exit_code_of
 from primacy.daemon.doctor import backups
 from primacy.daemon.restore_points import request_point
 from primacy.errors import Unavailable
-from primacy.local.shards import local_shards
 from primacy.sharding.map.encoding import needs_compression
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves import job
 from primacy.sharding.moves.engines import rows_of
 from primacy.sharding.sessions import Branch, open_session
 
-OWN_SETTINGS = pytest.mark.filterwarnings("ignore:.*not taken over")
 pytestmark = [pytest.mark.integration, pytest.mark.servers, OWN_SETTINGS]
-
-
-@pytest.fixture
-def folder():
-    """The servers' own user must be able to enter it."""
-    with tempfile.TemporaryDirectory() as name:
-        Path(name).chmod(0o755)
-        yield Path(name)
-
-
-@pytest.fixture
-def cli(capsys):
-    def run(*arguments):
-        """Return the JSON output, or the error message."""
-        capsys.readouterr()
-        code = exit_code_of([*map(str, arguments), "--json"])
-        output = capsys.readouterr()
-        return json.loads(output.out) if code == 0 else output.err
-
-    return run
-
-
-def record_point(group):
-    return format_time(asyncio.run(request_point(group.first.config, 120, lambda _: None)).time_s)
-
-
-def started(engine, source, count=2):
-    return local_shards(count, source=source, nodes=1, settings=patient_settings(engine))
 
 
 def check_copy(copy, transfers):

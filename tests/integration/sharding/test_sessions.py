@@ -5,20 +5,19 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from tests.integration.sharding.clusters import engines, patient_settings
+from tests.integration.sharding.preparing import ADD, READ, prepare, resolve
 from tests.polling import until
 
 import primacy
-from primacy.driver.exceptions import Error, IntegrityError, Unavailable
+from primacy.driver.exceptions import Error, IntegrityError
 from primacy.errors import Rejected
 from primacy.local.engines.postgresql import superuser
 from primacy.sharding.map.model import Table
 from primacy.sharding.moves.engines import rows_of
 from primacy.sharding.query.catalog import load_catalog
-from primacy.sharding.sessions import Branch, LockTimeout, StaleMap, open_session
+from primacy.sharding.sessions import LockTimeout, StaleMap, open_session
 
 pytestmark = pytest.mark.integration
-ADD = "UPDATE t SET n = n + 1 WHERE id = 1"
-READ = "SELECT n FROM t WHERE id = 1"
 
 
 @pytest.fixture(scope="module", params=engines("sqlite", "postgresql"))
@@ -46,25 +45,6 @@ def client(cluster):
 def other(cluster):
     with open_session(cluster.url, timeout_s=90) as session:
         yield session
-
-
-def prepare(session, sql=ADD):
-    branch, version = Branch(secrets.token_hex(16), "s1"), session.fence()
-    session.begin(branch)
-    session.execute(sql, version=version)
-    session.prepare()
-    return branch
-
-
-def resolve(session, branch, *, commit):
-    def attempt():
-        try:
-            session.resolve(branch, commit=commit)
-        except Unavailable:
-            return False
-        return True
-
-    until(attempt)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pathlib import Path
 import pymysql
 import pytest
 from tests import servers
-from tests.integration.sharding.test_sessions import READ, prepare, resolve
+from tests.integration.sharding.preparing import READ, prepare, resolve
 from tests.polling import until
 
 import primacy

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import apsw
 import pytest
+from tests.integration.sqlite.in_process import SECRET, count, member, trio
 from tests.integration.sqlite.serving import Served
-from tests.integration.sqlite.test_roles import SECRET, count, member, trio
 from tests.polling import eventually
 from tests.ports import LOOPBACK
 

@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 from tests.integration.sqlite.controls import Controlled, Line, nodes
-from tests.integration.sqlite.test_control import CREATE, insert
+from tests.integration.sqlite.statements import CREATE, insert
 from tests.polling import until
 from tests.ports import LOOPBACK
 

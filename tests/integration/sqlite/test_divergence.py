@@ -10,8 +10,8 @@ from pathlib import Path
 import apsw
 import pytest
 from tests.integration.replication.power_loss import lose_log_tail
+from tests.integration.sqlite.in_process import SECRET, member
 from tests.integration.sqlite.serving import Served
-from tests.integration.sqlite.test_roles import SECRET, member
 from tests.polling import eventually
 from tests.ports import LOOPBACK, free_ports
 from tests.unit.engines.sqlite.storage.pair import contents_of

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import apsw
 import pytest
-from tests.integration.runtime.test_launcher import launcher
+from tests.integration.runtime.launching import launcher
 from tests.integration.sqlite.trio import LEASE_S, WITHIN_S, A, B, C, Trio, run
 from tests.integration.waiting import until_it_waits
 

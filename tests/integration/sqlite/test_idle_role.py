@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
-from tests.integration.sqlite.test_roles import WAIT_S, leave_a_tail, told, trio
+from tests.integration.sqlite.in_process import WAIT_S, leave_a_tail, told, trio
 from tests.polling import eventually
 from tests.ports import LOOPBACK, free_ports
 from tests.unit.engines.sqlite.storage.primary import Primary

@@ -6,8 +6,8 @@ import time
 from contextlib import closing
 
 import pytest
+from tests.integration.sqlite.in_process import trio
 from tests.integration.sqlite.serving import Served
-from tests.integration.sqlite.test_roles import trio
 
 import primacy
 from primacy.engines.sqlite.server import replica

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.integration.sqlite.test_roles import Trio, count, damage, given_up, trio
+from tests.integration.sqlite.in_process import Trio, count, damage, given_up, trio
 from tests.polling import eventually
 
 import primacy

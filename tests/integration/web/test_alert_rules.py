@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.integration.web.alert_inputs import FAILOVER, IN_SYNC, LOSS, node
 from tests.unit.web import given
 from tests.unit.web.given import A, B, C
 
@@ -16,7 +17,7 @@ from primacy.cluster.control.objectives import Objectives
 from primacy.cluster.control.roster import Placement
 from primacy.cluster.view import StoreView
 from primacy.engines.api import Replication, ServerState
-from primacy.model import Finding, Member
+from primacy.model import Finding
 from primacy.multiprimary.records import LinkStatus
 from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import Pause
@@ -26,22 +27,8 @@ from primacy.web.metrics import families
 pytestmark = pytest.mark.servers
 
 RULES = Path(__file__).parents[3] / "docs/alarms.yml"
-IN_SYNC = msgspec.structs.replace(
-    given.DURABILITY, members=(Member(B, given.LIFE), Member(C, given.LIFE))
-)
 DEGRADED = msgspec.structs.replace(IN_SYNC, acks=0, members=(), is_degraded=True)
-LOSS, FAILOVER = given.HISTORY
 HEALTHY_MINUTES = 3
-
-
-def node(name, *, history=(), records=(), view=(), **facts):
-    base = given.primary() if name == A else given.replica(node=name)
-    store = given.store_view(**{"durability": IN_SYNC, "nodes": {}, **dict(records)})
-    seen = replace(base.snapshot.view, **{"store": store, **dict(view)})
-    defaults = {"router": given.router(), "store": given.member(name), "data_node_count": 3}
-    return replace(
-        base, snapshot=replace(base.snapshot, view=seen, history=history), **defaults | facts
-    )
 
 
 def with_replica(**engine):

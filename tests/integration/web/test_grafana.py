@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.integration.web.test_alert_rules import FAILOVER, node
+from tests.integration.web.alert_inputs import FAILOVER, node
 from tests.unit.web.given import A, B, store_view
 
 from primacy.backup.state import BackupState

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from tests.integration.web.both_ways import by_http, by_store
 from tests.integration.web.conftest import TOKEN, Served, serving
 from tests.integration.web.fake_cluster import Asked, cluster_that_obeys
-from tests.integration.web.test_remote import by_http, by_store
 
 from primacy.cli.access import ClusterAccess
 from primacy.cluster.control import bodies, operations

@@ -8,9 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from tests.integration.web.both_ways import by_http, by_store
 from tests.integration.web.conftest import (
-    CAPABILITIES,
-    ROSTER,
     TOKEN,
     WITHIN_S,
     Served,
@@ -19,12 +18,10 @@ from tests.integration.web.conftest import (
 from tests.integration.web.fake_cluster import cluster_that_obeys
 from tests.ports import free_ports
 
-from primacy.cli.access import ClusterAccess, HttpAccess, StoreAccess
+from primacy.cli.access import HttpAccess
 from primacy.cli.main import exit_code_of
 from primacy.cli.remote import ApiClient
-from primacy.clock import SystemClock
 from primacy.cluster.control import bodies, operations
-from primacy.cluster.control.requests import ControlContext
 from primacy.coordination.api import Put, Txn
 from primacy.errors import (
     Conflict,
@@ -44,15 +41,6 @@ from primacy.replication.records import (
     encoded,
     epoch_key,
 )
-
-
-def by_http(served: Served, token: str | None = None) -> ClusterAccess:
-    return HttpAccess(ApiClient(served.url, token))
-
-
-def by_store(served: Served) -> ClusterAccess:
-    singles = dict.fromkeys(ROSTER.members, served.store)
-    return StoreAccess(ControlContext(served.store, ROSTER, SystemClock(), singles), CAPABILITIES)
 
 
 async def _remembers(served: Served) -> None:

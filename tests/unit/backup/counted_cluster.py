@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from msgspec.structs import replace
-from tests.unit.coordination.test_object_store import VirtualTime
-from tests.unit.daemon.test_doctor import evidence
+from tests.unit.coordination.virtual_time import VirtualTime
+from tests.unit.daemon.evidences import evidence
 
 from primacy.backup.clock_steps import ClockWatch
 from primacy.backup.directory import PAGE_OBJECTS, Stored

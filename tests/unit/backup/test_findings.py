@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import msgspec
 import pytest
-from tests.unit.daemon.test_doctor import NOW_S, evidence
+from tests.unit.daemon.evidences import NOW_S, evidence
 
 from primacy.backup.state import ArchiveEnd, BackupState, NodeAccess
 from primacy.cluster.control.status import answer_of

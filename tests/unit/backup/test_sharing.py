@@ -6,7 +6,9 @@ import random
 import time
 
 import pytest
-from tests.unit.backup.given import Engine, Primary, contents, ignore, upload_shared
+from tests.unit.backup.databases import SIZE_BYTES, Database
+from tests.unit.backup.databases import database as database
+from tests.unit.backup.given import Engine, contents, ignore, upload_shared
 
 from primacy.backup import inspection, pins, retention, segments
 from primacy.backup.archive import Archive, create_label
@@ -23,34 +25,6 @@ from primacy.backup.uploading import remove_unfinished
 from primacy.config.backup import NEW_CLUSTER_BACKUP, Backup
 from primacy.engines.archiving import Target
 from primacy.errors import Conflict, Corrupt
-
-SEGMENT_BYTES = 16 * BLOCK_BYTES
-SIZE_BYTES = 4 * SEGMENT_BYTES
-
-
-class Database:
-    def __init__(self, archive):
-        self.archive, self.primary, self.rng = archive, Primary(archive), random.Random(1)
-        self.data = bytearray(self.rng.randbytes(SIZE_BYTES))
-
-    def change(self, *blocks):
-        for each in blocks:
-            self.data[each * BLOCK_BYTES + 600] ^= self.rng.randrange(1, 256)
-
-    def backup(self, **options):
-        self.primary.write(1)
-        base = upload_shared(self.archive, self.primary, self.data, **options)
-        pins.publish(self.archive, base)
-        return base
-
-    def prune(self, cutoff_s=1e9, now_s=None):
-        return retention.prune(self.archive, self.archive.catalog(), cutoff_s, now_s or time.time())
-
-
-@pytest.fixture
-def database(archive, monkeypatch):
-    monkeypatch.setattr("primacy.backup.splitting.SEGMENT_BYTES", SEGMENT_BYTES)
-    return Database(archive)
 
 
 def test_a_backup_adds_only_the_blocks_that_changed(archive, database):

@@ -5,8 +5,8 @@ import random
 
 import pytest
 from tests.unit.backup.counted_cluster import WRITE, CountedCluster
+from tests.unit.backup.databases import SIZE_BYTES, database
 from tests.unit.backup.given import Engine, ignore
-from tests.unit.backup.test_sharing import SIZE_BYTES, database
 
 from primacy.backup import inspection
 from primacy.backup.catalog import BLOCKS, IDLE_UPLOAD_S

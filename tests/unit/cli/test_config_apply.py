@@ -4,102 +4,30 @@ import asyncio
 import fcntl
 import os
 import threading
-from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from tests.unit.cli.hosts import FILE, NODES, WITHIN_S, A, B, C, Hosts, run_syncing, seen
 
 from primacy.cli.main import exit_code_of
-from primacy.clock import SystemClock
 from primacy.config.changes import digest
 from primacy.coordination.api import Put, Txn
-from primacy.coordination.memory import MemoryStore
 from primacy.daemon.config_apply import ConfigChange, distribute, unfinished
-from primacy.daemon.config_sync import ConfigSync, parsed, take_over
+from primacy.daemon.config_sync import parsed, take_over
 from primacy.errors import Conflict, Unavailable
-from primacy.model import NodeId
 from primacy.replication.records import (
     CONFIG_KEY,
-    CONFIG_SEEN_PREFIX,
     ConfigRecord,
-    ConfigSeen,
     decoded,
 )
-from primacy.telemetry import Event
 
-A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
-NODES = (A, B, C)
-WITHIN_S = 20.0
-FILE = """
-[cluster]
-name = "shop"
-engine = "mariadb"
-[nodes.a]
-host = "127.0.0.1"
-[nodes.b]
-host = "127.0.0.2"
-[nodes.c]
-host = "127.0.0.3"
-"""
 NEW = FILE + "priority = 5\n"
 CHANGE = ConfigChange(NEW, digest(FILE))
 
 
 def record(text: str, base: str = FILE, version: int = 1) -> ConfigRecord:
     return ConfigRecord(version=version, text=text, base=digest(base), digest=digest(text))
-
-
-class Hosts:
-    """Three hosts, each with its own configuration file."""
-
-    def __init__(self, root: Path) -> None:
-        self.clock = SystemClock()
-        self.store = MemoryStore(self.clock)
-        self.events: list[Event] = []
-        self.paths = {node: root / node / "primacy.toml" for node in NODES}
-        for path in self.paths.values():
-            path.parent.mkdir()
-            path.write_text(FILE)
-            path.chmod(0o640)
-
-    def texts(self) -> set[str]:
-        return {path.read_text() for path in self.paths.values()}
-
-
-def run_syncing(hosts: Hosts, report: Callable[[], Awaitable[None]], *nodes: NodeId) -> None:
-    """Run the scenario with `ConfigSync` running on `nodes`, or on all nodes by default."""
-
-    async def told() -> None:
-        loop = asyncio.get_running_loop()
-        keepers = [
-            ConfigSync(
-                hosts.paths[node],
-                node,
-                f"life-{node}",
-                store=hosts.store,
-                clock=hosts.clock,
-                events=hosts.events.append,
-            )
-            for node in nodes or NODES
-        ]
-        running = [loop.create_task(each.run()) for each in keepers]
-        try:
-            async with asyncio.timeout(WITHIN_S):
-                while len(await seen(hosts)) < len(running):
-                    await asyncio.sleep(0.005)
-                await report()
-        finally:
-            for task in running:
-                task.cancel()
-            await asyncio.wait(running)
-
-    asyncio.run(told())
-
-
-async def seen(hosts: Hosts) -> dict[NodeId, ConfigSeen]:
-    found = await hosts.store.range(CONFIG_SEEN_PREFIX, is_prefix=True)
-    return {each.node: each for each in (decoded(ConfigSeen, i.value) for i in found.items)}
 
 
 def test_every_host_has_the_new_file_and_the_old_one_beside_it(tmp_path: Path) -> None:

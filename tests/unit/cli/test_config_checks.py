@@ -6,7 +6,7 @@ import socket
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
-from tests.unit.cli.test_config_apply import FILE, A, B, C, Hosts, run_syncing, seen
+from tests.unit.cli.hosts import FILE, A, B, C, Hosts, run_syncing, seen
 
 from primacy.backup.archive import create_label
 from primacy.backup.location import parse_location

@@ -1,6 +1,6 @@
 """When the leadership moves away from a cut or lossy link, and when it stays."""
 
-from tests.unit.consensus.test_raft_steps import TIMING, B, C, leader, sent
+from tests.unit.consensus.raft_steps import TIMING, B, C, leader, sent
 
 from primacy.consensus.machine import LinksLossy, Tick
 from primacy.consensus.raft.bridging import Bridging

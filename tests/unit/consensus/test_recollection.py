@@ -1,6 +1,6 @@
 """A restarted Raft member allows for its disk being an older copy."""
 
-from tests.unit.consensus.test_raft_steps import (
+from tests.unit.consensus.raft_steps import (
     LIVES,
     TIMING,
     A,

@@ -2,28 +2,14 @@
 
 import asyncio
 import random
-import selectors
 from contextlib import suppress
 
 import pytest
+from tests.unit.coordination.virtual_time import VirtualTime
 
-from primacy.clock import SystemClock
 from primacy.coordination.api import Delete, Put, Txn, absent
 from primacy.coordination.backends import object_log, object_store
 from primacy.errors import LeaseLost, OutcomeUnknown, Rejected, Unavailable
-
-
-class VirtualTime(SystemClock, selectors.SelectSelector):
-    """Jumps ahead whenever the event loop would sleep."""
-
-    time_s = 0.0
-
-    def now_s(self):
-        return self.time_s
-
-    def select(self, timeout):
-        self.time_s += timeout
-        return []
 
 
 class Register:

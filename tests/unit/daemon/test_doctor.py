@@ -1,63 +1,36 @@
 """Each weakness triggers exactly its checks, and objectives and drills are judged correctly."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace as changed
-from tests.unit.cluster.situations import A, B, C, durability, record, status, store
-from tests.unit.web.given import member
+from tests.unit.cluster.situations import A, B, C, durability, store
+from tests.unit.daemon.evidences import DRILL, MOVE, NOW_S, compared, evidence, failover, reports
 
-from primacy.backup.state import BackupState
 from primacy.cli.commands.status import finding_lines
 from primacy.cluster.control.objectives import Objectives, measure
 from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_snapshot import ClusterStatus
-from primacy.cluster.diagnostics import Drill, Outdated, Vitals
-from primacy.config import parse
-from primacy.coordination.jobs import Job
+from primacy.cluster.diagnostics import Outdated
 from primacy.daemon.backup import base_job
 from primacy.daemon.config_check.records import UNFIT
 from primacy.daemon.doctor.checks import CHECKS, GIB, examine, findings, results
-from primacy.daemon.doctor.evidence import Evidence
 from primacy.daemon.doctor.results import DAY_S
 from primacy.daemon.drill.run import check_policy, judge
-from primacy.daemon.notify.records import Readiness
 from primacy.daemon.restore import job as restore_job
-from primacy.daemon.store.access import configured_durability, roster
+from primacy.daemon.store.access import configured_durability
 from primacy.errors import Rejected
-from primacy.local.options import merged
 from primacy.model import Finding
-from primacy.multiprimary.records import LinkStatus
 from primacy.replication.records import (
     PHYSICAL_SLOT,
-    ConfigSeen,
     DivergedRecord,
-    HistoryRecord,
     LocalObject,
     Pause,
 )
 from primacy.routing.reports import BlockingCode
-from primacy.verification.records import NodeResult, Summary, Unchecked
+from primacy.verification.records import NodeResult, Unchecked
 from primacy.web.dashboard.verdicts import is_data_safe
 
-NOW_S = 1000 * DAY_S
-DRILL = Drill(at_s=NOW_S, fault="host", old_primary=B, new_primary=A, outage_s=4, lost=0)
 ASYNCHRONOUS = changed(durability(), acks=0, members=())
-
-
-def failover(epoch, took_s=4):
-    return HistoryRecord(
-        epoch=epoch, node=A, kind="failover", reason="", steps_s={"all": took_s}, wall_s=NOW_S
-    )
-
-
-def reports(**of_b):
-    return {
-        A: status(A, wall_s=NOW_S, is_read_only=False),
-        B: status(B, wall_s=NOW_S, **of_b),
-        C: status(C, wall_s=NOW_S, lag_s=7),
-    }
 
 
 def with_clocks(*errors_s):
@@ -68,65 +41,11 @@ def with_clocks(*errors_s):
     }
 
 
-def compared(at_s=NOW_S, **of_b):
-    equal = NodeResult(result="equal", incarnation="1", compared_at_s=at_s)
-    nodes = {A: equal, B: changed(equal, **of_b), C: equal}
-    return Summary(started_at_s=at_s, finished_at_s=at_s, nodes=nodes)
-
-
-def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=NOW_S, **snapshot):
-    link = LinkStatus(name="east", state=snapshot.pop("link", "running"))
-    files = {
-        B: ConfigSeen(node=B, file="new", version=1, **snapshot.pop("file", {"running": "new"}))
-    }
-    withheld_rows = snapshot.pop("withheld_rows", 0)
-    jobs = snapshot.pop("jobs", ())
-    blocking_code = snapshot.pop("blocking_code", ())
-    tree = {
-        "cluster": {"name": "shop", "engine": "sqlite"},
-        "tls": {"mode": "require"},
-        "notify": {"webhook_file": "webhook.url"},
-        "backup": {"url": "s3://bucket/shop"},
-        "durability": {"rpo_s": 0, "rto_s": 10},
-        "nodes": {name: {"host": f"{name}.example", "site": name} for name in "abc"},
-    }
-    config, _ = parse(merged(tree, dict(settings)), Path())
-    healthy = ClusterStatus(
-        cluster="shop",
-        members=config.members,
-        read_at_s=NOW_S,
-        epoch=1,
-        primary=record(),
-        durability=durability(),
-        nodes=reports(),
-        comparison=compared(),
-        stores={name: member(name) for name in config.members},
-        objectives=roster(config).objectives,
-    )
-    good = Vitals(
-        node=A, free_bytes=50 * GIB, total_bytes=99 * GIB, round_trip_s=0.01, clock_offset_s=0
-    )
-    return Evidence(
-        config=config,
-        status=replace(healthy, **snapshot),
-        vitals=[good, changed(good, node=B, **dict(vitals))],
-        drills=[drill],
-        links=[link],
-        notifiers=dict.fromkeys(config.members, Readiness({})),
-        files=files,
-        jobs=jobs,
-        blocking_code=blocking_code,
-        withheld_rows=withheld_rows,
-        backup=BackupState(current_at_s=archived_s, last_verified_s=verified_s),
-    )
-
-
 def with_rule(rule):
     return {"cluster": {"engine": "postgresql"}, "postgresql": {"hba": [rule]}}
 
 
 SUBSCRIPTION = Finding("writers", "critical", "s does not wait", "Alter s.", is_problem=True)
-MOVE = Job(id="7", kind="shard-move", title="Move")
 CASES = [
     ("", {"jobs": [MOVE, changed(MOVE, kind=base_job.KIND, state="failed")]}),
     ("jobs", {"jobs": [changed(MOVE, state="failed", error="no room")]}),

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import msgspec
-from tests.unit.daemon.test_doctor import evidence
+from tests.unit.daemon.evidences import evidence
 
 from primacy.cluster.diagnostics import Usage
 from primacy.daemon.doctor.versions import check_versions

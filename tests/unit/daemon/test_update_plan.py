@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace as changed
 from tests.unit.cluster.situations import A, B, C
-from tests.unit.daemon.test_doctor import evidence, reports
+from tests.unit.daemon.evidences import evidence, reports
 
 from primacy.coordination.jobs import Job
 from primacy.daemon.doctor.versions import check_versions

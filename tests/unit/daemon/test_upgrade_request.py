@@ -3,8 +3,8 @@
 import asyncio
 
 from tests.polling import eventually
-from tests.unit.cluster.control.test_rolling_restart import B, Played
-from tests.unit.test_config_changes import config
+from tests.unit.cluster.control.played_cluster import B, Played
+from tests.unit.configs import config
 
 from primacy.coordination.api import Put
 from primacy.coordination.jobs import Jobs

@@ -1,7 +1,7 @@
 """Which files and sections `primacy deploy` sends to a host that already has some."""
 
 import pytest
-from tests.unit.deploy.test_plan import TEXT, empty
+from tests.unit.deploy.empty_hosts import TEXT, empty
 
 from primacy.config.named_files import NamedFile
 from primacy.deploy.facts import FileState

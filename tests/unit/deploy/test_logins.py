@@ -1,7 +1,7 @@
 """Later commands reach the hosts in the way that `primacy deploy` did."""
 
 import pytest
-from tests.unit.deploy.test_plan import TEXT
+from tests.unit.deploy.empty_hosts import TEXT
 
 from primacy.daemon.config_apply import validate
 from primacy.deploy.logins import Login, logins_for, save_logins

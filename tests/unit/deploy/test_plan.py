@@ -6,26 +6,16 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.unit.deploy.empty_hosts import TEXT, empty
 
 from primacy.config import parse
-from primacy.deploy.facts import Disk, Facts, Installation, ServerProgram, Service
+from primacy.deploy.facts import Installation, ServerProgram, Service
 from primacy.deploy.plan import Goal, Obstacle, host_is_down, plan_hosts
 from primacy.deploy.ports import listeners
 from primacy.deploy.remote_files import data_version
 from primacy.deploy.servers import ServerVersion, server_of
 from primacy.deploy.survey import version_of_data, with_lost_config
 
-TEXT = """
-[cluster]
-name = "shop"
-engine = "postgresql"
-[tls]
-mode = "require"
-[nodes]
-a.host = "db1"
-b.host = "db2"
-c.host = "db3"
-"""
 NODES = {"db1": "a", "db2": "b", "db3": "c"}
 OLD = Installation("/opt/primacy/bin/python", "0.9.0", 4)
 OURS = Installation("/opt/primacy/releases/new/bin/python", "0.10.0", 5)
@@ -36,25 +26,6 @@ def goal(text=TEXT, **changes):
     needs = server_of(config).needs(config)
     plain = Goal(config=config, text=text, secret_digest="ours", installation=OURS, needs=needs)
     return replace(plain, **changes)
-
-
-def empty(node, disk=None, **changes):
-    own = {"has_certificate": False, "has_state": False, "level": 0, "free_bytes": 1 << 40}
-    facts = Facts(
-        has_systemd=True,
-        has_apt=True,
-        has_venv=True,
-        has_release=False,
-        has_program=False,
-        free_bytes=1 << 40,
-        config_path="/etc/primacy/primacy.toml",
-        config_text="",
-        secret_digest="",
-        has_seed=False,
-        services={},
-        disks={node: Disk(**own | (disk or {}))},
-    )
-    return msgspec.structs.replace(facts, **changes)
 
 
 def running(node, installation=OURS, level=4, **service):

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 from tests.unit.cluster.situations import A, B, C
-from tests.unit.daemon.test_doctor import DRILL, MOVE, NOW_S, evidence, failover, reports
+from tests.unit.daemon.evidences import DRILL, MOVE, NOW_S, evidence, failover, reports
 from tests.unit.web.given import member
 
 from primacy.daemon.doctor.checks import GIB

@@ -1,7 +1,7 @@
 """What the router knows about a MySQL session whose server cannot be asked any more."""
 
 import pytest
-from tests.unit.routing.test_mysql_tracker import FAILURE, facts_of, moved, query, run
+from tests.unit.routing.mysql_packets import FAILURE, facts_of, moved, query, run
 
 from primacy.routing.moving.mysql import stored_code
 from primacy.routing.moving.mysql.effects import Value

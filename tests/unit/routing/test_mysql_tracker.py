@@ -1,6 +1,7 @@
 """What the router concludes from the packets of a MySQL session."""
 
 import pytest
+from tests.unit.routing.mysql_packets import FAILURE, OK, facts_of, moved, query, run
 
 from primacy.routing.moving.mysql.commands import ConfirmSequences, PrepareAgain, TranslateKill
 from primacy.routing.moving.mysql.effects import Name, Trait, Value
@@ -8,31 +9,6 @@ from primacy.routing.moving.mysql.packets import Command, command, packet
 from primacy.routing.moving.mysql.previous import Expected
 from primacy.routing.moving.mysql.tracker import KEPT_BYTES_MAX, Tracker
 from primacy.routing.moving.reasons import Alarm, Unmovable
-
-OK = packet(1, b"\0\0\0\2\0\0\0")
-FAILURE = packet(1, b"\xff\xa9\x04#HY000no")
-
-
-def query(text):
-    return command(Command.QUERY, text if isinstance(text, bytes) else text.encode())
-
-
-def run(tracker, *statements):
-    for statement in statements:
-        if tracker.from_client(query(statement)):
-            tracker.from_server(OK)
-    return tracker
-
-
-def facts_of(*statements):
-    return run(Tracker(), *statements).commands.facts
-
-
-def moved(*lost, tracker=None):
-    tracker = tracker or Tracker()
-    tracker.commands.previous.on_departure(lost)
-    tracker.on_new_server()
-    return tracker
 
 
 def prepare(tracker, text, number=5):

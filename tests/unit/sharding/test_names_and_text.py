@@ -1,7 +1,7 @@
 """The planner reads names and comments as the engine does."""
 
 import pytest
-from tests.unit.sharding.test_stored_code_analysis import context_of
+from tests.unit.sharding.code_contexts import context_of
 
 from primacy.driver.exceptions import NotSupportedError, StatementRefused
 from primacy.sharding.client.control import script_statements

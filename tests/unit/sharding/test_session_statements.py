@@ -1,7 +1,7 @@
 """What the connection reads from statements that change its session, and how it names built-ins."""
 
 import pytest
-from tests.unit.sharding.test_stored_code_analysis import context_of
+from tests.unit.sharding.code_contexts import context_of
 
 from primacy.sharding.client.settings import IDENTITY, Command, command_of
 from primacy.sharding.query.analysis.code import scan

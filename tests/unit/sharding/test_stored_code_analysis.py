@@ -3,35 +3,11 @@
 import random
 
 import pytest
+from tests.unit.sharding.code_contexts import context_of
 
 from primacy.driver.exceptions import Error, NotSupportedError
-from primacy.sharding.map.model import Column, Shard, ShardMap, Table
-from primacy.sharding.map.ranges import even_keyspace
-from primacy.sharding.map.tables import with_schema
 from primacy.sharding.query.analysis.code import reach, scan
-from primacy.sharding.query.catalog.model import Catalog, Relation
-from primacy.sharding.query.context import Context
 from primacy.sharding.query.ddl.forms import kind_of, renames
-from primacy.sharding.query.ids import IdAllocator
-from primacy.sharding.query.planner import plan_statement
-
-
-def context_of(engine="postgresql", shards=("s1", "s2")):
-    catalog = Catalog(engine)
-    for name in ("a", "b", "copied", "plain"):
-        columns = [Column("id", "integer"), Column("n", "integer")]
-        catalog.add(Relation(name, columns), name, "", "public")
-    tables = {n: Table(name=n, scheme="hash", key="id", keyspace="hash") for n in "ab"}
-    declared = ShardMap(
-        id="test",
-        engine=engine,
-        shards={name: Shard(name=name, url="") for name in shards},
-        tables=tables | {"copied": Table(name="copied", scheme="reference")},
-        keyspaces={"hash": even_keyspace(list(shards))},
-    )
-    shard_map = with_schema(declared, catalog.map_tables())
-    return Context(catalog, shard_map, 1 << 20, IdAllocator(), plan_statement)
-
 
 USES = [
     ("postgresql", "SELECT a, b FROM plain WHERE a = b ORDER BY a, b", "plain", ""),

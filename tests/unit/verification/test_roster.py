@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from tests.unit.daemon.test_doctor import evidence
+from tests.unit.daemon.evidences import evidence
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import Put, Txn

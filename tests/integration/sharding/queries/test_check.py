@@ -4,8 +4,8 @@ import pytest
 from tests.integration.sharding.queries import clause_orders, dataset
 from tests.integration.sharding.queries.gathered_statements import GATHERED_QUERIES
 from tests.integration.sharding.queries.locks import _rolled_back
+from tests.integration.sharding.queries.mismatches import assert_none
 from tests.integration.sharding.queries.statements import QUERIES, WRITES, for_engine
-from tests.integration.sharding.queries.test_differential import assert_none
 
 from primacy.driver.exceptions import Error, NotSupportedError
 from primacy.gateway.postgresql.judge import GatewayJudge

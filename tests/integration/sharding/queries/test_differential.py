@@ -9,6 +9,7 @@ from tests.integration.sharding.queries import clause_orders, dataset
 from tests.integration.sharding.queries.gathered_statements import GATHERED_QUERIES
 from tests.integration.sharding.queries.generator import Generator
 from tests.integration.sharding.queries.locks import INVALID, REFUSED, lock_difference
+from tests.integration.sharding.queries.mismatches import assert_none
 from tests.integration.sharding.queries.statements import (
     QUERIES,
     SELECTIVE_QUERIES,
@@ -35,13 +36,6 @@ def either(request, pair):
     with dataset.rows_in_transit(pair) if request.param == "moving" else nullcontext():
         yield pair
     dataset.fill(pair)
-
-
-def assert_none(differences):
-    if found := list(filter(None, differences)):
-        pytest.fail(
-            f"{len(found)} differ:\n" + "\n".join(sorted(found, key=len)[:12]), pytrace=False
-        )
 
 
 def test_ordinary_queries(either):

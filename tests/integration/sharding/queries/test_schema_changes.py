@@ -1,17 +1,15 @@
 """DDL, generated ids and the query commands, through a connection to real shards."""
 
-import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import count
 
 import pytest
 from tests.integration.sharding.clusters import engines, patient_settings
+from tests.integration.sharding.queries.connecting import command, connect
 from tests.polling import until
-from typer.testing import CliRunner
 
 import primacy
-from primacy.cli.commands.shard import app
 from primacy.driver.exceptions import Error, NotSupportedError, OutcomeUnknown, Unavailable
 from primacy.local.shards import local_shards
 from primacy.sharding.query.ddl.change import SchemaChanger
@@ -38,17 +36,6 @@ def group(request):
 def db(group):
     with connect(group) as connection:
         yield connection
-
-
-def connect(group, timeout_s=90):
-    return closing(primacy.connect(group.url, autocommit=True, timeout_s=timeout_s))
-
-
-def command(group, *arguments):
-    result = CliRunner().invoke(
-        app, [*arguments, "--url", group.url, "--json"], catch_exceptions=False
-    )
-    return json.loads(result.stdout)
 
 
 def on_second_shard(group, sql):

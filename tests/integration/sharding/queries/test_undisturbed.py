@@ -6,7 +6,7 @@ from weakref import WeakValueDictionary
 
 import pytest
 from tests.integration.sharding.clusters import engines, patient_settings
-from tests.integration.sharding.queries.test_schema_changes import command, connect
+from tests.integration.sharding.queries.connecting import command, connect
 
 import primacy
 from primacy.local.shards import local_shards

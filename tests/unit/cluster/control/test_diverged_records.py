@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tests.unit.cluster.control.test_durability_policy import context
+from tests.unit.cluster.control.contexts import context
 
 from primacy.cluster.control.diverged import (
     LINES_SHOWN_MAX,

@@ -6,6 +6,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 from tests.unit.cluster.control.compacted_store import Forgetful
+from tests.unit.cluster.control.contexts import CONFIGURED, ROSTER, A, B, C, context
 
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import PolicyAnswer
@@ -21,7 +22,7 @@ from primacy.cluster.control.durability import (
     show,
 )
 from primacy.cluster.control.requests import ControlContext
-from primacy.cluster.control.roster import Placement, Roster
+from primacy.cluster.control.roster import Placement
 from primacy.cluster.policy import AcksWord, Policy
 from primacy.config import ENGINES
 from primacy.coordination.api import Put, Txn
@@ -41,24 +42,14 @@ from primacy.replication.records import (
     encoded,
 )
 
-A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 LIFE = Incarnation("1")
 E1 = Epoch(1)
-CONFIGURED = DurabilityPolicy(
-    request_id="", acks=1, on_timeout="block", timeout_s=10.0, degrade_failover="refuse"
-)
-ROSTER = Roster(cluster="shop", members=(A, B, C), data_nodes=(A, B, C), durability=CONFIGURED)
 MARIADB = ENGINES["mariadb"]
 SAFE = DurabilityRecord(
     epoch=E1, primary=Member(A, LIFE), acks=1, members=(Member(B, LIFE), Member(C, LIFE))
 )
 LOSSY = DurabilityRecord(epoch=E1, primary=Member(A, LIFE), acks=0, members=(), is_lossy=True)
 LEADING = PrimaryRecord(node=A, incarnation=LIFE, epoch=E1)
-
-
-def context() -> ControlContext:
-    clock = SystemClock()
-    return ControlContext(MemoryStore(clock), ROSTER, clock)
 
 
 async def act(at: ControlContext, stands: DurabilityRecord, policy_revision: int) -> None:

@@ -1,7 +1,7 @@
 """What `status` says about the slots that a change of primary has left behind."""
 
 import pytest
-from tests.unit.cluster.control.test_status import NOW_S, A, B, C, primary, replica, well
+from tests.unit.cluster.control.statuses import NOW_S, A, B, C, primary, replica, well
 
 from primacy.cluster.control.left_slots import LOSS_SHOWN_FOR_S, left_slot_findings
 from primacy.cluster.left_behind import own_slots

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from tests.unit.cluster.control.test_status import A, B, C, primary, replica, store, well
+from tests.unit.cluster.control.statuses import A, B, C, primary, replica, store, well
 
 from primacy.cluster.control.left_behind import slot_answers
 from primacy.cluster.control.roster import Placement

@@ -1,10 +1,20 @@
 """Rendering the cluster status as a table, as JSON and as a list of problems."""
 
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 import pytest
+from tests.unit.cluster.control.statuses import (
+    NOW_S,
+    A,
+    B,
+    C,
+    item,
+    primary,
+    replica,
+    store,
+    well,
+)
 
 from primacy.cli.commands.status import COLUMNS, headline, rows
 from primacy.cluster.control.answers import as_json
@@ -21,9 +31,9 @@ from primacy.cluster.control.status import (
 )
 from primacy.cluster.control.status_snapshot import ClusterStatus, snapshot_of
 from primacy.cluster.fault_findings import agent_stopped
-from primacy.coordination.api import KeyValue, LeaseId, StoreStatus
+from primacy.coordination.api import KeyValue, LeaseId
 from primacy.errors import Rejected
-from primacy.model import Epoch, Incarnation, Member, NodeId, Position, Revision, Role
+from primacy.model import Epoch, Incarnation, NodeId, Position, Revision, Role
 from primacy.replication.records import (
     DURABILITY_KEY,
     EPOCH_KEY,
@@ -31,72 +41,12 @@ from primacy.replication.records import (
     PAUSE_KEY,
     PRIMARY_KEY,
     ROUTERS_PREFIX,
-    DurabilityRecord,
     HistoryRecord,
     NodeStatus,
     Pause,
-    PrimaryRecord,
     encoded,
 )
 from primacy.verification.records import NodeResult, Summary, Unchecked
-
-A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
-LIFE = Incarnation("life")
-NOW_S = 1_800_000_000.0
-
-
-def replica(node: NodeId, **changes: Any) -> NodeStatus:
-    status = NodeStatus(
-        node=node,
-        incarnation=LIFE,
-        state="running",
-        received=Position(Epoch(4), 120),
-        applied=Position(Epoch(4), 118),
-        position_text="0-1-118",
-        upstream=A,
-        is_receiving=True,
-        is_applying=True,
-        acknowledges=True,
-        heartbeat=9,
-        heartbeat_age_s=0.4,
-        wall_s=NOW_S - 1,
-    )
-    return msgspec.structs.replace(status, **changes)
-
-
-def primary(**changes: Any) -> NodeStatus:
-    status = replica(A, is_read_only=False, upstream=None, lease_left_s=2.2)
-    status = msgspec.structs.replace(status, applied=status.received, is_receiving=False)
-    return msgspec.structs.replace(status, **changes)
-
-
-def store(node: NodeId) -> StoreStatus:
-    return StoreStatus(
-        node=node,
-        leader=B,
-        term=7,
-        commit_index=50,
-        applied_index=50,
-        revision=Revision(30),
-        lease_left_s={12: 2.5} if node == B else {},
-    )
-
-
-def well(**changes: Any) -> ClusterStatus:
-    snapshot = ClusterStatus(
-        cluster="shop",
-        members=(A, B, C),
-        read_at_s=NOW_S,
-        epoch=Epoch(4),
-        primary=PrimaryRecord(node=A, incarnation=LIFE, epoch=Epoch(4)),
-        primary_lease=LeaseId(12),
-        durability=DurabilityRecord(
-            epoch=Epoch(4), primary=Member(A, LIFE), acks=1, members=(Member(B, LIFE),)
-        ),
-        nodes={A: primary(), B: replica(B), C: replica(C)},
-        stores={node: store(node) for node in (A, B, C)},
-    )
-    return replace(snapshot, **changes)
 
 
 def test_a_healthy_cluster_has_no_problems() -> None:
@@ -285,10 +235,6 @@ def test_a_lag_in_bytes_is_part_of_the_table_where_it_is_known() -> None:
     answer = answer_of(replace(snapshot, nodes={**snapshot.nodes, B: told}))
     assert answer.nodes[1].behind_bytes == 4096
     assert "2, 4096 B" in rows(answer)[1]
-
-
-def item(key: str, value: bytes, lease: int = 0) -> KeyValue:
-    return KeyValue(key, value, Revision(1), Revision(1), 1, LeaseId(lease))
 
 
 def test_status_is_read_from_store_keys() -> None:

@@ -1,7 +1,7 @@
 """Durability in the status output: the current policy, possible loss and saved transactions."""
 
 import msgspec
-from tests.unit.cluster.control.test_status import (
+from tests.unit.cluster.control.statuses import (
     LIFE,
     NOW_S,
     A,

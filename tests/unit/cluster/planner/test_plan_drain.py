@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.unit.cluster.planner.test_plan_task import asked, loud
+from tests.unit.cluster.planner.task_views import asked, loud
 from tests.unit.cluster.situations import POLICY, A, B, C, primary, record, replica, store
 
 from primacy.cluster import actions as do

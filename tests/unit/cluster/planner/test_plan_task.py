@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import Any  # A table row overrides any field of the view.
 
 import pytest
+from tests.unit.cluster.planner.task_views import asked, loud
 from tests.unit.cluster.situations import (
     E1,
     INC,
@@ -27,23 +28,11 @@ from primacy.engines.api import Diverged, Replication, ServerState
 from primacy.model import Incarnation, Position, Revision
 from primacy.replication.records import NodeTask, Pause
 
-LIVES = {"reinit": INC[B], "restart-database": "7", "restart-agent": "life-1"}
-
-
-def asked(kind: Any, *, of: str = "", node: Any = B, **more: Any) -> Any:
-    task = NodeTask(request_id="x", node=node, kind=kind, of=of or LIVES[kind])
-    fields = {"primary": record(), "tasks": {node: task}, "task_mods": {node: Revision(9)}}
-    return store(**fields | more)
-
 
 def silent(**more: Any) -> Any:
     """B follows and does not acknowledge: the record does not name it."""
     following = Replication(upstream=A, is_receiving=True, is_applying=True)
     return seen(B, following_epoch=E1, replication=following, **more)
-
-
-def loud(**more: Any) -> Any:
-    return replace(replica().engine, **more)
 
 
 WITHOUT_B = durability(E1, A, C)

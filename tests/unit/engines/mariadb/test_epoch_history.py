@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import msgspec
 import pytest
-from tests.unit.engines.mariadb.test_observe import status
+from tests.unit.engines.mariadb.server_status import status
 
 from primacy.engines.mariadb.diverged import branch_of
 from primacy.engines.mariadb.epoch_history import EpochHistory

@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from tests.unit.engines.mariadb.test_settings import settings
+from tests.unit.engines.mariadb.node_settings import settings
 
 from primacy.engines.mariadb.log_retention import SILENT_AFTER_S, is_log_needed, redate_logs
 from primacy.model import Position

@@ -1,6 +1,7 @@
 """Server variables, versions and node numbers."""
 
 import pytest
+from tests.unit.engines.mariadb.node_settings import settings
 
 from primacy.clock import SystemClock
 from primacy.config.mariadb import OWNED_SETTINGS, MariaDb
@@ -9,23 +10,7 @@ from primacy.coordination.memory import MemoryStore
 from primacy.engines.mariadb.installation import parse_version, version_problem
 from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.observe import is_read_only
-from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import Rejected
-
-
-def settings(folder, node="a", peers="abc", **more):
-    return MariaDbSettings(
-        cluster="shop",
-        node=node,
-        server_id=peers.index(node) + 1,
-        peers=dict.fromkeys(peers),
-        clone_addresses={},
-        state_dir=folder / node,
-        bind_host="127.0.0.1",
-        port=1,
-        cluster_secret=b"",
-        **more,
-    )
 
 
 @pytest.mark.parametrize("prefix", ["", "Loose-", "loose_skip_", "AUTOSET_", "maximum-"])

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from tests.unit.engines.mariadb.test_observe import status
+from tests.unit.engines.mariadb.server_status import status
 
 from primacy.clock import SystemClock
 from primacy.engines.mariadb.observe import Status

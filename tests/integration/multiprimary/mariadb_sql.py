@@ -1,0 +1,25 @@
+"""Runs SQL on linked MariaDB sites."""
+
+from urllib.parse import urlsplit
+
+import pymysql
+
+
+def run(site, sql):
+    url, tls = urlsplit(site.url), site.config.admin_tls()
+    with pymysql.connect(
+        host=url.hostname,
+        port=url.port,
+        user=url.username,
+        password=url.password,
+        database="app",
+        ssl=tls and {"ca": tls.ca_file},
+        autocommit=True,
+    ) as connection:
+        cursor = connection.cursor()
+        cursor.execute(sql)
+        return [row[0] for row in cursor]
+
+
+def values(site):
+    return run(site, "SELECT v FROM t ORDER BY v")
