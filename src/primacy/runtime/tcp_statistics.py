@@ -57,6 +57,8 @@ def host_key(address: str | bytes) -> str:
 
 def sent_and_lost_packets(sock: socket.socket) -> tuple[int, int] | None:
     """Return the counters of one of this process's sockets, if it is open and has them."""
+    if sock.fileno() < 0:  # uvloop's sockets then raise `ValueError`.
+        return None
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         _, resent, _, sent, unnecessary = _TCP_INFO.unpack(info)

@@ -1,5 +1,6 @@
 """The probes of a node's disk and connections, against the real kernel."""
 
+import asyncio
 import errno
 import os
 import socket
@@ -8,11 +9,12 @@ import sys
 import time
 
 import pytest
+import uvloop
 
 from primacy.clock import SystemClock
 from primacy.runtime import disk_probe
 from primacy.runtime.disk_probe import DiskProbe
-from primacy.runtime.tcp_statistics import accepted_connections
+from primacy.runtime.tcp_statistics import accepted_connections, sent_and_lost_packets
 
 pytestmark = pytest.mark.integration
 
@@ -73,3 +75,18 @@ def test_counters_are_those_of_the_accepting_side():
         (counters,) = accepted_connections(listener.getsockname()[1])
     assert (counters.peer, counters.delivered_bytes) == ("localhost", 999)
     assert (counters.sent_packets, counters.lost_packets, counters.timeouts) == (1, 0, 0)
+
+
+def test_a_connection_that_uvloop_has_closed_has_no_counters():
+    async def counters(address):
+        _, writer = await asyncio.open_connection(*address)
+        sock = writer.get_extra_info("socket")
+        while_open = sent_and_lost_packets(sock)
+        writer.close()
+        await writer.wait_closed()
+        return while_open, sent_and_lost_packets(sock)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        while_open, afterwards = uvloop.run(counters(listener.getsockname()))
+    assert while_open is not None
+    assert afterwards is None
