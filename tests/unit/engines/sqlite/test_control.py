@@ -20,6 +20,7 @@ from primacy.engines.sqlite.control import (
     Observe,
     Reply,
     Request,
+    SetDelay,
     Shown,
     Snapshot,
     Sums,
@@ -44,7 +45,10 @@ from primacy.replication.log.record import ORIGIN_POINT
 from primacy.wire import FrameDecoder
 
 NUMBERS = st.integers(0, 2**63 - 1)
-REQUESTS = st.one_of(*map(st.from_type, get_args(Request)))
+REQUESTS = st.one_of(
+    *(st.from_type(kind) for kind in get_args(Request) if kind is not SetDelay),
+    st.builds(SetDelay, delay_s=st.integers(min_value=1)),  # Hypothesis ignores msgspec's bounds.
+)
 REPLIES = st.one_of(*map(st.from_type, get_args(Reply)))
 
 
