@@ -286,7 +286,10 @@ class Readers:
                 f"all {self._count} readers were busy for {within_s:.1f} s",
                 hint="Try again, or raise sqlite.readers.",
             )
-        return future.result()
+        page = future.result()
+        if reader.stopped_by is not None and not page.is_last:
+            raise reader.stopped_by  # SQLite would interrupt the next page.
+        return page
 
     def release(self, reader: Reader) -> None:
         """End the reader's snapshot, as soon as its thread has finished with it."""
