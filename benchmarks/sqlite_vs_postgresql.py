@@ -97,7 +97,7 @@ def postgres_servers(programs: Path, *, tls: bool) -> Iterator[tuple[str, tuple[
             shutil.chown(root, user)
 
         def run(program, *arguments):
-            command = [programs / program, *arguments]
+            command = ["env", f"HOME={root}", programs / program, *arguments]  # libpq looks there.
             subprocess.run(command, cwd=root, user=user, check=True, stdout=subprocess.DEVNULL)
 
         run("initdb", "-D", "a", "-U", "postgres", "-A", "trust", "--no-sync")
