@@ -11,6 +11,7 @@ import argparse
 import asyncio
 import statistics
 import time
+from functools import partial
 from itertools import pairwise
 
 import psycopg
@@ -23,9 +24,10 @@ COMMIT_EVERY_S = 0.05
 WOKEN_AT_ONCE = 20
 
 
-async def connect(cluster):
-    url = make_conninfo(cluster.url, port=cluster.config.nodes["c"].rw_port)
-    return await psycopg.AsyncConnection.connect(url, autocommit=True)
+async def open_idle(connect, number):
+    session = await connect()
+    await session.execute(f"SET app.number = {number}")
+    return session
 
 
 async def longest_pause_s(session, stop):
@@ -66,13 +68,15 @@ async def count_ended(idle):
 
 
 async def measure(cluster, options):
-    busy = [await connect(cluster) for _ in range(options.busy)]
+    url = make_conninfo(cluster.url, port=cluster.config.nodes["c"].rw_port)
+    connect = partial(psycopg.AsyncConnection.connect, url, autocommit=True)
+    busy = [await connect() for _ in range(options.busy)]
     await busy[0].execute("CREATE TABLE marks ()")
     idle, medians_s = [], []
     for count in (0, options.idle):
         while len(idle) < count:
-            idle.append(await connect(cluster))
-            await idle[-1].execute(f"SET app.number = {len(idle) - 1}")
+            numbers = range(len(idle), min(count, len(idle) + WOKEN_AT_ONCE))
+            idle += await asyncio.gather(*(open_idle(connect, each) for each in numbers))
         pauses_s = []
         for _ in range(options.rounds):
             pause_s, took_s = await switch(cluster, busy)

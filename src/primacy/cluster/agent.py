@@ -39,6 +39,7 @@ from primacy.cluster.executor import Executor
 from primacy.cluster.failure_detector import MEAN_INTERVAL_MIN_S
 from primacy.cluster.members import may_acknowledge_early
 from primacy.cluster.planner.plan import plan
+from primacy.cluster.planner.plan_drain import departures_left_s
 from primacy.cluster.planner.plan_step_down import write_failure
 from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
@@ -412,7 +413,9 @@ class Agent:
             store.durability is None or store.durability.epoch < store.primary.epoch
         )
         is_changing = store.handover is not None or view.transition is not None
-        is_waited_for = is_opening or is_changing or store.switchover is not None
+        # Idle sessions can take many seconds to leave, and the polls would slow them down.
+        is_switching = store.switchover is not None and not departures_left_s(store)
+        is_waited_for = is_opening or is_changing or is_switching
         if not is_waited_for:
             self._fast_since_s = None
             return False

@@ -69,7 +69,8 @@ class StoreView:
     switchover_lease: int = 0
     """The requester's lease, to which the switchover request is bound, or 0 if it has none."""
     switchover_for_s: float = 0.0
-    """The time since a switchover was last requested, begun or ended."""
+    """The time since a switchover was last requested, begun or ended, or since a router reported
+    on idle sessions before it began."""
     handover: Handover | None = None
     handover_mod: Revision = Revision(0)
     handover_for_s: float = 0.0

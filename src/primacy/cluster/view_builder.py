@@ -160,6 +160,9 @@ class Records:
         elif key.startswith(DRAINED_PREFIX):
             node = NodeId(key[len(DRAINED_PREFIX) :])
             _put(self._drained, node, after, lambda kv: decoded(int, kv.value))
+            request = self._record(SWITCHOVER_KEY)
+            if isinstance(request, SwitchoverRequest) and not request.is_begun:
+                self._switchover_since_s = now_s
         elif key.startswith(NODES_PREFIX):
             node = NodeId(key[len(NODES_PREFIX) :])
             known = self._nodes.get(node)

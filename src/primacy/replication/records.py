@@ -310,6 +310,8 @@ class SwitchoverRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The switchover goes ahead whatever it leaves behind."""
     is_unattended: bool = False
     """No operator has asked for the switchover, so it may leave nothing at all behind."""
+    departures_s: float = 20.0
+    """How long routers that see idle sessions leave may delay its beginning. Writes go on."""
 
 
 class Handover(msgspec.Struct, frozen=True, kw_only=True):

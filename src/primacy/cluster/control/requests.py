@@ -61,9 +61,11 @@ from primacy.replication.records import (
 Report = Callable[[str], None]
 """A callback that receives progress messages, without repeats."""
 
-SWITCHOVER_WITHIN_S = 30.0
+SWITCHOVER_WITHIN_S = 60.0
 FAILOVER_WITHIN_S = 60.0
 """The default timeouts."""
+DEPARTURES_SHARE = 2 / 3
+"""The part of a switchover's timeout in which idle sessions may leave the primary."""
 
 LEASE_MARGIN_S = 10.0
 """How long a request's lease outlasts the caller's timeout, leaving time to withdraw it."""
@@ -110,6 +112,7 @@ async def switchover(
         target=None if to is None else context.roster.candidate(to),
         is_forced=force,
         is_unattended=is_unattended,
+        departures_s=timeout_s * DEPARTURES_SHARE,
         wall_s=context.clock.wall_s(),
     )
     return await ask(context.store, SWITCHOVER_KEY, request, timeout_s, report)

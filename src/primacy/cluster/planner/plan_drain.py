@@ -8,11 +8,8 @@ from collections.abc import Iterable
 
 from primacy.cluster.actions import Plan, wait
 from primacy.cluster.policy import Policy
-from primacy.cluster.view import View
+from primacy.cluster.view import StoreView, View
 from primacy.model import NodeId, Revision
-
-DEPARTURES_MAX_S = 20.0
-"""How long a router that sees idle sessions leave may delay a switchover. Writes go on."""
 
 
 def plan_drain(
@@ -30,9 +27,15 @@ def plan_departures(view: View, policy: Policy, target: NodeId) -> Plan | None:
     busy = _unreported(view, nodes, store.switchover_mod)
     if not busy or not policy.drain_s:
         return None
-    is_progressing = any(store.drained.get(node) == -store.switchover_mod for node in nodes)
-    limit_s = max(policy.drain_s, DEPARTURES_MAX_S) if is_progressing else policy.drain_s
-    return _wait(f"idle sessions leave {busy} first", limit_s - store.switchover_for_s)
+    left_s = max(policy.drain_s - store.switchover_for_s, departures_left_s(store))
+    return _wait(f"idle sessions leave {busy} first", left_s)
+
+
+def departures_left_s(store: StoreView) -> float:
+    """Return for how much longer a router that sees idle sessions leave may delay a switchover."""
+    if store.switchover is None or -store.switchover_mod not in store.drained.values():
+        return 0.0
+    return max(0.0, store.switchover.departures_s - store.switchover_for_s)
 
 
 def _unreported(view: View, nodes: Iterable[NodeId], request: Revision) -> str:

@@ -166,6 +166,8 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
                 reason=f"switchover to {target}, as requested",
             )
         )
+    if not request.is_begun and (departing := plan_departures(view, policy, target)):
+        return departing
     behind = view.engine.received.sequence - view.store.nodes[target].applied.sequence
     if behind > policy.handover_lag_max:
         if view.store.switchover_for_s < policy.handover_catch_up_s:
@@ -177,8 +179,7 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
             f"{policy.handover_catch_up_s:.0f} s: writes were not interrupted"
         )
         return _end_switchover(view, request, why)
-    departing = None if request.is_begun else plan_departures(view, policy, target)
-    return departing or act(
+    return act(
         BeginHandover(
             mod=view.store.switchover_mod,
             target=target,

@@ -101,9 +101,12 @@ class MovableSession(ConnectingSession):
     @property
     def delays_drain(self) -> bool:
         is_local = isinstance(self._destination, ToDatabase)
-        return self._needs_this_server and self._can_move and is_local
+        return is_local and self._needs_this_server and self._can_move
 
     def review(self) -> None:
+        is_resting = self._phase is Phase.MOVING and self._server is None and not self._upkeep
+        if is_resting and not self._client.buffer and not self._has_lost_writes():
+            return  # Waking thousands of idle sessions would delay the busy ones.
         self.wake()
         server, found = self._server, self._destination
         if server is None or found is None:

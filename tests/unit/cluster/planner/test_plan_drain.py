@@ -42,11 +42,20 @@ def test_a_switchover_waits_for_the_primary_and_the_target(
         assert (step.action, step.look_again_s) == (None, look_again_s)
 
 
-@pytest.mark.parametrize(("waited_s", "begins"), [(19.0, False), (20.0, True)])
-def test_a_switchover_waits_longer_while_idle_sessions_are_leaving(waited_s, begins):
+@pytest.mark.parametrize(
+    ("limit", "waited_s", "begins"),
+    [
+        ({}, 19.0, False),
+        ({}, 20.0, True),
+        ({"departures_s": 40.0}, 39.0, False),
+        ({"departures_s": 40.0}, 40.0, True),
+        ({"departures_s": 1.0}, 4.0, False),
+    ],
+)
+def test_a_switchover_waits_longer_while_idle_sessions_are_leaving(limit, waited_s, begins):
     records = store(
         primary=record(),
-        switchover=SwitchoverRequest(request_id="x", target=B),
+        switchover=SwitchoverRequest(request_id="x", target=B, **limit),
         switchover_mod=9,
         switchover_for_s=waited_s,
         drained={A: -9, B: 9},
