@@ -204,10 +204,18 @@ def _pids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 -- no Path object for each process: this runs while a database is being fenced
 
 
+def read_proc_file(pid: int, name: str) -> bytes:
+    """Read the first page of a process's file. A file object would triple the cost of a search."""
+    fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(fd, 4096)
+    finally:
+        os.close(fd)
+
+
 def _entry(pid: int) -> _Entry | None:
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123 -- as above
-            text = file.read()
+        text = read_proc_file(pid, "stat")
     except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last with `hidepid`.
         return None
     rest = text[text.rindex(b")") + 2 :].split()

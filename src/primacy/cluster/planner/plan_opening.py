@@ -207,14 +207,16 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
     if len(holders) >= policy.acks or has_timed_out:
         recorded = holders if 0 < policy.acks <= len(holders) else []
         outsider = may_acknowledge(view, policy, row.epoch, recorded)
-        if outsider is not None:
-            return act(
-                Exclude(
-                    node=outsider,
-                    reason=f"{outsider} is not in the new sync set but may still acknowledge "
-                    "writes: it is disconnected until it has read the new durability record",
-                )
+    else:
+        outsider = _likely_outsider(view, policy, row.epoch)
+    if outsider is not None:
+        return act(
+            Exclude(
+                node=outsider,
+                reason=f"{outsider} is not in the new sync set but may still acknowledge "
+                "writes: it is disconnected until it has read the new durability record",
             )
+        )
     if len(holders) >= policy.acks:
         members = tuple(member_of(view, node) for node in holders) if policy.acks else ()
         record = DurabilityRecord(
@@ -249,6 +251,19 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
         f"{', '.join(node for node in ack_nodes(view, policy) if node != view.node)}",
         look_again_s=policy.timeout_s if policy.on_timeout == "degrade" else None,
     )
+
+
+def _likely_outsider(view: View, policy: Policy, epoch: Epoch) -> NodeId | None:
+    """Return a node to exclude while enough connected replicas are receiving the epoch row.
+
+    That is usually the former primary. Excluding it afterwards would prolong the pause in writes.
+    """
+    connected = {*ack_nodes(view, policy)} & {*view.engine.sending.receivers}
+    inherited = view.store.durability
+    if inherited is None or len(connected) < policy.acks:
+        return None
+    members = {each.node for each in inherited.members}
+    return may_acknowledge(view, policy, epoch, connected | members)
 
 
 def _has_received(view: View, node: NodeId, row: Position) -> bool:

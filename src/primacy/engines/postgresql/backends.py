@@ -9,12 +9,11 @@ import asyncio
 import os
 import re
 from contextlib import closing, suppress
-from pathlib import Path
 
 from primacy.engines.postgresql.settings import NODE_PREFIX, PostgresSettings
 from primacy.runtime.activity import children
 from primacy.runtime.process_tree import kill_together
-from primacy.runtime.processes import ProcessName, process_start_time, watch
+from primacy.runtime.processes import ProcessName, process_start_time, read_proc_file, watch
 
 _WITHOUT_CLIENT = re.compile(
     rb"checkpointer( performing .*)?|logger|archiver( (archiving|last was|failed on) .*)?"
@@ -27,10 +26,10 @@ def find_backends(settings: PostgresSettings) -> list[ProcessName]:
     found = []
     for entry in os.scandir("/proc"):
         with suppress(OSError):
-            if entry.name.isdigit() and Path(entry, "cmdline").read_bytes().startswith(title):
-                pid = int(entry.name)
-                if entry.stat().st_uid == (settings.owner or (os.geteuid(),))[0]:
-                    found.append(ProcessName(pid, process_start_time(pid) or 0))
+            pid = int(entry.name) if entry.name.isdigit() else 0
+            has_title = pid and read_proc_file(pid, "cmdline").startswith(title)
+            if has_title and entry.stat().st_uid == (settings.owner or (os.geteuid(),))[0]:
+                found.append(ProcessName(pid, process_start_time(pid) or 0))
     return found
 
 
@@ -71,7 +70,7 @@ def _titles(parent: int) -> list[bytes]:
 def _title(pid: int) -> bytes:
     """Return what follows `postgres: CLUSTER_NAME: `, or nothing if the process has exited."""
     try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0 ").split(b": ", 2)[-1]
+        return read_proc_file(pid, "cmdline").rstrip(b"\0 ").split(b": ", 2)[-1]
     except OSError:
         return b""
 
@@ -87,6 +86,6 @@ def is_sleeping(pid: int) -> bool:
 
 def _status(pid: int) -> list[bytes]:
     try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        return read_proc_file(pid, "stat").rpartition(b")")[2].split()
     except OSError:
         return []

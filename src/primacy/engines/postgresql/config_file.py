@@ -205,7 +205,9 @@ def _quoted(name: str) -> str:
     return '"' + re.sub(r"[\r\n]", "", name).replace('"', '""') + '"'
 
 
-def write_files(settings: PostgresSettings, role: Role, version: int) -> None:
+def write_files(
+    settings: PostgresSettings, role: Role, version: int, *, is_running: bool = False
+) -> None:
     """Replace each file atomically. They need no fsync, because every start rewrites them."""
     remove_overrides(settings, settings.layout.pgdata)
     password = _upstream_login(settings, role).get("password", "")
@@ -214,9 +216,17 @@ def write_files(settings: PostgresSettings, role: Role, version: int) -> None:
         (settings.layout.hba_file, render_hba(settings, role)),
         (settings.layout.config_file, render_config(settings, role, version)),
     ):
-        temporary = path.with_suffix(".new")
-        write_owned(temporary, text, settings.owner)
-        temporary.rename(path)
+        if not (is_running and _holds(path, text)):  # A rename can wait for the disk's journal.
+            temporary = path.with_suffix(".new")
+            write_owned(temporary, text, settings.owner)
+            temporary.rename(path)
+
+
+def _holds(path: Path, text: str) -> bool:
+    try:
+        return not path.is_symlink() and path.read_bytes() == text.encode()
+    except OSError:
+        return False
 
 
 def write_owned(path: Path, text: str, owner: tuple[int, int] | None) -> None:

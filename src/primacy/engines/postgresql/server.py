@@ -328,10 +328,17 @@ class Server:
                 self.signal(signal.SIGHUP)
         return await self.until(lambda s: s.role.generation >= generation, "reload its settings")
 
+    async def add_history(self, name: str, text: str) -> None:
+        """Store the history file of a new timeline, and have recovery choose that timeline."""
+        async with self._writing:
+            path = self.wal.directory / name
+            await to_its_end(replace_file, path, [text.encode()], owner=self.settings.owner)
+            self.signal(signal.SIGHUP, child=backends.startup_process(self.pid))
+
     def _write_role(self, role: Role) -> None:
         if role.upstream is not None:
             unlogged.discard(self.layout)
-        write_files(self.settings, role, self.version)
+        write_files(self.settings, role, self.version, is_running=True)
         self.role = role
 
     async def sample(self, within_s: float = QUERY_S) -> Sample:

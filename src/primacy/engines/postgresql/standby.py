@@ -257,8 +257,13 @@ class Standby:
             if target.error is not None:
                 return
             has_slot = await slots.claim(sql, node_role(server.settings.node))
-        # Nothing is awaited between this check and the queue of `configure`, so a later `detach`
-        # always takes effect after it.
+        # Nothing is awaited between a check of the target and the server's queue of changes, so a
+        # later `detach` always takes effect after the change.
+        is_next = state.history.timeline == server.wal.history().timeline + 1
+        if self.target is target and server.role.upstream is None and is_next:
+            # Otherwise the receiver would first fetch the old timeline's last segment again.
+            server.is_detached = False
+            await server.add_history(state.history_name, state.history_text)
         version = server.settings.password_version(target.upstream)
         written = (server.role.has_slot, server.role.password_version)
         is_due = server.role.upstream is None or written != (has_slot, version)
