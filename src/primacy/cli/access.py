@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from primacy.cli.current_nodes import update_nodes
+from primacy.cli.current_nodes import current_singles
 from primacy.cli.options import loaded, run_to_end
 from primacy.clock import SystemClock
 from primacy.cluster.control.operations import AnswerT, BodyT, Call, Operation
@@ -22,7 +22,7 @@ from primacy.cluster.control.requests import ControlContext, Report, ignore_prog
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.config import ENGINES
 from primacy.daemon.doctor.checks import examiner
-from primacy.daemon.store.access import roster, singles_of, store_of
+from primacy.daemon.store.access import roster, store_of
 from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
 
@@ -111,8 +111,7 @@ class AccessOptions:
             yield HttpAccess(ApiClient.at(self.api, self.token_file, _cluster_ca(self.config)))
             return
         config = loaded(self.config)
-        await update_nodes(config)
-        async with store_of(config) as store, singles_of(config) as singles:
+        async with current_singles(config) as singles, store_of(config) as store:
             examine = examiner(config, store)
             context = ControlContext(store, roster(config), SystemClock(), singles, examine)
             yield StoreAccess(context, ENGINES[config.cluster.engine])

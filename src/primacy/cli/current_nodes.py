@@ -1,7 +1,8 @@
 """Gives commands the cluster's current nodes when the local file predates a change of nodes."""
 
 import asyncio
-from contextlib import suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from primacy.cli.options import loaded, run_to_end
@@ -13,6 +14,7 @@ from primacy.coordination.api import Store
 from primacy.daemon.config_sync import parsed
 from primacy.daemon.store.access import singles_of
 from primacy.errors import PrimacyError
+from primacy.model import NodeId
 from primacy.replication.records import CONFIG_KEY, ConfigRecord, decoded
 
 OTHERS_WITHIN_S = 0.2
@@ -27,10 +29,29 @@ def current_config(path: Path | None) -> Config:
 
 
 async def update_nodes(config: Config) -> None:
-    """Give `config` the newest node list that a member has. Does nothing if none answers.
+    """Give `config` the newest node list that a member has. Does nothing if none answers."""
+    with suppress(PrimacyError):
+        async with singles_of(config) as members:
+            await _adopt_newest(config, members)
+
+
+@asynccontextmanager
+async def current_singles(config: Config) -> AsyncIterator[Mapping[NodeId, Store]]:
+    """Update the nodes of `config`, and yield a client for each. Their connections are reused."""
+    async with singles_of(config) as members:
+        if not await _adopt_newest(config, members):
+            yield members
+            return
+    async with singles_of(config) as members:
+        yield members
+
+
+async def _adopt_newest(config: Config, members: Mapping[NodeId, Store]) -> bool:
+    """Return whether the nodes have changed.
 
     The members are asked directly, because the leader may be a node that `config` lacks.
     """
+    version = config.cluster.nodes_version
     texts: set[str] = set()
 
     async def ask(member: Store, deadline: asyncio.Timeout) -> None:
@@ -41,11 +62,7 @@ async def update_nodes(config: Config) -> None:
                 deadline.reschedule(asyncio.get_running_loop().time() + OTHERS_WITHIN_S)
 
     with suppress(PrimacyError, TimeoutError):
-        async with (
-            singles_of(config) as members,
-            asyncio.timeout(ANSWER_WITHIN_S) as deadline,
-            asyncio.TaskGroup() as tasks,
-        ):
+        async with asyncio.timeout(ANSWER_WITHIN_S) as deadline, asyncio.TaskGroup() as tasks:
             for member in members.values():
                 tasks.create_task(ask(member, deadline))
     for text in texts:
@@ -53,3 +70,4 @@ async def update_nodes(config: Config) -> None:
         if stored is not None and stored.cluster.nodes_version > config.cluster.nodes_version:
             adopt_nodes(config, stored)
             reach(config)
+    return config.cluster.nodes_version != version

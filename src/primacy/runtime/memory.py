@@ -20,3 +20,10 @@ def use_one_heap() -> None:
         libc.mallopt(_M_ARENA_MAX, 1)
         libc.mallopt(_M_MMAP_THRESHOLD, HEAP_BUFFER_BYTES_MAX)
         libc.mallopt(_M_TRIM_THRESHOLD, REUSED_BYTES)
+
+
+def return_free_memory() -> None:
+    """Give the heap's free pages back to the system, once the work that reused them is over."""
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "gnu_get_libc_version"):
+        libc.malloc_trim(0)

@@ -42,6 +42,7 @@ from primacy.replication.records import (
 from primacy.replication.restore import ORDERS_PREFIX
 from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import free_bytes, make_open_folder
+from primacy.runtime.memory import return_free_memory
 from primacy.telemetry import Event
 
 POLL_S = 1.0
@@ -164,7 +165,10 @@ class _Node:
             is_due = await self._jobs.is_interrupted(job)
         if is_due and await base_job.chosen_node(self._config, self._store, job) == self._name:
             steps = base_job.job_steps(self._config, self._store, job, self._name)
-            job = await self._jobs.run(job.id, steps)
+            try:
+                job = await self._jobs.run(job.id, steps)
+            finally:
+                return_free_memory()
             self._parts.events(Event("backup-taken", {"id": job.data["id"]}))
 
     async def archive_while_primary(self) -> None:
