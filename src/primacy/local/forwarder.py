@@ -2,6 +2,7 @@
 
 The forwarder plays the part of a load balancer: it passes each connection to the router of a node
 that is running and not frozen or partitioned, so that the URL survives the loss of any node.
+It imports the configuration only for its first client, since that doubles its memory.
 """
 
 import asyncio
@@ -15,12 +16,11 @@ import sys
 from contextlib import ExitStack, closing, suppress
 from functools import lru_cache, partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from primacy.clock import SystemClock
-from primacy.config import CONFIG_NAME, Config, load
 from primacy.errors import Rejected
 from primacy.local.network import LOOPBACK
-from primacy.local.processes import kill_all, processes_under
 from primacy.model import Address
 from primacy.net.network import BACKLOG
 from primacy.runtime.descriptors import allow_open_files
@@ -28,6 +28,9 @@ from primacy.runtime.features import NEWEST_LEVEL
 from primacy.runtime.files import replace_file
 from primacy.runtime.ports import PortBlocks
 from primacy.runtime.processes import arguments_of
+
+if TYPE_CHECKING:
+    from primacy.config import Config
 
 PORTS_FILE = "forwarder.json"
 UNREACHABLE_FILE = "unreachable"
@@ -39,14 +42,16 @@ LEVEL_OPTION = f"-Xprimacy_level={int(NEWEST_LEVEL)}"
 """Python ignores this option. It shows which release a running process belongs to."""
 
 
-def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> Address:
+def stable_address(config: "Config", *, is_read: bool = False, port: str = "") -> Address:
     """Return the address for writes, reads or one of `PORTS`, starting the forwarder if needed."""
     ports = served_ports("primacy.local.forwarder", config.directory / PORTS_FILE, len(PORTS))
     return Address(LOOPBACK, ports[PORTS.index(port) if port else is_read])
 
 
-def replace_outdated(config: Config) -> None:
+def replace_outdated(config: "Config") -> None:
     """Restart a forwarder of another release, which fails on settings that it does not know."""
+    from primacy.local.processes import kill_all, processes_under
+
     path = config.directory / PORTS_FILE
     if not path.exists():
         return
@@ -60,6 +65,8 @@ def served_ports(module: str, path: Path, count: int) -> list[int]:
 
     The module gets the path and the listening sockets as arguments, and forks into the background.
     """
+    from primacy.local.processes import processes_under
+
     with PortBlocks(random.Random()) as free:
         if not path.exists():
             replace_file(path, [json.dumps(free.take(count)).encode()])
@@ -112,6 +119,8 @@ async def _forward(
 
 
 def _routers(directory: Path, port: str) -> list[Address]:
+    from primacy.config import CONFIG_NAME
+
     listed = directory / UNREACHABLE_FILE
     skipped = listed.read_text().split() if listed.exists() else []
     path = directory / CONFIG_NAME
@@ -120,8 +129,10 @@ def _routers(directory: Path, port: str) -> list[Address]:
 
 
 @lru_cache(maxsize=1)
-def _loaded(path: Path, _content: bytes) -> Config:
+def _loaded(path: Path, _content: bytes) -> "Config":
     """Parse the file only when it has changed, not for each of thousands of clients."""
+    from primacy.config import load
+
     return load(path)
 
 

@@ -34,6 +34,7 @@ from primacy.routing.route import (
     state_of_rw,
 )
 from primacy.routing.session import Permits, Session, SessionContext
+from primacy.routing.status_socket import RouterStatus as RouterStatus
 from primacy.routing.survey import Surveyor
 from primacy.routing.view import RouterView, confirmed, followed, listed, with_election_time
 from primacy.telemetry import Event, Sink
@@ -84,27 +85,6 @@ class RouterSettings:
     """What it tells routers on application hosts. Without it, they are refused."""
     app_name: str = ""
     """Its own name, if it is one of those."""
-
-
-class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The state and counters that a router reports."""
-
-    node: str
-    is_rw_open: bool
-    primary: str | None
-    epoch: int
-    confirmed_age_s: float | None
-    open_connections: int
-    held_connections: int
-    opened: int
-    held: int
-    refused: int
-    cut: int
-    from_clients_bytes: int
-    to_clients_bytes: int
-    sessions: SessionCounts = SessionCounts()
-    unreachable: str = ""
-    """Why it cannot reach the router on the primary's host, if that has lasted."""
 
 
 class Router:

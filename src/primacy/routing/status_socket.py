@@ -12,12 +12,33 @@ from pathlib import Path
 
 import msgspec
 
-from primacy.routing.router import RouterStatus
+from primacy.replication.records import SessionCounts
 from primacy.runtime.answering import answering
 from primacy.runtime.unixsockets import connect
 
 ANSWER_WITHIN_S = 0.5
 ANSWER_BYTES_MAX = 64 * 1024
+
+
+class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The state and counters that a router reports."""
+
+    node: str
+    is_rw_open: bool
+    primary: str | None
+    epoch: int
+    confirmed_age_s: float | None
+    open_connections: int
+    held_connections: int
+    opened: int
+    held: int
+    refused: int
+    cut: int
+    from_clients_bytes: int
+    to_clients_bytes: int
+    sessions: SessionCounts = SessionCounts()
+    unreachable: str = ""
+    """Why it cannot reach the router on the primary's host, if that has lasted."""
 
 
 @asynccontextmanager

@@ -1,6 +1,7 @@
 """Keeps the memory of a process that moves large buffers between threads close to what it uses."""
 
 import ctypes
+import gc
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 REUSED_BYTES = 32 << 20
@@ -24,6 +25,7 @@ def use_one_heap() -> None:
 
 def return_free_memory() -> None:
     """Give the heap's free pages back to the system, once the work that reused them is over."""
+    gc.collect()
     libc = ctypes.CDLL(None)
     if hasattr(libc, "gnu_get_libc_version"):
         libc.malloc_trim(0)

@@ -17,7 +17,7 @@ from primacy.engines.api import BYTES_PER_TRANSACTION, PositionUnit, ServerState
 from primacy.model import Finding, NodeId, Role
 from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import NodeStatus
-from primacy.routing.router import RouterStatus
+from primacy.routing.status_socket import RouterStatus
 from primacy.verification.records import Summary
 
 

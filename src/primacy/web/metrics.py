@@ -21,7 +21,7 @@ from primacy.multiprimary.records import STATES
 from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import HistoryRecord
 from primacy.routing.moving.reasons import Ended, Moved
-from primacy.routing.router import RouterStatus
+from primacy.routing.status_socket import RouterStatus
 from primacy.web.facts import Facts
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
