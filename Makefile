@@ -99,7 +99,7 @@ spec-soak:  ## Check the TLA+ models at larger bounds, which takes hours
 	SPEC_BOUNDS=soak $(MAKE) spec ARGS="-k passes $(ARGS)"
 
 soak-folder: install
-	$(PYTEST) $(FOLDER) --durations=15 $(ARGS)
+	$(PYTEST) $(FOLDER) -m soak --durations=15 $(or $(ARGS),$(PARALLEL))
 
 soak-mutants: mutants
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 OUTPUT = Path(".soak")
 TARGETS = ("seeds", "mutants", "faults", "crashes", "growth", "administrator")
-"""The parts that have a target `soak-NAME`. Each folder of tests is a part too."""
+"""The parts that have a target `soak-NAME`. Each folder with soak tests is a part too."""
 FOLDERS = ("unit", "sim", "spec", "conformance/*", "integration/*")
 CODE = ("src", "tests", "spec", "scripts", "Makefile", "pyproject.toml", "requirements.lock")
 """A change to any of these outdates every result."""
@@ -39,7 +39,7 @@ def parts() -> dict[str, list[list[str]]]:
     """Return the arguments of each `make` that a part runs."""
     found = {name: [[f"soak-{name}"]] for name in TARGETS}
     for folder in (each for pattern in FOLDERS for each in Path("tests").glob(pattern)):
-        if any(folder.glob("**/test_*.py")):
+        if any("soak" in each.read_text() for each in folder.glob("**/*.py")):
             servers = [] if folder.name in ("unit", "sim") else ["servers"]
             found.setdefault(folder.name, []).append([*servers, "soak-folder", f"FOLDER={folder}"])
     return dict(sorted(found.items()))

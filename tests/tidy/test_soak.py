@@ -24,7 +24,7 @@ runpy.run_path({str(SCRIPT)!r}, run_name="__main__")"""
 def soak(tmp_path):
     (tmp_path / "Makefile").write_text(MAKEFILE)
     (tmp_path / "tests/unit").mkdir(parents=True)
-    (tmp_path / "tests/unit/test_one.py").touch()
+    (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = pytest.mark.soak")
 
     def run(*arguments):
         (tmp_path / "ran").write_text("")
@@ -50,6 +50,6 @@ def test_changed_line_outdates_every_result(soak, tmp_path):
     soak("all")
     status, _, printed = soak("--check")
     assert (status, printed.count("3 passed, 1 skipped")) == (0, 7)
-    (tmp_path / "tests/unit/test_one.py").write_text("\n")
+    (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = [pytest.mark.soak]")
     status, _, printed = soak("--check")
     assert (status, printed.count("outdated")) == (1, 7)
