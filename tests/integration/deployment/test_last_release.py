@@ -1,6 +1,7 @@
 """A cluster that release 0.4.0 has deployed is maintained during and after its upgrade."""
 
 import json
+import shutil
 import sys
 import zipfile
 
@@ -21,11 +22,15 @@ OPT_IN = """
 sed 's/^.cluster.$/&\\nminor_updates = "automatic"/' primacy.toml >new.toml
 primacy config apply new.toml
 """
+SQL_OVER_HTTP = """
+curl -fsS --cacert tls/ca.crt -u "app:$(cat app.password)" https://10.0.0.{}:7106/v3/pipeline \\
+    -d '{{"requests": [{{"type": "execute", "stmt": {{"sql": "SELECT 4700 + 11"}}}}]}}'
+"""
+BUILD = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
 
 
 def deploy_earlier_release(site, engine, tmp_path):
-    build = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
-    wheels.uv(*build, "-o", tmp_path, releases.unpack("0.4.0", tmp_path / "earlier"))
+    wheels.uv(*BUILD, "-o", tmp_path, releases.unpack("0.4.0", tmp_path / "earlier"))
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         wheel.extractall(site.admin.path("/opt/earlier"))
     return site.url(site.admin.sh(f"export {EARLIER}; {INIT} --engine {engine}; primacy deploy"))
@@ -90,5 +95,36 @@ def test_deployed_cluster_is_maintained_during_and_after_its_upgrade(site, engin
             admin.sh(OPT_IN)
             package_updates.wait_until_updated(site, version)
     admin.sh("cd second; primacy config fetch; cmp {.,..}/app.password; cmp {.,..}/tls/ca.crt")
+    for host in site.hosts.values():
+        assert not host.succeeds("grep -rq --include='*.log' Traceback /var/lib/primacy")
+
+
+def test_processes_and_units_of_the_earlier_release_work_with_the_new_files(site, tmp_path):
+    admin = site.admin
+    site.add_hosts()
+    url = deploy_earlier_release(site, "sqlite", tmp_path)
+    wheels.uv(*BUILD, "-o", tmp_path / "new")
+    (wheel,) = (tmp_path / "new").glob("*.whl")
+    with site.writing(url):
+        for name, (program,) in site.programs().items():
+            shutil.copy(wheel, site.hosts[name].home)
+            site.hosts[name].sh(f"{program}/bin/python -m pip install --no-deps {wheel.name}")
+
+        first = site.status()["primary"]
+        status = json.loads(site.hosts[first].sh("cat $(find /var/lib/primacy -name guard.json)"))
+        site.hosts[first].sh(f"kill -KILL {status['guard'][0]}")
+        site.wait_for_status(lambda now: now["last_change"]["kind"] != "bootstrap", "an election")
+        site.wait_for_writes()
+
+        admin.sh("(cat primacy.toml; printf '[router]\\nhold_s = 12\\n') >new.toml")
+        admin.sh("primacy config apply new.toml")
+        for number in (1, 2, 3):
+            assert '"4711"' in admin.sh(SQL_OVER_HTTP.format(number))
+
+        second = site.status()["primary"]
+        site.hosts[second].sh(f"systemctl stop primacy-shop-{second}")
+        after = site.status()
+        assert after["primary"] != second
+        assert after["last_change"]["kind"] == "switchover"
     for host in site.hosts.values():
         assert not host.succeeds("grep -rq --include='*.log' Traceback /var/lib/primacy")
