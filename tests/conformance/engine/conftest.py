@@ -60,7 +60,8 @@ SOAK = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 @pytest.fixture(
     scope="session",
     params=[
-        *(pytest.param(server, marks=SOAK) for server in ("mysql", *NEWER_POSTGRESQL)),
+        pytest.param("mysql", marks=[pytest.mark.integration, pytest.mark.servers]),
+        *(pytest.param(server, marks=SOAK) for server in NEWER_POSTGRESQL),
         pytest.param("postgresql", marks=[pytest.mark.integration, pytest.mark.servers]),
         pytest.param("sqlite", marks=pytest.mark.integration),
         pytest.param(

@@ -8,7 +8,7 @@ from primacy.engines.api import Progress, ServerState
 from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId
 
-pytestmark = pytest.mark.soak_on("mariadb", "postgresql")
+pytestmark = pytest.mark.soak_on("mariadb", "mysql", "postgresql")
 
 
 def quiet(_: Progress) -> None:

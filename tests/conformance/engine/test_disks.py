@@ -18,7 +18,7 @@ LOOKS_FOR_SPACE_S = 80.0
 WHY_NOT = why_no_disk(supports_user_namespace=False)
 pytestmark = [
     pytest.mark.skipif(WHY_NOT != "", reason=f"unavailable: no disk can be mounted: {WHY_NOT}"),
-    pytest.mark.soak_on("mariadb", "postgresql"),
+    pytest.mark.soak_on("mariadb", "mysql", "postgresql"),
     pytest.mark.servers,
 ]
 

@@ -14,7 +14,7 @@ from primacy.engines.api import Observation, ServerState
 from primacy.errors import Conflict, PrimacyError, Rejected
 from primacy.model import ORIGIN, Epoch
 
-pytestmark = pytest.mark.soak_on("mariadb", "postgresql")
+pytestmark = pytest.mark.soak_on("mariadb", "mysql", "postgresql")
 
 
 def content(folder: Path) -> dict[str, bytes]:

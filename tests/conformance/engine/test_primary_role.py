@@ -11,7 +11,7 @@ from primacy.engines.api import ServerState
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Epoch, NodeId, Position
 
-pytestmark = pytest.mark.soak_on("postgresql")
+pytestmark = pytest.mark.soak_on("mysql", "postgresql")
 
 
 async def test_begin_epoch_is_idempotent(cluster: EngineCluster) -> None:

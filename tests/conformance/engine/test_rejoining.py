@@ -9,7 +9,7 @@ from tests.conformance.engine.harness import A, Answer, B, C
 from primacy.engines.api import Diverged, ServerState
 from primacy.errors import Conflict
 
-pytestmark = pytest.mark.soak_on("mariadb", "postgresql")
+pytestmark = pytest.mark.soak_on("mariadb", "mysql", "postgresql")
 
 
 async def unacknowledged(cluster: EngineCluster) -> int:
@@ -45,7 +45,7 @@ async def asynchronous(cluster: EngineCluster, *statements: str, rows: int = 3) 
     return lost
 
 
-@pytest.mark.soak_on("mariadb")
+@pytest.mark.soak_on("mariadb", "mysql")
 async def test_unacknowledged_commit_is_counted_saved_and_truncated(cluster: EngineCluster) -> None:
     if not cluster.can_rewind:
         pytest.skip("this engine clones a diverged node")

@@ -13,7 +13,8 @@ from primacy.engines.api import Observation, ServerState
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Epoch, NodeId, Position
 
-pytestmark = pytest.mark.soak_on("mariadb", "postgresql")
+# The tests of sealing override this, so that CI runs them on MySQL.
+pytestmark = pytest.mark.soak_on("mariadb", "mysql", "postgresql")
 
 
 async def acknowledging(cluster: EngineCluster, count: int) -> None:
@@ -77,6 +78,7 @@ async def test_non_acknowledging_replica_releases_no_commit(cluster: EngineClust
 
 
 @pytest.mark.parametrize("agent", ["the same agent", "a new agent"])
+@pytest.mark.soak_on("mariadb", "postgresql")
 async def test_epoch_below_sealed_epoch_is_rejected(cluster: EngineCluster, agent: str) -> None:
     await cluster.ready()
     old = cluster.epoch
@@ -100,6 +102,7 @@ async def test_epoch_below_sealed_epoch_is_rejected(cluster: EngineCluster, agen
     assert (await cluster.seen(B)).received == sealed.received
 
 
+@pytest.mark.soak_on("mariadb", "postgresql")
 async def test_node_cannot_seal_for_epoch_it_already_follows(cluster: EngineCluster) -> None:
     """A seal is valid for one epoch only. A superseded seal must not count again."""
 
@@ -129,6 +132,7 @@ async def test_sealed_replicas_neither_receive_nor_acknowledge(cluster: EngineCl
 
 
 @pytest.mark.parametrize("state", [ServerState.STOPPED, ServerState.HUNG])
+@pytest.mark.soak_on("mariadb", "postgresql")
 async def test_seal_finds_all_received_records_on_hung_server(
     cluster: EngineCluster, state: ServerState
 ) -> None:
@@ -150,6 +154,7 @@ async def test_seal_finds_all_received_records_on_hung_server(
     assert set(rows) <= set(await cluster.harness.read(B))
 
 
+@pytest.mark.soak_on("mariadb", "postgresql")
 async def test_seal_reports_received_rather_than_applied_position(cluster: EngineCluster) -> None:
     if cluster.harness.why_applier_cannot_be_held:
         pytest.skip(cluster.harness.why_applier_cannot_be_held)
@@ -192,6 +197,7 @@ async def test_unapplied_records_survive_server_crash(cluster: EngineCluster) ->
 
 
 @pytest.mark.parametrize("after_s", [0.1, 0.2])
+@pytest.mark.soak_on("mariadb", "postgresql")
 async def test_seal_finds_unapplied_records_after_cancelled_start(
     cluster: EngineCluster, after_s: float
 ) -> None:
@@ -208,6 +214,7 @@ async def test_seal_finds_unapplied_records_after_cancelled_start(
     assert (await cluster[B].seal(cluster.next_epoch())).received >= end
 
 
+@pytest.mark.soak_on("mariadb", "postgresql")
 async def test_seal_finds_unapplied_records_after_agent_restart(cluster: EngineCluster) -> None:
     """The new agent starts while the server is unresponsive, so it cannot query it."""
 
@@ -227,6 +234,7 @@ async def test_seal_finds_unapplied_records_after_agent_restart(cluster: EngineC
         assert (await cluster[B].seal(cluster.next_epoch())).received >= end
 
 
+@pytest.mark.soak_on("mariadb", "postgresql")
 async def test_seal_is_refused_until_log_reaches_published_position(cluster: EngineCluster) -> None:
     """A member that lost acknowledged records must not count until it has them again."""
 
