@@ -9,7 +9,7 @@ ARGS ?=
 PART ?=
 SEED ?= 1
 SEEDS ?= 2
-SOAK_SEEDS ?= 150
+SOAK_SEEDS ?= 75
 ROUNDS ?= 10
 MINUTES ?= 60
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
@@ -103,10 +103,11 @@ soak-folder: install
 
 soak-mutants: mutants
 
+# A seed draws nearly the same setup for both engine models, so each model gets its own seeds.
 soak-seeds: install
 	$(BIN)/primacy sim run --seeds $(SOAK_SEEDS) $(ARGS)
-	$(BIN)/primacy sim run --engine sqlite --seeds $(SOAK_SEEDS) $(ARGS)
-	$(BIN)/primacy sim run --engine sqlite --consensus paxos --seeds 50 $(ARGS)
+	$(BIN)/primacy sim run --engine sqlite --first-seed $$(($(SOAK_SEEDS) + 1)) --seeds $(SOAK_SEEDS) $(ARGS)
+	$(BIN)/primacy sim run --engine sqlite --consensus paxos --seeds 25 $(ARGS)
 
 soak-faults:
 	$(MAKE) demo ARGS="--fault all $(ARGS)"

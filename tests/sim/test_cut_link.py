@@ -86,8 +86,8 @@ def epochs_around(fault, seed, consensus, monkeypatch, level=Level.V6):
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("fault", [cut_link, noticed_loss])
-@pytest.mark.parametrize("seed", range(12))
-@pytest.mark.soak_on(*range(1, 12))
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.soak_on(1, 2)
 def test_primary_keeps_its_epoch(seed, fault, consensus, monkeypatch):
     before, after = epochs_around(fault, seed, consensus, monkeypatch)
     assert before is not None

@@ -8,9 +8,14 @@ from primacy.sim.run import run_seed
 from primacy.sim.settings import DAMAGE_SEEDS
 
 
-@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
-@pytest.mark.parametrize("seed", DAMAGE_SEEDS[:30])
-@pytest.mark.soak_on(*DAMAGE_SEEDS[1:30])
+@pytest.mark.parametrize(
+    ("seed", "engine"),
+    [
+        *((seed, "mariadb") for seed in DAMAGE_SEEDS[:9]),
+        *((seed, "sqlite") for seed in (DAMAGE_SEEDS[0], *DAMAGE_SEEDS[9:17])),
+    ],
+)
+@pytest.mark.soak_on(*DAMAGE_SEEDS[1:17])
 def test_one_bad_disk_breaks_no_invariant(engine, seed):
     verdict = run_seed(seed, 40.0, engine=engine)
     assert verdict.broken is None, verdict

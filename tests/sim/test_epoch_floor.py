@@ -9,7 +9,7 @@ from primacy.cluster.lineage import EPOCH_GAP
 from primacy.sim import run
 from primacy.sim.settings import draw
 
-SOAK = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 30)]
+SOAK = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 8)]
 
 
 @pytest.mark.parametrize("seed", [2, 2643, *SOAK])

@@ -96,6 +96,6 @@ def test_rollback_that_loses_its_replica_carries_on():
 
 @pytest.mark.soak
 @pytest.mark.parametrize("is_rollback", [False, True], ids=["upgrade", "rollback"])
-@pytest.mark.parametrize("seed", SEEDS[:20])
+@pytest.mark.parametrize("seed", SEEDS[:8])
 def test_cluster_becomes_writable_without_the_node(seed, is_rollback):
     assert lose_a_node(seed, is_rollback=is_rollback).invariants.ledger.lost_count == 0

@@ -8,9 +8,14 @@ from primacy.sim.run import run_seed
 from primacy.sim.settings import PARTIAL_SEEDS
 
 
-@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
-@pytest.mark.parametrize("seed", PARTIAL_SEEDS[:30])
-@pytest.mark.soak_on(*PARTIAL_SEEDS[1:30])
+@pytest.mark.parametrize(
+    ("seed", "engine"),
+    [
+        *((seed, "mariadb") for seed in PARTIAL_SEEDS[:9]),
+        *((seed, "sqlite") for seed in (PARTIAL_SEEDS[0], *PARTIAL_SEEDS[9:17])),
+    ],
+)
+@pytest.mark.soak_on(*PARTIAL_SEEDS[1:17])
 def test_writes_resume_and_a_healthy_primary_stays(engine, seed):
     verdict = run_seed(seed, DURATION_S, engine=engine)
     assert verdict.broken is None, verdict

@@ -24,8 +24,13 @@ def test_cluster_whose_logs_have_all_gone_back_rolls_forward_without_a_primary()
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
-@pytest.mark.parametrize("seed", [*RESTORE_SEEDS[:30], *ROLL_FORWARD_SEEDS[:15]])
+@pytest.mark.parametrize(
+    ("seed", "engine"),
+    [
+        *((seed, "mariadb") for seed in (*RESTORE_SEEDS[:8], *ROLL_FORWARD_SEEDS[:4])),
+        *((seed, "sqlite") for seed in (*RESTORE_SEEDS[8:16], *ROLL_FORWARD_SEEDS[4:8])),
+    ],
+)
 def test_restores_keep_every_invariant(engine, seed):
     verdict = run_seed(seed, 40.0, engine=engine)
     assert verdict.broken is None, verdict

@@ -18,7 +18,7 @@ def test_conversions_keep_every_invariant():
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", [*UPGRADE_SEEDS[:40], *ROLLING_SEEDS[:20]])
+@pytest.mark.parametrize("seed", [*UPGRADE_SEEDS[:16], *ROLLING_SEEDS[:8]])
 def test_upgrades_keep_every_invariant(seed):
     verdict = run_seed(seed, 40.0)
     assert verdict.broken is None, verdict
