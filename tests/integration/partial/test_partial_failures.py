@@ -1,4 +1,4 @@
-"""Each partial failure, on the primary and on a replica that leads the store, on each engine.
+"""Each partial failure, on the primary and on a replica that leads the store.
 
 `make soak PART=partial ARGS="--lease 3"` prints the pauses for the performance page, and
 `ARGS="-s -k sqlite-primary-no_inodes"` runs one case with its timeline.
@@ -25,14 +25,35 @@ ROLES = {"primary": "primary", "leader": "store leader"}
 IN_CI = {
     ("sqlite", "primary", fault) for fault in ("frozen_disk", "failing_syncs", "stopped_router")
 }
-# MySQL shares most of its code with MariaDB, so it gets only the faults that replace a primary.
+# At the store's leader, these faults test the store, the agent or the router, so one engine is
+# enough. The primary's cases break the same replication links on each engine.
+LEADER_ONLY_ON = {
+    "slow_syncs": "sqlite",
+    "stopped_agent": "postgresql",
+    "stopped_guard": "mariadb",
+    "packet_loss": "sqlite",
+    "mtu_black_hole": "postgresql",
+    "cut_pair": "mariadb",
+    "flapping_link": "sqlite",
+    "forgotten_connections": "mariadb",
+    "silent_to_clients": "postgresql",
+    "stopped_router": "sqlite",
+}
+RESUMES_WITHIN_LEASES = 5
+STAYS_FOR_LEASES = 3  # The slowest rule for stepping down takes two leases.
+
+
+def is_tested(engine: str, role: str, fault: str) -> bool:
+    if engine == "mysql":  # It shares most of its code with MariaDB.
+        return role == "primary" and FAULTS[fault].deposes
+    return role == "primary" or LEADER_ONLY_ON.get(fault, engine) == engine
+
+
 CASES = [
     pytest.param(*case, marks=() if case in IN_CI else pytest.mark.soak)
     for case in itertools.product(ENGINES, ROLES, FAULTS)
-    if case[0] != "mysql" or (case[1] == "primary" and FAULTS[case[2]].deposes)
+    if is_tested(*case)
 ]
-RESUMES_WITHIN_LEASES = 5
-STAYS_FOR_LEASES = 3  # The slowest rule for stepping down takes two leases.
 
 
 class Trial(ExitStack):
