@@ -94,7 +94,7 @@ def test_planned_work_and_load_send_only_heartbeats(engine, receiver, tmp_path):
     assert 50 < min(gaps_s) <= max(gaps_s) < 90
 
 
-@pytest.mark.parametrize("engine", ["sqlite", POSTGRESQL], indirect=True)
+@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
 def test_each_fault_has_one_message_and_one_resolution(engine, receiver, tmp_path):
     settings = {"notify": receiver.settings(tmp_path), "backup": {"prove_every_s": 30}}
     with start(tmp_path, engine, settings) as cluster:

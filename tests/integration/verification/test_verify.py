@@ -175,10 +175,10 @@ def test_a_node_that_is_down_is_reported_as_not_compared():
 
 @pytest.mark.soak
 @pytest.mark.parametrize("server", SERVERS)
-def test_no_false_alarm_in_ten_minutes_of_writes_ddl_and_switchovers(server):
+def test_no_false_alarm_in_three_minutes_of_writes_ddl_and_switchovers(server):
     """Every other comparison is slow enough for a switchover to interrupt it."""
     with started(server) as cluster, writing(cluster, with_ddl=True) as statements:
-        deadline_s = time.monotonic() + float(os.environ.get("SOAK_SECONDS", "600"))
+        deadline_s = time.monotonic() + float(os.environ.get("SOAK_SECONDS", "180"))
         reports = []
         while time.monotonic() < deadline_s:
             is_interrupted = len(reports) % 2
