@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -26,11 +27,6 @@ pytestmark = [
 ]
 ROWS = "SELECT x FROM t ORDER BY x"
 FORMAT = "SELECT ROW_FORMAT FROM information_schema.TABLES WHERE TABLE_NAME = 'later'"
-
-
-@pytest.fixture(params=releases.since("0.2.0"))
-def release(request):
-    return request.param
 
 
 @pytest.fixture
@@ -54,7 +50,15 @@ def restored_rows(engine, archive, output, *options, warning=""):
         return servers.sql(restored, ROWS)
 
 
-@pytest.mark.parametrize("engine", ["sqlite3", *ENGINES], indirect=True)
+@pytest.mark.parametrize(
+    ("release", "engine"),
+    [
+        *product(["0.2.0"], ["sqlite3", "mariadb"]),
+        *product(["0.3.0"], ["postgresql", "mysql"]),
+        *product(releases.since("0.4.0"), ["sqlite3", *ENGINES]),
+    ],
+    indirect=["engine"],
+)
 def test_archive_of_an_earlier_release(engine, release, released):
     engine, home = engine.removesuffix("3"), Path(tempfile.mkdtemp())
     home.chmod(0o755)

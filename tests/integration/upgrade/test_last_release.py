@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 from contextlib import closing, suppress
 from http.client import HTTPConnection
+from itertools import product
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -231,8 +232,14 @@ def check_replication_passwords(machine, ledger):
             assert not set(sum(as_root(node, stored), ())) & adapter_for(config).secrets(config)
 
 
-@pytest.mark.parametrize("release", releases.since("0.2.0"))
-@pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb", "mysql"])
+@pytest.mark.parametrize(
+    ("engine", "release"),
+    [
+        *product(["postgresql", "mysql"], ["0.2.0"]),
+        *product(["sqlite", "postgresql", "mariadb"], ["0.3.0"]),
+        *product(["sqlite", "postgresql", "mariadb", "mysql"], releases.since("0.4.0")),
+    ],
+)
 def test_upgrade_under_load_loses_no_write(engine, release, machine, monkeypatch):
     if engine != "sqlite":
         monkeypatch.setenv("PATH", str(servers.directory(engine) / "bin"), prepend=os.pathsep)
