@@ -171,6 +171,7 @@ def test_refusals_change_nothing(tmp_path):
 
 @soak
 @ALL_ENGINES
+@pytest.mark.not_on("mysql", reason="a shard is recognised by the same query as on MariaDB")
 def test_every_shard_is_refused(engine, tmp_path):
     options = {"engine": engine, "nodes": 1, "backup": tmp_path / "archive", "timeout_s": 240}
     with local_group("shards", 2, **options) as group:
@@ -188,6 +189,7 @@ def test_linked_site_is_refused(tmp_path):
 
 @soak
 @ALL_ENGINES
+@pytest.mark.not_on("mysql", reason="the job fails and is cancelled by the same code as on MariaDB")
 def test_failed_restore_keeps_writes_stopped_until_it_is_cancelled(engine, tmp_path):
     with start(tmp_path, engine) as cluster:
         before, primary = drop_orders(cluster), cluster.primary

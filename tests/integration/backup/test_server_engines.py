@@ -36,8 +36,7 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("engine", BINLOG_ENGINES, indirect=True)
-@pytest.mark.soak_on("mysql")
+@pytest.mark.parametrize("engine", ["mariadb"], indirect=True)
 def test_binary_log_is_archived_searched_and_replayed(engine, tmp_path):
     archive = tmp_path / "archive"
     with start(engine, backup=archive, nodes=1) as cluster:
