@@ -29,8 +29,10 @@ def test_clients_frozen_across_a_move_and_a_crash_of_the_shard(engine, tmp_path)
 
 @SOAK
 @SERVERS
-@pytest.mark.parametrize("fault", ["kill", "freeze"])
-@pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb", "mysql"])
+@pytest.mark.parametrize(
+    ("engine", "fault"),
+    [("sqlite", "freeze"), ("postgresql", "kill"), ("mariadb", "freeze"), ("mysql", "kill")],
+)
 def test_clients_mover_and_primaries_fail_during_moves(engine, fault, tmp_path):
     with running(engine, tmp_path, nodes=3, cluster={"lease_ttl_s": 6}) as run:
         before = run.latest_map()

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 from tests.integration.sharding.bank import ACCOUNTS, ADD, BALANCE, accounts_on, open_bank, transfer
-from tests.integration.sharding.clusters import engines
 from tests.integration.sharding.restoring import OWN_SETTINGS, record_point, started
 from tests.integration.sharding.restoring import cli as cli
 from tests.integration.sharding.restoring import folder as folder
@@ -49,8 +48,16 @@ def check_copy(copy, transfers):
         return db.next_id()
 
 
-@pytest.mark.parametrize("engine", engines("sqlite"))
-@pytest.mark.parametrize("step", ["cut over", pytest.param("clean up", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    ("step", "engine"),
+    [
+        ("cut over", "sqlite"),
+        pytest.param("cut over", "postgresql", marks=pytest.mark.soak),
+        pytest.param("cut over", "mysql", marks=pytest.mark.soak),
+        pytest.param("clean up", "sqlite", marks=pytest.mark.soak),
+        pytest.param("clean up", "mariadb", marks=pytest.mark.soak),
+    ],
+)
 def test_a_point_during_a_move_and_an_undecided_commit(engine, step, folder, cli, monkeypatch):
     archive, output, times = folder / "archive", folder / "restored", []
     if engine == "mysql":
