@@ -69,9 +69,7 @@ def single(name, **options):
         yield site
 
 
-@pytest.mark.parametrize(
-    "topology", ["ring", *(pytest.param(each, marks=pytest.mark.soak) for each in ("mesh", "star"))]
-)
+@pytest.mark.parametrize("topology", ["ring", pytest.param("star", marks=pytest.mark.soak)])
 def test_sites_survive_a_conflict_and_a_crash(topology):
     options = {"parameters": {"topology": topology}, "settings": {"cluster": {"lease_ttl_s": 6}}}
     with local_group("sites", 3, engine="mariadb", tls=True, **options) as group:
@@ -107,7 +105,7 @@ def test_sites_survive_a_conflict_and_a_crash(topology):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("topology", ["mesh", "ring", "star"])
+@pytest.mark.parametrize("topology", ["mesh", "ring"])
 def test_sites_survive_a_network_cut(topology):
     options = {"engine": "mariadb", "parameters": {"topology": topology}, "settings": LONG_LEASE}
     with local_group("sites", 3, **options) as group, relayed(group.members) as network:

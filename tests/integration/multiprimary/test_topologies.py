@@ -57,10 +57,7 @@ def fail_over_under_load(sites, victim, network):
 
 @pytest.mark.parametrize(
     ("topology", "fails_over_alone"),
-    [
-        ("ring", False),
-        *((each, True) for each in INTO_SITE3),
-    ],
+    [("ring", False), ("mesh", True), ("star", True)],
 )
 @pytest.mark.soak
 def test_sites_converge_after_a_partition_and_a_failover(topology, fails_over_alone):
