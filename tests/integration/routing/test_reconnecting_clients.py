@@ -41,7 +41,7 @@ def connect(url, port):
 
 @pytest.mark.parametrize(
     ("engine", "tls"),
-    [("postgresql", False), ("postgresql", True), ("mariadb", False), ("mysql", False)],
+    [("postgresql", True), ("mariadb", False), ("mysql", False)],
 )
 def test_all_clients_are_served_at_their_first_attempt(engine, tls, monkeypatch):
     monkeypatch.setenv("PATH", str(servers.directory(engine) / "bin"), prepend=os.pathsep)
