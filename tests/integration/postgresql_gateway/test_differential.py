@@ -21,12 +21,14 @@ from tests.integration.sharding.queries.statements import QUERIES, WRITES, for_e
 
 from primacy.gateway.postgresql.oids import FIRST_USER_OID
 
-pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 ENGINE = "postgresql"
 
 
-def test_scenarios():
+@pytest.mark.soak_on(150)
+@pytest.mark.parametrize("count", [1, 150])
+def test_scenarios(count):
     """Set SCENARIOS to some seeds to run only those."""
     connect = partial(scenarios.connect, ENGINE)
     with support.site() as site:
@@ -46,7 +48,7 @@ def test_scenarios():
             if chosen := os.environ.get("SCENARIOS"):
                 scenarios.check(comparison, map(int, chosen.split(",")))
             else:
-                scenarios.assert_mostly_accepted(scenarios.check(comparison, range(150)))
+                scenarios.assert_mostly_accepted(scenarios.check(comparison, range(count)))
 
 
 def answer(connection, sql, *, is_ordered, binary):
@@ -73,6 +75,7 @@ def statements():
         yield from ((f"SELECT * FROM {each}", False) for each in dataset.FILLED)
 
 
+@pytest.mark.soak
 def test_queries_and_writes_in_text_and_binary():
     with support.site() as site:
         for table in dataset.TABLES:

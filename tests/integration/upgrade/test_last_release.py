@@ -38,7 +38,7 @@ from primacy.sharding.admin.monitor import observe_for_store
 from primacy.sharding.control import operate
 from primacy.sharding.map.authorities import read_authority
 
-pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 LEVELS = {"0.2.0": 3, "0.3.0": 4, "0.4.0": 5}
 REPOSITORY = Path(__file__).parents[3]
@@ -232,10 +232,11 @@ def check_replication_passwords(machine, ledger):
             assert not set(sum(as_root(node, stored), ())) & adapter_for(config).secrets(config)
 
 
+@pytest.mark.soak_on("postgresql", "mariadb", "mysql", *releases.since("0.2.0")[:-1])
 @pytest.mark.parametrize(
     ("engine", "release"),
     [
-        *product(["postgresql", "mysql"], ["0.2.0"]),
+        *product(["sqlite", "postgresql", "mysql"], ["0.2.0"]),
         *product(["sqlite", "postgresql", "mariadb"], ["0.3.0"]),
         *product(["sqlite", "postgresql", "mariadb", "mysql"], releases.since("0.4.0")),
     ],
@@ -286,6 +287,7 @@ def test_upgrade_under_load_loses_no_write(engine, release, machine, monkeypatch
         assert ledger.acknowledged - rows(restored) == set()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("release", ["0.2.0"])
 def test_postgresql_shards_get_a_gateway_once_they_share_a_password(machine):
     options = ("--shards", 2, "--nodes", 1)
@@ -323,6 +325,7 @@ def new_shard_formats(machine):
     return run_blocking(read())
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("release", ["0.4.0"])
 def test_new_formats_of_shards_wait_for_the_feature_level(machine):
     before = machine.up("postgresql", "--shards", 2, "--nodes", 1)
