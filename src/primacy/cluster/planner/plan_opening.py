@@ -25,7 +25,12 @@ from primacy.cluster.actions import (
     act,
     wait,
 )
-from primacy.cluster.members import is_known_not_to_acknowledge, may_acknowledge, member_of
+from primacy.cluster.members import (
+    EARLY_FOR_S,
+    is_known_not_to_acknowledge,
+    may_acknowledge,
+    member_of,
+)
 from primacy.cluster.planner.plan_step_down import running_members
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import ack_nodes
@@ -256,11 +261,12 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
 def _likely_outsider(view: View, policy: Policy, epoch: Epoch) -> NodeId | None:
     """Return a node to exclude while enough connected replicas are receiving the epoch row.
 
-    That is usually the former primary. Excluding it afterwards would prolong the pause in writes.
+    That is usually the former primary. While replicas acknowledge early, nothing else would delay
+    the first commit.
     """
     connected = {*ack_nodes(view, policy)} & {*view.engine.sending.receivers}
     inherited = view.store.durability
-    if inherited is None or len(connected) < policy.acks:
+    if inherited is None or view.store.claimed_for_s >= EARLY_FOR_S or len(connected) < policy.acks:
         return None
     members = {each.node for each in inherited.members}
     return may_acknowledge(view, policy, epoch, connected | members)
