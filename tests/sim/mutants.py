@@ -102,6 +102,9 @@ PARTIAL: dict[str, Assembly] = {
 }
 """Mutants that only the seeds with partial failures detect."""
 
+SURROUNDINGS: dict[str, dict[str, Any]] = {"sent-swap-given-up": {"client": cluster.DelaysSwaps}}
+"""Parts without a bug that bring a mutant's to light. The run without the mutant has them too."""
+
 MUTANTS: dict[str, Assembly] = {
     # Disks
     "vote-not-persisted": with_store(files=store.ForgetsVotes),
@@ -144,7 +147,9 @@ MUTANTS: dict[str, Assembly] = {
     "opened-before-row": with_parts(agent=cluster.OpensBeforeTheRow),
     "sealed-one-too-few": with_parts(agent=cluster.SealsOneTooFew),
     "degraded-before-recorded": with_parts(agent=cluster.DegradesFirst),
-    "sent-swap-given-up": with_parts(agent=cluster.GivesUpSentSwaps),
+    "sent-swap-given-up": with_parts(
+        agent=cluster.GivesUpSentSwaps, **SURROUNDINGS["sent-swap-given-up"]
+    ),
     "broken-applier-acks": with_parts(agent=cluster.HidesABrokenApplier),
     "offer-with-writes-enabled": with_parts(agent=cluster.OpenOfferer),
     "row-not-awaited": with_parts(agent=cluster.CountsAttached),
@@ -256,7 +261,7 @@ def hunt(name: str, seeds: Sequence[int]) -> Found:
     began_s, engine = time.process_time(), engine_of(name)
     for tried, seed in enumerate(seeds, 1):
         verdict = run_seed(seed, DURATION_S, engine=engine, assembly=MUTANTS[name])
-        without = with_parts(level=verdict.choices.level)
+        without = with_parts(level=verdict.choices.level, **SURROUNDINGS.get(name, {}))
         if (
             verdict.broken
             and not run_seed(seed, DURATION_S, engine=engine, assembly=without).broken

@@ -15,6 +15,7 @@ from primacy.cluster.view import View
 from primacy.coordination.api import Lease, LeaseId, Put, Txn, TxnResult
 from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.engines.api import ServerState
+from primacy.errors import OutcomeUnknown
 from primacy.model import Epoch, Member, Position
 from primacy.replication.records import (
     DURABILITY_KEY,
@@ -110,6 +111,26 @@ class GivesUpSentSwaps(Agent):
         if view.transition is None:
             return view
         return replace(view, transition=replace(view.transition, is_sent=False))
+
+
+class DelaysSwaps(SimStore):
+    """No bug, but a rare fault made common: a change of the sync set arrives seconds late."""
+
+    DELAY_S = 4.0
+    _late: tuple[float, Txn] | None = None
+
+    async def txn(self, txn: Txn) -> TxnResult:
+        now_s = self._clock.now_s()
+        if self._late is not None and now_s >= self._late[0]:
+            (_, late), self._late = self._late, None
+            result = await super().txn(late)
+            if late == txn:
+                return result
+        puts = {op.key for op in txn.then if isinstance(op, Put)}
+        if puts == {DURABILITY_KEY} and len(txn.then) == 1:
+            self._late = self._late or (now_s + self.DELAY_S, txn)
+            raise OutcomeUnknown("the store did not answer", hint="Try again.")
+        return await super().txn(txn)
 
 
 class HidesABrokenApplier(Agent):
