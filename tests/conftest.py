@@ -14,6 +14,20 @@ UNAVAILABLE = ("unavailable: ", "could not import ")
 OPTIONAL_IN_CI = ("Landlock", "cgroup v2")
 
 
+class Folder(pytest.Package):
+    """A folder of tests, whose fixtures of the scope "package" end with its last test.
+
+    Without an `__init__.py`, pytest would keep them, and their servers, for the whole session.
+    """
+
+    def setup(self):
+        """There is no `__init__.py` to import."""
+
+
+def pytest_collect_directory(path, parent):
+    return Folder.from_parent(parent, path=path)
+
+
 def applies(item):
     """Whether the markers `only_on` and `not_on` allow the parameters of a test."""
 

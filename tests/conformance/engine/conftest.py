@@ -58,7 +58,7 @@ SOAK = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 
 @pytest.fixture(
-    scope="session",
+    scope="package",
     params=[
         pytest.param("mysql", marks=[pytest.mark.integration, pytest.mark.servers]),
         *(pytest.param(server, marks=SOAK) for server in NEWER_POSTGRESQL),
