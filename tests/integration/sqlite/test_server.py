@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.integration.sqlite.serving import Raw, Served
+from tests.integration.sqlite.serving import Raw, Served, drop_everything
 from tests.polling import until
 
 import primacy.driver as db
@@ -37,11 +37,20 @@ WAIT_S = 30.0
 BOOM = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 
 
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[Served]:
+@pytest.fixture(scope="module")
+def shared_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     """A server with transaction timeouts long enough for a stalled client."""
-    with Served(tmp_path, limits={"transaction_idle_s": 60.0, "transaction_total_s": 60.0}) as made:
+    limits = {"transaction_idle_s": 60.0, "transaction_total_s": 60.0}
+    with Served(tmp_path_factory.mktemp("served"), limits=limits) as made:
         yield made
+
+
+@pytest.fixture
+def server(shared_server: Served) -> Served:
+    """The shared server with an empty database. A test that stops it must start it again."""
+    with closing(shared_server.connect(isolation_level=None)) as cleaner:
+        drop_everything(cleaner)
+    return shared_server
 
 
 @pytest.fixture
