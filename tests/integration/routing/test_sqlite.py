@@ -3,7 +3,7 @@ and the test plays the agents."""
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -128,15 +128,17 @@ class Front:
 
 
 @asynccontextmanager
-async def front(folder: Path, *, is_up: bool = True, **changes: object) -> AsyncIterator[Front]:
+async def front(
+    folder: Path, *, is_up: bool = True, replicas: Sequence[NodeId] = (B, C), **changes: object
+) -> AsyncIterator[Front]:
     """Start the routers. With `is_up`, a is the recorded primary of epoch 1 and has a table."""
     async with Trio(folder) as trio, asyncio.TaskGroup() as tasks:
         made = Front(trio, MemoryStore(SystemClock()), tasks)
         try:
             if is_up:
-                await trio.up()
+                await trio.up(replicas=replicas, acks=min(1, len(replicas)))
                 await made.record(A, 1)
-                await made.report(B, C)
+                await made.report(*replicas)
             await made.start(**changes)
             yield made
         finally:
@@ -175,7 +177,7 @@ async def test_client_without_primary_is_queued_and_then_gets_reason(tmp_path: P
 
 
 async def test_router_reports_connection_limit(tmp_path: Path) -> None:
-    async with front(tmp_path, limits=ListenerLimits(connections_max=1)) as given:
+    async with front(tmp_path, replicas=(), limits=ListenerLimits(connections_max=1)) as given:
         kept = await given.connect(PortKind.RW, A)
         with pytest.raises(db.Unavailable, match="1 connections are open at this router"):
             await given.connect(PortKind.RW, A, options="connect_timeout_s=3")
@@ -184,7 +186,7 @@ async def test_router_reports_connection_limit(tmp_path: Path) -> None:
 
 
 async def test_server_sees_client_address(tmp_path: Path) -> None:
-    async with front(tmp_path) as given:
+    async with front(tmp_path, replicas=()) as given:
         kind = given.routers[C].addresses[PortKind.RW]
         reader, writer = await asyncio.open_connection(kind.host, kind.port)
         decoder = FrameDecoder()
@@ -239,7 +241,7 @@ async def test_a_counter_ends_at_the_number_of_calls_across_a_failover(tmp_path:
 
 
 async def test_router_blocks_response_after_deadline(tmp_path: Path) -> None:
-    async with front(tmp_path) as given:
+    async with front(tmp_path, replicas=()) as given:
         near, far = await given.connect(PortKind.RW, A), await given.connect(PortKind.RW, B)
         guardian = given.trio[A].engine.guardian
         assert guardian is not None

@@ -227,7 +227,7 @@ async def test_database_that_mismatches_its_log_is_reported_until_replaced(
 
 async def test_corrupt_database_is_not_promoted_but_its_log_counts(trio: Trio) -> None:
     async with trio:
-        await trio.up()
+        await trio.up(replicas=[B])
         await trio.caught_up(A, B)
         held = (await trio[B].engine.observe()).received
         await trio[B].engine.kill()
@@ -244,7 +244,7 @@ async def test_database_from_different_history_than_its_log_is_not_promoted(trio
     """Only the database file was restored, so the server would refuse to start."""
 
     async with trio:
-        await trio.up()
+        await trio.up(replicas=[B])
         await trio.caught_up(A, B)
         held = (await trio[B].engine.observe()).received
         await trio[B].engine.kill()

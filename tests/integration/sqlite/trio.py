@@ -192,10 +192,10 @@ class Trio:
         self.branches.append(Branch(epoch=Epoch(epoch), node=primary, first_sequence=first))
         return first
 
-    async def up(self, *, acks: int = 1) -> None:
-        """Make a the primary of epoch 1 with replicas b and c, and create a table."""
-        await self.start()
-        await self.lead(A, 1, B, C, acks=acks)
+    async def up(self, *, replicas: Sequence[NodeId] = (B, C), acks: int = 1) -> None:
+        """Make a the primary of epoch 1 with these replicas, and create a table."""
+        await self.start(A, *replicas)
+        await self.lead(A, 1, *replicas, acks=acks)
         await self[A].write("CREATE TABLE t (id INTEGER PRIMARY KEY)")
 
     async def caught_up(self, source: NodeId, *replicas: NodeId) -> None:
