@@ -24,6 +24,8 @@ def can_spare_a_node(setup):
 
 
 SEEDS = [seed for seed in UPGRADE_SEEDS[:400] if can_spare_a_node(draw(seed, "mariadb", "raft"))]
+GIVEN_UP_AT = SEEDS[4]
+"""Tried first. A change to the simulator can alter its run, and the search then goes on."""
 
 
 class Job(UpgradeFaults):
@@ -90,7 +92,8 @@ def lose_a_node(seed, *, is_rollback):
 
 
 def test_rollback_that_loses_its_replica_carries_on():
-    runs = (lose_a_node(seed, is_rollback=True) for seed in SEEDS[:10])
+    seeds = dict.fromkeys([GIVEN_UP_AT, *SEEDS[:10]])
+    runs = (lose_a_node(seed, is_rollback=True) for seed in seeds)
     assert any(run.trace.counters.get("rollback given up") for run in runs)
 
 

@@ -218,7 +218,7 @@ def one_thread(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(10), pytest.param(range(10, 1000), marks=pytest.mark.soak)], ids=str
+    "seeds", [range(4), pytest.param(range(4, 1000), marks=pytest.mark.soak)], ids=str
 )
 def test_pruning_harms_no_backup_and_leaves_no_garbage(seeds):
     for seed in seeds:
@@ -252,7 +252,7 @@ def prune_damaged_backups(seed):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(30), pytest.param(range(30, 1000), marks=pytest.mark.soak)], ids=str
+    "seeds", [range(12), pytest.param(range(12, 1000), marks=pytest.mark.soak)], ids=str
 )
 def test_pruning_keeps_an_intact_backup(seeds):
     deque(map(prune_damaged_backups, seeds), maxlen=0)

@@ -8,7 +8,7 @@ from tests.unit.engines.sqlite.storage.pair import OldClock
 
 from primacy.multiprimary.site import MergeStopped
 
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 100))]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 100))]
 RULES = {"n": "counter", "s": "set", "hi": "max", "lo": "min", "m": "multi-value"}
 RULES |= {"c": "callback:join", "v": "lww"}
 SCHEMA = (
