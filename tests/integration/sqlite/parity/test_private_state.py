@@ -12,6 +12,7 @@ from tests.integration.sqlite.parity.private_state import compare, outcome
 from tests.integration.sqlite.serving import Served
 
 import primacy
+from primacy.cli.main import exit_code_of
 
 pytestmark = pytest.mark.integration
 
@@ -33,9 +34,7 @@ def test_interleaved_connections_give_the_results_of_a_file(cluster, tmp_path, s
     before = clone_counts()
     for seed in seeds:
         compare(tmp_path, cluster.url, seed)
-    command = [sys.executable, "-m", "primacy", "verify", "--dir", cluster.directory]
-    verified = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    assert verified.returncode == 0, verified
+    assert exit_code_of(["verify", "--dir", str(cluster.directory)]) == 0
     assert clone_counts() == before
 
 
