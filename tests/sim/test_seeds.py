@@ -11,6 +11,7 @@ from primacy.cli.main import exit_code_of
 from primacy.cluster.actions import Claim, Plan
 from primacy.cluster.agent import Agent
 from primacy.cluster.view import View
+from primacy.consensus.raft.node import Timing
 from primacy.model import Revision
 from primacy.sim.node import Parts
 from primacy.sim.run import genuine, replay, run_seed, run_seeds
@@ -46,6 +47,16 @@ FOUND = {
 def test_regression_seed_passes(seed: int) -> None:
     verdict = run_seed(seed, 60.0)
     assert verdict.broken is None, f"{verdict} (it once found: {FOUND[seed]})"
+    assert verdict.commits_count > 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(6))
+def test_prompt_first_election_passes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    usual = Timing.for_lease
+    monkeypatch.setattr(Timing, "for_lease", lambda ttl_s: replace(usual(ttl_s), founding_s=0.01))
+    verdict = run_seed(seed, 60.0)
+    assert verdict.broken is None, verdict
     assert verdict.commits_count > 0
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 from primacy.cluster.agent import Agent
 from primacy.cluster.hooks import Hooks, HookSettings
@@ -20,6 +21,9 @@ from primacy.engines.layout import Layout
 from primacy.model import NodeId
 from primacy.runtime.tasks import background
 
+FOUNDING_S = 0.2
+"""A new cluster has no leader to wait for, however long its lease is."""
+
 
 def store_server(
     parts: Components, window: SnapshotSlot, *, on_leader: Callable[[NodeId], None]
@@ -36,7 +40,7 @@ def store_server(
         directory=config.state_dir(node) / "store",
         network=config.network(node),
         secret=config.secret(),
-        timing=Timing.for_lease(config.lease_ttl_s),
+        timing=replace(Timing.for_lease(config.lease_ttl_s), founding_s=FOUNDING_S),
         consensus=config.cluster.consensus,
     )
     return StoreServer(

@@ -1,5 +1,7 @@
 """Raft, one step at a time: the semantics that are easy to get wrong, each by name."""
 
+import dataclasses
+
 import msgspec
 import pytest
 from tests.unit.consensus.raft_steps import (
@@ -374,6 +376,18 @@ def test_a_blank_member_takes_part_only_once_every_other_voter_has_answered() ->
     raft.step(4.0, Persisted(2))
     hear(raft, B, request)
     assert raft.voted_for == B
+
+
+@pytest.mark.parametrize(("last_index", "due_s"), [(0, 1.25), (2, 6.0)])
+def test_only_the_founders_of_a_group_campaign_promptly(last_index: int, due_s: float) -> None:
+    timing = dataclasses.replace(TIMING, founding_s=0.25)
+    blank = Restored(HardState(), (), SnapshotMeta(), "a-1")
+    raft = Raft(A, (A, B, C), timing, blank, lambda: 0.5, 0.0)
+    raft.step(0.0, Tick())
+    assert sent(raft.step(0.25, Tick())) == [Hello(Term(0), "a-1")] * 2
+    hear(raft, B, HelloReply(Term(0), "b-1", "a-1", LogIndex(last_index), Term(0)))
+    hear(raft, C, HelloReply(Term(0), "c-1", "a-1"))
+    assert raft.wake_at_s == due_s
 
 
 def test_blank_members_cannot_outvote_member_with_log() -> None:

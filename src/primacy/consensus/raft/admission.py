@@ -45,7 +45,9 @@ class Admission:
             return
         for peer in sorted(self._unanswered):
             core.send(peer, Hello(core.term, core.incarnation))
-        self.hello_due_s = core.now_s + core.timing.election_timeout_min_s
+        self.hello_due_s = core.now_s + (
+            core.timing.founding_s or core.timing.election_timeout_min_s
+        )
 
     def knows(self, sender: NodeId, message: Message) -> bool:
         """Whether the message may be processed, judging by the disks of sender and receiver."""
@@ -159,3 +161,5 @@ class Admission:
         core.draw_election_timeout()
         if core.is_sole_voter:
             core.election_due_s = core.now_s
+        elif core.timing.founding_s and core.term == 0 and not core.logs_owed:
+            core.election_due_s = core.now_s + core.timing.founding_s * (0.5 + core.rng())

@@ -12,6 +12,8 @@ class Timing:
     """Also how long a follower refuses to vote after a message from its leader."""
     election_timeout_max_s: float
     """Also how long a leader waits for a majority to respond before it steps down."""
+    founding_s: float | None = None
+    """If set, new members greet each other this often, and then elect a leader about as soon."""
 
     @property
     def disk_silence_max_s(self) -> float:
