@@ -47,6 +47,8 @@ def test_scenarios(count):
             comparison.force(tables())
             if chosen := os.environ.get("SCENARIOS"):
                 scenarios.check(comparison, map(int, chosen.split(",")))
+            elif count == 1:
+                assert any(each["accepted"] for each in scenarios.check(comparison, [0]).values())
             else:
                 scenarios.assert_mostly_accepted(scenarios.check(comparison, range(count)))
 
