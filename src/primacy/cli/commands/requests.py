@@ -21,7 +21,9 @@ from primacy.cluster.control.requests import (
     SWITCHOVER_WITHIN_S,
 )
 
-TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for completion.")]
+TimeoutOption = Annotated[
+    float, typer.Option("--timeout", min=0, help="Seconds to wait for completion.")
+]
 
 
 def switchover(  # noqa: PLR0913 - one parameter per option.

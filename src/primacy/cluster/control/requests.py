@@ -9,6 +9,7 @@ Requests raise `Rejected` if invalid, `Conflict` if another is in progress or th
 
 import asyncio
 import contextlib
+import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -194,6 +195,8 @@ async def ask(
     report: Report,
 ) -> RequestOutcome:
     """Write the request and wait for its outcome."""
+    if math.isnan(timeout_s):
+        raise Rejected("the timeout is not a number", hint="Give it in seconds.")
     value = encoded(request)
     lease = await store.grant(min(max(0.0, timeout_s) + LEASE_MARGIN_S, LEASE_TTL_MAX_S))
     wanted = Put(key, value, lease.lease)

@@ -27,7 +27,8 @@ def plan_departures(view: View, policy: Policy, target: NodeId) -> Plan | None:
     busy = _unreported(view, nodes, store.switchover_mod)
     if not busy or not policy.drain_s:
         return None
-    left_s = max(policy.drain_s - store.switchover_for_s, departures_left_s(store))
+    report_s = min(policy.drain_s, store.switchover.departures_s) if store.switchover else 0.0
+    left_s = max(report_s - store.switchover_for_s, departures_left_s(store))
     return _wait(f"idle sessions leave {busy} first", left_s)
 
 

@@ -49,7 +49,7 @@ def test_a_switchover_waits_for_the_primary_and_the_target(
         ({}, 20.0, True),
         ({"departures_s": 40.0}, 39.0, False),
         ({"departures_s": 40.0}, 40.0, True),
-        ({"departures_s": 1.0}, 4.0, False),
+        ({"departures_s": 1.0}, 1.0, True),
     ],
 )
 def test_a_switchover_waits_longer_while_idle_sessions_are_leaving(limit, waited_s, begins):
