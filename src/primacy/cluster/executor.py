@@ -292,6 +292,8 @@ class Executor:
         self.steps.accepted_loss = action.accepted_loss
         self.steps.may_lose = action.may_lose
         self.steps.note_left_behind(view.store, view.node)
+        inherited = view.store.durability
+        self.steps.unopened_epochs = action.epoch - inherited.epoch - 1 if inherited else 0
         self._events(
             Event("claimed", {"epoch": action.epoch, "kind": action.kind, "reason": action.reason})
         )

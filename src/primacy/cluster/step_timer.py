@@ -24,6 +24,7 @@ class StepTimer:
         self.may_lose = ""
         self.left_behind: tuple[str, ...] = ()
         self.own_slots: tuple[str, ...] = ()
+        self.unopened_epochs = 0
         self.actions_s: dict[str, float] = {}
         """The duration of the most recent action of each kind."""
 
@@ -38,6 +39,7 @@ class StepTimer:
     def adopt(self, store: StoreView, node: NodeId, epoch: Epoch) -> None:
         """Reconstruct from the store what is known about a claim that a previous agent made."""
         self.kind = _kind_of(store, node, epoch)
+        self.unopened_epochs = 0
         self.reason = "recorded after an agent restart; the step times are unknown"
         before = store.durability
         accepted = store.failover
@@ -85,12 +87,14 @@ class StepTimer:
             may_have_lost=self.may_lose,
             left_behind=self.left_behind,
             own_slots=self.own_slots,
+            unopened_epochs=self.unopened_epochs,
         )
         self.kind = ""
         self.reason = ""
         self.accepted_loss = ()
         self.may_lose = ""
         self.left_behind = self.own_slots = ()
+        self.unopened_epochs = 0
         self._laps = {}
         return record
 

@@ -463,6 +463,8 @@ class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The objects of the former primary of which this node had no ready copy."""
     own_slots: tuple[str, ...] = ()
     """The replication slots that this node had kept, other than copies of the former primary's."""
+    unopened_epochs: int = 0
+    """How many epochs directly before it never enabled writes. `is_lossless` covers them too."""
 
     @property
     def is_lossless(self) -> bool:

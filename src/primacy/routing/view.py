@@ -141,7 +141,8 @@ class RouterView:
         if epoch < self.first_epoch and not bridged:
             return False
         between = (each for each in range(epoch + 1, last) if each not in bridged)
-        if not all(self.lossless.get(Epoch(each)) for each in between):
+        is_pending = last not in self.lossless and last not in bridged  # Its record may cover them.
+        if not all(self.lossless.get(Epoch(each), is_pending) for each in between):
             return False
         return last <= epoch or last in bridged or self.lossless.get(last)
 
@@ -230,7 +231,11 @@ def _changed(
         except (msgspec.ValidationError, msgspec.DecodeError):
             unreadable.append(key)
     if history:
-        lossless = {**view.lossless, **{epoch: each.is_lossless for epoch, each in history.items()}}
+        lossless = dict(view.lossless)
+        for epoch, each in history.items():
+            lossless[epoch] = each.is_lossless
+            for unopened in range(epoch - each.unopened_epochs, epoch):
+                lossless.setdefault(Epoch(unopened), each.is_lossless)
         view = replace(view, lossless=lossless, history={**view.history, **history})
     return replace(view, nodes=nodes, seals=seals, unreadable=(*view.unreadable, *unreadable))
 

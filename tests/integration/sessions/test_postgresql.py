@@ -1,8 +1,13 @@
 """A moved PostgreSQL session behaves like a direct one, and the router leaves an idle one alone."""
 
 import asyncio
+import json
+import os
 import re
+import signal
 import subprocess
+import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -321,3 +326,24 @@ def test_passwords_are_prepared_and_checked_as_the_server_does(cluster, connect)
     slow = verifier_of("plain", salt=b"salt", iterations=100_001)
     on_primary(cluster, f"ALTER ROLE plain PASSWORD '{slow}'")
     assert value(connect(user="plain", password="plain"), "SELECT current_user") == "plain"
+
+
+@pytest.mark.soak
+def test_idle_sessions_survive_a_crash_of_the_target_during_its_promotion(cluster, connect):
+    session = connect()
+    session.execute("SET app.kept = 'yes'")
+    target = cluster.replicas[0]
+    epoch = int(value(session, "SELECT current_setting('primacy.role')::json ->> 'epoch'"))
+    promoting = cluster.config.state_dir(target) / "run" / "promoting"
+    status = json.loads((cluster.config.state_dir(target) / "guard" / "guard.json").read_text())
+    command = ["switchover", "--to", target, "--config", cluster.config_path]
+    with subprocess.Popen([sys.executable, "-m", "primacy", *command]):
+        deadline_s = time.monotonic() + 120
+        while not promoting.exists() and time.monotonic() < deadline_s:
+            time.sleep(0.001)
+        os.kill(status["database"][0], signal.SIGKILL)
+    assert value(session, "SHOW app.kept") == "yes"
+    assert (
+        int(value(session, "SELECT current_setting('primacy.role')::json ->> 'epoch'")) > epoch + 1
+    )
+    cluster.wait_until_ready()

@@ -100,6 +100,12 @@ def test_a_session_continues_only_through_epochs_that_are_known_to_be_lossless()
         [history("failover", accepted_loss=("b",)), history("failover", may_have_lost="x")]
     )
     record = DurabilityRecord(epoch=4, primary=Member("a", Incarnation("1")), acks=1, members=())
-    for lossless, expected in [({3: True, 4: True}, True), ({3: True}, None), ({4: True}, False)]:
+    for lossless, expected in [
+        ({3: True, 4: True}, True),
+        ({3: True}, None),
+        ({}, None),
+        ({3: False}, False),
+        ({4: True}, False),
+    ]:
         assert RouterView(durability=record, lossless=lossless).has_writes_of(2) is expected
     assert RouterView(durability=record, first_epoch=6).has_writes_of(4) is False

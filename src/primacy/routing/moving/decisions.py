@@ -147,7 +147,8 @@ def succession(left: Departure, reached: Destination, view: RouterView) -> Succe
         return None
     epochs = range(left.server.epoch + 1, view.recorded_epoch + 1)
     records = [record for each in epochs if (record := view.history.get(Epoch(each)))]
-    is_orderly = left.was_planned and all(each.kind != "failover" for each in records)
+    has_crashed = any(each.kind == "failover" or each.unopened_epochs for each in records)
+    is_orderly = left.was_planned and not has_crashed
     nodes = {reached.node, *(each.node for each in records)}
     return Succession(
         keeps_commits=is_orderly or not epochs,
