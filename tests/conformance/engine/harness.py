@@ -49,11 +49,6 @@ class Harness(Protocol):
     observed_within_s: float
     """How long `observe` may take on an unresponsive server when the short timeouts apply."""
 
-    @property
-    def why_applier_cannot_be_held(self) -> str:
-        """Return the reason, or an empty string if `applier_held` is supported."""
-        ...
-
     def engine(self, node: NodeId) -> Engine: ...
 
     def restart_agent(self, node: NodeId) -> None:

@@ -25,8 +25,6 @@ IMPATIENT = replace(TIMING, health_s=1.0)
 class MariaDbHarness:
     """Implements `Harness`. Rows are the keys of `shop.t`."""
 
-    why_applier_cannot_be_held = ""
-
     def __init__(self, root: Path, further=STEADY, make_settings=MariaDbSettings) -> None:
         self._template = root / "template"
         self._rubbish = Rubbish(root)

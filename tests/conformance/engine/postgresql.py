@@ -28,7 +28,6 @@ PARAMETERS = {"shared_buffers": "8MB", "dynamic_shared_memory_type": "mmap", "au
 class PostgresHarness:
     """Implements `Harness`."""
 
-    why_applier_cannot_be_held = ""
     observed_within_s = 2 * IMPATIENT_S
 
     def __init__(self, root, bin_dir=""):

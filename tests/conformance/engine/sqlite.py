@@ -28,8 +28,6 @@ IMPATIENT = replace(TIMING, health_s=1.0)
 class SqliteHarness:
     """Implements `Harness`. Rows are the keys of `t`."""
 
-    why_applier_cannot_be_held = ""
-
     def __init__(self, root: Path) -> None:
         self._nodes = Trio(root, (*MEMBERS, *SPARES), timing=TIMING)
         self.observed_within_s = IMPATIENT.health_s

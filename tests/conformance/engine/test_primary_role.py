@@ -139,9 +139,8 @@ async def test_lowering_acks_while_commits_wait_needs_permission_from_record(
     await cluster.equal(A, B, C)
 
 
+@pytest.mark.not_on("mariadb")
 async def test_commit_waits_for_required_number_of_acks(cluster: EngineCluster) -> None:
-    if cluster[A].capabilities.acks_max == 1:
-        pytest.skip(f"{cluster[A].capabilities.name} does not keep two acknowledgements")
     await cluster.ready()
     await cluster[A].set_acks(2)
     await cluster.write(A)

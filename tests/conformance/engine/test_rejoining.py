@@ -46,9 +46,8 @@ async def asynchronous(cluster: EngineCluster, *statements: str, rows: int = 3) 
 
 
 @pytest.mark.soak_on("mariadb", "mysql")
+@pytest.mark.not_on("mysql")
 async def test_unacknowledged_commit_is_counted_saved_and_truncated(cluster: EngineCluster) -> None:
-    if not cluster.can_rewind:
-        pytest.skip("this engine clones a diverged node")
     lost = await unacknowledged(cluster)
     await cluster.fail_over(B, C)
     await cluster.write(B)
@@ -124,9 +123,8 @@ async def test_waiting_commit_on_stale_primary_does_not_block_its_agent(
     assert row in await cluster.equal(B, A, C)
 
 
+@pytest.mark.not_on("mysql")
 async def test_unreplicated_commits_are_saved_and_rewound(cluster: EngineCluster) -> None:
-    if not cluster.can_rewind:
-        pytest.skip("this engine clones a diverged node")
     rows = await asynchronous(cluster, "DELETE FROM {t} WHERE id % 2 = 0")
     found = await cluster.save_diverged(A)
     assert (found.count, found.own_count, found.obstacle) == (5, 1, "")
@@ -191,11 +189,10 @@ async def test_irreversible_change_refuses_rewind_and_node_is_cloned(
 
 
 @pytest.mark.parametrize("after_s", [0.01, 0.1])
+@pytest.mark.not_on("mysql")
 async def test_cancelled_rewind_can_be_retried_or_marks_node_as_torn(
     cluster: EngineCluster, after_s: float
 ) -> None:
-    if not cluster.can_rewind:
-        pytest.skip("this engine clones a diverged node")
     rows = await asynchronous(cluster)
     found = await cluster.save_diverged(A)
     await cluster[A].start(as_primary=False)

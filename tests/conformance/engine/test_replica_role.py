@@ -156,8 +156,6 @@ async def test_seal_finds_all_received_records_on_hung_server(
 
 @pytest.mark.soak_on("mariadb", "postgresql")
 async def test_seal_reports_received_rather_than_applied_position(cluster: EngineCluster) -> None:
-    if cluster.harness.why_applier_cannot_be_held:
-        pytest.skip(cluster.harness.why_applier_cannot_be_held)
     await cluster.ready()
     await cluster[A].exclude(C)
     async with cluster.harness.applier_held(B):
@@ -177,8 +175,6 @@ async def test_seal_reports_received_rather_than_applied_position(cluster: Engin
 
 
 async def test_unapplied_records_survive_server_crash(cluster: EngineCluster) -> None:
-    if cluster.harness.why_applier_cannot_be_held:
-        pytest.skip(cluster.harness.why_applier_cannot_be_held)
     await cluster.ready()
     await cluster[A].exclude(C)
     async with cluster.harness.applier_held(B):
@@ -201,8 +197,6 @@ async def test_unapplied_records_survive_server_crash(cluster: EngineCluster) ->
 async def test_seal_finds_unapplied_records_after_cancelled_start(
     cluster: EngineCluster, after_s: float
 ) -> None:
-    if cluster.harness.why_applier_cannot_be_held:
-        pytest.skip(cluster.harness.why_applier_cannot_be_held)
     await cluster.ready()
     await cluster[A].exclude(C)
     async with cluster.harness.applier_held(B):
@@ -218,8 +212,6 @@ async def test_seal_finds_unapplied_records_after_cancelled_start(
 async def test_seal_finds_unapplied_records_after_agent_restart(cluster: EngineCluster) -> None:
     """The new agent starts while the server is unresponsive, so it cannot query it."""
 
-    if cluster.harness.why_applier_cannot_be_held:
-        pytest.skip(cluster.harness.why_applier_cannot_be_held)
     await cluster.ready()
     await cluster[A].exclude(C)
     async with cluster.harness.applier_held(B):

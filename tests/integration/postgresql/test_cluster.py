@@ -91,9 +91,8 @@ def test_the_router_address_grants_no_trust(cluster):
             query(cluster.url, "SELECT 1", user=user)
 
 
+@pytest.mark.not_on("tls")  # The router cannot read an encrypted session.
 def test_a_cancelled_commit_is_not_reported_as_successful(cluster):
-    if "sslmode" in cluster.url:
-        pytest.skip("the router cannot read an encrypted session")
     primary = cluster.wait_until_ready()
     with (
         psycopg.connect(cluster.url, autocommit=True) as connection,

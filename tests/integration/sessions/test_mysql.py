@@ -89,12 +89,6 @@ def cluster(request):
         yield made
 
 
-@pytest.fixture
-def three_servers(cluster):
-    if len(cluster.config.data_nodes) < 3:
-        pytest.skip("the other clusters of this engine have three servers")
-
-
 def test_the_catalog_has_every_statement_variable_and_function_of_the_server(cluster):
     with root_of(cluster, cursorclass=pymysql.cursors.DictCursor) as root:
         functions = inspector.functions(root)
@@ -157,7 +151,7 @@ def check_forecast(cluster, doomed, movable):
 
 
 @mariadb_in_ci
-@pytest.mark.usefixtures("three_servers")
+@pytest.mark.not_on("mysql")  # It needs three servers.
 def test_a_switchover_moves_state_and_ends_only_the_sessions_that_would_lose_some(cluster):
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
 
@@ -231,7 +225,7 @@ def test_an_idle_session_that_the_server_has_ended_stays_ended(cluster):
 
 
 @mariadb_in_ci
-@pytest.mark.usefixtures("three_servers")
+@pytest.mark.not_on("mysql")  # It needs three servers.
 def test_common_habits_survive_and_unreplicated_writes_end_a_session(cluster):
     engine = cluster.config.cluster.engine
     is_mariadb = engine == "mariadb"
@@ -297,9 +291,8 @@ def test_many_sessions_with_computed_variables_move(cluster):
 
 
 @pytest.mark.soak
+@pytest.mark.only_on("mariadb", "mariadb-tls", "mariadb-newest")
 def test_a_session_that_may_have_package_variables_is_ended(cluster):
-    if cluster.config.cluster.engine != "mariadb":
-        pytest.skip("only MariaDB has packages")
     with closing(opened(cluster, cluster.url)) as counting:
         rows(counting, "SET sql_mode = 'ORACLE'")
         rows(counting, "CREATE PACKAGE counter AS FUNCTION up RETURN int; END")
@@ -356,7 +349,7 @@ def test_every_session_variable_moves(cluster):
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("three_servers")
+@pytest.mark.not_on("mysql")  # It needs three servers.
 def test_idle_sessions_survive_a_crash_if_their_state_is_known(cluster):
     survivor = cluster.replicas[0]
     with ExitStack() as stack:
@@ -422,7 +415,7 @@ def with_shell(cluster, engine, url, name, numbers):
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("three_servers")
+@pytest.mark.not_on("mysql")  # It needs three servers.
 def test_no_client_sees_an_error_or_loses_a_row(cluster):
     a, b, c = (url_at(cluster, node).partition("?")[0] for node in cluster.nodes)
     engine = cluster.config.cluster.engine

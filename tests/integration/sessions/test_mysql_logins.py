@@ -72,9 +72,8 @@ def test_an_account_that_requires_a_certificate_is_told_why_it_is_refused(cluste
             opened(cluster, cluster.url, user=user, ssl={"check_hostname": False}, **login)
 
 
+@pytest.mark.not_on("mysql")
 def test_mariadbs_client_accepts_the_routers_own_certificate(cluster):
-    if cluster.config.cluster.engine != "mariadb":
-        pytest.skip("only MariaDB vouches for its certificate")
     url = urlsplit(cluster.url)
     argv = [servers.program("mariadb-newest", "mariadb"), "--no-defaults", "-Ne", "SELECT 1"]
     # The client checks no certificate for the names localhost and 127.0.0.1.

@@ -133,9 +133,8 @@ def test_idle_sessions_survive_a_failover_unless_it_may_have_lost_writes(acks):
                 idle.execute("SELECT 1")
 
 
+@pytest.mark.not_on("15")
 def test_a_login_trigger_does_not_override_what_the_session_chose(cluster, connect):
-    if connect().info.server_version < 170000:
-        pytest.skip("this version has no login triggers")
     on_primary(
         cluster,
         """CREATE FUNCTION welcome() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
