@@ -288,6 +288,13 @@ class EngineCluster:
         await self.until(target, lambda seen: seen.received >= last)
         await self.lead(target, source, *others)
 
+    async def seal_replicas(self, successor: NodeId, other: NodeId) -> None:
+        """Seal both for a new epoch. A primary writes by itself, so `other` is sealed first."""
+        epoch = self.next_epoch()
+        sealed = await self[other].seal(epoch)
+        await self.until(successor, lambda seen: seen.received >= sealed.received)
+        await self[successor].seal(epoch)
+
     async def fail_over(self, target: NodeId, *others: NodeId, acks: int = 1) -> None:
         """Promote `target` without involving the old primary."""
         self._leader = None

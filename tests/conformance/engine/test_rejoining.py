@@ -17,9 +17,7 @@ async def unacknowledged(cluster: EngineCluster) -> int:
     await cluster.ready()
     await cluster.write(A)
     await cluster.caught_up(A, B, C)
-    epoch = cluster.next_epoch()
-    for node in (B, C):
-        await cluster[node].seal(epoch)
+    await cluster.seal_replicas(B, C)
     async with cluster.writing(A) as (row, answer):
         await cluster.crash(A)
         assert await answer is not Answer.ACKNOWLEDGED
@@ -32,9 +30,7 @@ async def asynchronous(cluster: EngineCluster, *statements: str, rows: int = 3) 
     await cluster.lead(A, B, C, acks=0)
     await cluster.write(A)
     await cluster.caught_up(A, B, C)
-    epoch = cluster.next_epoch()
-    for node in (B, C):
-        await cluster[node].seal(epoch)
+    await cluster.seal_replicas(B, C)
     lost = [await cluster.write(A, is_promised=False) for _ in range(rows)]
     for statement in statements:
         await cluster.harness.change(A, statement)
@@ -45,7 +41,7 @@ async def asynchronous(cluster: EngineCluster, *statements: str, rows: int = 3) 
     return lost
 
 
-@pytest.mark.soak_on("mariadb", "mysql")
+@pytest.mark.soak_on("mariadb")
 @pytest.mark.not_on("mysql")
 async def test_unacknowledged_commit_is_counted_saved_and_truncated(cluster: EngineCluster) -> None:
     lost = await unacknowledged(cluster)
