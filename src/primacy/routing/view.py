@@ -141,7 +141,8 @@ class RouterView:
         if epoch < self.first_epoch and not bridged:
             return False
         between = (each for each in range(epoch + 1, last) if each not in bridged)
-        is_pending = last not in self.lossless and last not in bridged  # Its record may cover them.
+        # An epoch that never opened has no record, but the last epoch's record may still cover it.
+        is_pending = last not in self.lossless and last not in bridged
         if not all(self.lossless.get(Epoch(each), is_pending) for each in between):
             return False
         return last <= epoch or last in bridged or self.lossless.get(last)

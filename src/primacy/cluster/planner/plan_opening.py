@@ -261,8 +261,8 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
 def _likely_outsider(view: View, policy: Policy, epoch: Epoch) -> NodeId | None:
     """Return a node to exclude while enough connected replicas are receiving the epoch row.
 
-    That is usually the former primary. While replicas acknowledge early, nothing else would delay
-    the first commit.
+    That is usually the former primary, whose exclusion would otherwise prolong the pause in writes.
+    This applies only while the members of the inherited sync set may acknowledge early.
     """
     connected = {*ack_nodes(view, policy)} & {*view.engine.sending.receivers}
     inherited = view.store.durability

@@ -208,7 +208,10 @@ def _quoted(name: str) -> str:
 def write_files(
     settings: PostgresSettings, role: Role, version: int, *, is_running: bool = False
 ) -> None:
-    """Replace each file atomically. They need no fsync, because every start rewrites them."""
+    """Replace each file atomically. They need no fsync, because every start rewrites them.
+
+    For a running server, unchanged files are skipped, since a rename can wait for the disk.
+    """
     remove_overrides(settings, settings.layout.pgdata)
     password = _upstream_login(settings, role).get("password", "")
     for path, text in (
@@ -216,13 +219,13 @@ def write_files(
         (settings.layout.hba_file, render_hba(settings, role)),
         (settings.layout.config_file, render_config(settings, role, version)),
     ):
-        if not (is_running and _holds(path, text)):  # A rename can wait for the disk's journal.
+        if not (is_running and _has_content(path, text)):
             temporary = path.with_suffix(".new")
             write_owned(temporary, text, settings.owner)
             temporary.rename(path)
 
 
-def _holds(path: Path, text: str) -> bool:
+def _has_content(path: Path, text: str) -> bool:
     try:
         return not path.is_symlink() and path.read_bytes() == text.encode()
     except OSError:
