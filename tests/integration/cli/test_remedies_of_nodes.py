@@ -101,6 +101,11 @@ def test_unreachable_and_stopped_link():
 SERVER_FINDINGS = {
     "postgresql": [
         ("SELECT pg_wal_replay_pause()", "its replay is paused"),
+        (
+            "SELECT pg_wal_replay_pause(), pg_sleep(1), pg_terminate_backend(pid)"
+            " FROM pg_stat_wal_receiver",
+            "cannot stream from",
+        ),
     ],
     "mysql": [
         ("SET GLOBAL offline_mode = ON", "offline_mode is on"),

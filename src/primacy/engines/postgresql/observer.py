@@ -131,14 +131,14 @@ class Observer:
 
     def _of_standby(self, sample: Sample) -> Iterator[Finding]:
         target = self._standby.target
-        if sample.startup.wait == "RecoveryPause":
+        remedy = "Remove the cause. It is tried again."
+        if sample.startup.wait == "RecoveryPause":  # A paused standby does not reconnect either.
             remedy = f"On {self._server.settings.node}, run: SELECT pg_wal_replay_resume()"
             yield Finding("database", "warning", "its replay is paused", remedy, is_problem=True)
         if target is None or sample.is_streaming:
             return
         if target.obstacle and target.failures >= ATTACH_FAILURES_SHOWN:
             message = f"{CANNOT_STREAM} {target.upstream}: {target.obstacle}"
-            remedy = "Remove the cause. It is tried again."
             if target.lacks_receiver:
                 remedy = "Its agent restarts it. If this lasts, reinstall PostgreSQL on its host."
             yield Finding("database", "warning", message, remedy)
