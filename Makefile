@@ -58,6 +58,9 @@ test-install: install  ## Test the wheel on every engine with the newest depende
 soak: install  ## Run the exhaustive tests (PART=NAME or PART=all), or show their report
 	@$(BIN)/python scripts/soak.py $(UNRECORDED) $(PART)
 
+soak-failed: install  ## After a fix, run the tests that failed in one part (PART=NAME)
+	@$(BIN)/python scripts/soak.py --failed $(PART)
+
 release-check: install  ## Fail unless every part of soak has passed on the current code
 	@$(BIN)/python scripts/soak.py --check
 

@@ -13,7 +13,7 @@ import re
 import subprocess
 import sys
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 OUTPUT = Path(".soak")
@@ -33,6 +33,8 @@ class Result:
     took_s: float
     summary: str
     """The counts that pytest printed, which show skipped tests."""
+    failed: list[str] = field(default_factory=list)
+    """The tests that failed, provided that all others have run."""
 
 
 def parts() -> dict[str, list[list[str]]]:
@@ -65,6 +67,10 @@ def result_of(part: str) -> Result | None:
         return None
 
 
+def record(part: str, result: Result) -> None:
+    (OUTPUT / f"{part}.json").write_text(json.dumps(asdict(result)))
+
+
 def state_of(result: Result | None, code: str) -> str:
     if result is None:
         return "not run"
@@ -73,14 +79,13 @@ def state_of(result: Result | None, code: str) -> str:
     return "passed" if result.code == code else "outdated"
 
 
-def run(part: str, *, is_recorded: bool = True) -> bool:
-    """Run one part, and return whether it passed."""
+def make(commands: list[list[str]], log: Path) -> Result:
+    """Run `make` with each list of arguments, and copy the output to `log`."""
     tested, code, began_s = commit(), code_digest(), time.monotonic()
     has_passed = True
     OUTPUT.mkdir(exist_ok=True)
-    log = OUTPUT / f"{part if is_recorded else 'unrecorded'}.log"
     with log.open("wb") as file:
-        for arguments in parts()[part]:
+        for arguments in commands:
             command = ["make", "--no-print-directory", *arguments]
             with subprocess.Popen(
                 command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0
@@ -90,11 +95,40 @@ def run(part: str, *, is_recorded: bool = True) -> bool:
                         copy.write(chunk)
                         copy.flush()
             has_passed &= process.returncode == 0
-    counts = re.findall(r"^(\d+ [a-z][\w, ]+) in [\d.]+s", log.read_text(errors="replace"), re.M)
-    result = Result(has_passed, tested, code, time.monotonic() - began_s, "; ".join(counts))
+    output = log.read_text(errors="replace")
+    counts = re.findall(r"^(\d+ [a-z][\w, ]+) in [\d.]+s", output, re.M)
+    failed = re.findall(r"^(?:FAILED|ERROR) (tests/.+?)(?: - .*)?$", output, re.M)
+    has_run_all = (
+        len(counts) == len(commands)
+        and all("::" in each for each in failed)
+        and not re.search("^!!!|^INTERNALERROR", output, re.M)
+    )
+    took_s = time.monotonic() - began_s
+    return Result(has_passed, tested, code, took_s, "; ".join(counts), failed * has_run_all)
+
+
+def run(part: str, *, is_recorded: bool = True) -> bool:
+    """Run one part, and return whether it passed."""
+    result = make(parts()[part], OUTPUT / f"{part if is_recorded else 'unrecorded'}.log")
     if is_recorded:
-        (OUTPUT / f"{part}.json").write_text(json.dumps(asdict(result)))
-    return has_passed
+        record(part, result)
+    return result.has_passed
+
+
+def run_failed(part: str) -> bool:
+    """Run a part's failed tests after a fix. Its other results remain those of the earlier code."""
+    before = result_of(part)
+    if before is None or not before.failed:
+        sys.exit(f"{part} has no single tests to repeat. Run `make soak PART={part}`.")
+    if before.code == code_digest():
+        sys.exit(f"Nothing has changed since {part} failed. Fix the cause first.")
+    listed = OUTPUT / f"{part}.failed"
+    listed.write_text("\n".join(before.failed))
+    after = make([["servers", "soak-folder", f"FOLDER=@{listed}"]], OUTPUT / f"{part}.again.log")
+    summary = f"{before.summary}; then {after.summary} on {after.commit}"
+    failed = [] if after.has_passed else after.failed or before.failed
+    record(part, replace(before, has_passed=after.has_passed, summary=summary, failed=failed))
+    return after.has_passed
 
 
 def run_remaining() -> None:
@@ -126,11 +160,16 @@ def main() -> int:
     parser.add_argument("part", nargs="?", choices=["all", *parts()], metavar="PART")
     parser.add_argument("--check", action="store_true", help="fail unless every part has passed")
     parser.add_argument("--list", action="store_true", help="print the parts' names as JSON")
+    parser.add_argument("--failed", action="store_true", help="run only the tests that failed")
     parser.add_argument("--unrecorded", action="store_true", help="leave the report unchanged")
     given = parser.parse_args()
     if given.list:
         print(json.dumps(list(parts())))
         return 0
+    if given.failed:
+        if given.part in (None, "all"):
+            parser.error("name one part with PART=NAME")
+        return 0 if run_failed(given.part) else 1
     if given.part == "all":
         if given.unrecorded:
             parser.error("PART=all takes no other variables, since they change what is tested")

@@ -1,5 +1,6 @@
 """The soak report resumes after an interruption, and knows which results still hold."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,8 @@ soak-%:
 \t@test ! -e interrupt-$* || kill -INT $$(cut -d ' ' -f 4 /proc/$$PPID/stat)
 \t@test ! -e fail-$*
 \t@echo "3 passed, 1 skipped in 0.5s"
+\t@test ! -e printed || { cat printed; false; }
+servers:
 """
 # A process that is started in the background ignores SIGINT.
 RUN = f"""import runpy, signal
@@ -53,3 +56,23 @@ def test_changed_line_outdates_every_result(soak, tmp_path):
     (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = [pytest.mark.soak]")
     status, _, printed = soak("--check")
     assert (status, printed.count("outdated")) == (1, 7)
+
+
+def test_failed_tests_run_again_only_after_a_change(soak, tmp_path):
+    failed = "tests/unit/test_one.py::test_it[a b]"
+    (tmp_path / "printed").write_text(f"FAILED {failed} - assert 1 - 1\n")
+    assert soak("unit")[0] == 1
+    (tmp_path / "printed").unlink()
+    assert soak("unit", "--failed")[:2] == (1, [])
+    (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = [pytest.mark.soak]")
+    assert soak("unit", "--failed")[:2] == (0, ["folder"])
+    assert (tmp_path / ".soak/unit.failed").read_text() == failed
+    assert re.search(r"unit +outdated .* skipped; then 3 passed", soak()[2])
+
+
+@pytest.mark.parametrize("line", ["ERROR tests/unit/test_two.py", "!!!!! KeyboardInterrupt !!!!!"])
+def test_part_that_did_not_run_every_test_must_run_whole(soak, tmp_path, line):
+    (tmp_path / "printed").write_text(f"FAILED tests/unit/test_one.py::test_it\n{line}\n")
+    assert soak("unit")[0] == 1
+    (tmp_path / "tests/unit/test_two.py").touch()
+    assert soak("unit", "--failed")[:2] == (1, [])
