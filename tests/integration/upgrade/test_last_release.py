@@ -160,6 +160,8 @@ def switch_to_session_mode(machine, url):
     machine.run("config", "apply", copy)
     with closing(connect(url)) as session:
         before = rows(session)
+        machine.wait_until_loaded()
+        machine.healthy_primary()
         machine.run("switchover")
         assert before <= rows(session)
 
