@@ -3,7 +3,9 @@
 import re
 import shutil
 import signal
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -115,7 +117,7 @@ class TestThreeNodes:
         node = cluster.stop(cluster.replicas[0])
         messages = (f"{node}: its agent does not answer", f"{node} does not report its position")
         for message in messages:
-            assert re.match(f"Start (or reconnect )?{node}", remedy_for(cluster, message))
+            assert re.match(f"Start or (reconnect|restart) {node}", remedy_for(cluster, message))
         cluster.start(node)
         assert_gone(cluster, *messages)
 
@@ -313,11 +315,22 @@ class TestOneNodeWithBackups:
 
     def test_archive_that_is_behind(self, cluster, monkeypatch):
         monkeypatch.setattr(backups, "ARCHIVE_LAG_MAX_S", 20)
-        processes = cluster.processes.all_of("a")
-        (archiver,) = [each for each in processes if "backup" in arguments_of(each.pid)]
-        send([archiver], signal.SIGSTOP)
-        assert "speed of the storage" in remedy_for(cluster, "the archive is")
-        send([archiver], signal.SIGCONT)
+        is_reported = threading.Event()
+
+        def hold_archivers():
+            """The agent replaces a stopped archiver."""
+            while not is_reported.wait(0.1):
+                processes = cluster.processes.all_of("a")
+                archivers = [each for each in processes if "backup" in arguments_of(each.pid)]
+                send(archivers, signal.SIGSTOP)
+
+        with ThreadPoolExecutor() as pool:
+            holding = pool.submit(hold_archivers)
+            try:
+                assert "speed of the storage" in remedy_for(cluster, "the archive is")
+            finally:
+                is_reported.set()
+        holding.result()
         assert_gone(cluster, "the archive is")
 
     def test_configuration_that_is_not_loaded(self, cluster):
