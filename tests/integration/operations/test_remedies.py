@@ -70,6 +70,7 @@ def test_missing_restore_points(root, monkeypatch):  # noqa: F811 - a fixture.
         with monkeypatch.context() as patched:
             patched.setattr(backups, "RESTORE_POINT_AGE_MAX_S", 5)
             assert "`primacy status` on each shard" in until(remedy)[0]
-            assert "Start" in remedies(cli(stopped, "status", code=None), "does not answer")[0]
+            (advice,) = remedies(cli(stopped, "status", code=None), "its agent does not answer")
+            assert "Check that a runs" in advice
             stopped.start()
             until(lambda: not remedy(), within_s=300)
