@@ -104,7 +104,9 @@ class Ledger:
                 older[each] = (state_dir / each).read_bytes()
         self.write()
         self.cluster.kill(node)
-        for path in map(files_of(state_dir).__getitem__, kinds):
+        paths = [path for kind, path in files_of(state_dir).items() if kind in kinds]
+        assert paths, kinds  # A node that has been rebuilt lacks some kinds.
+        for path in paths:
             spoil(state_dir / path, operation, rng, older=older.get(path))
         self.reports = []
         self.cluster.start(node, wait=False)

@@ -7,6 +7,7 @@ import time
 
 import pytest
 import tomlkit
+from tests.integration.security.support import cli
 from tests.polling import until
 
 from primacy.clock import SystemClock
@@ -27,11 +28,16 @@ def cluster():
 
 @pytest.mark.parametrize(
     ("address", "sign"),
-    [({"listen": "127.0.0.2"}, "answers at"), ({"host": "127.0.0.2"}, "publishes its status")],
+    [
+        ({"listen": "127.0.0.2"}, "answers at"),
+        ({"host": "127.0.0.2"}, "publishes its status"),
+        ({"host": "127.0.0.2"}, "leads the store"),
+    ],
 )
-@pytest.mark.soak_on("publishes its status")
+@pytest.mark.soak_on("publishes its status", "leads the store")
 def test_copy_of_a_running_node_stops(cluster, tmp_path, address, sign):
-    primary, node = cluster.primary, cluster.replicas[0]
+    primary, leader = cluster.primary, cli(cluster, "status")["store"]["leader"]
+    node = leader if sign == "leads the store" else min(set(cluster.replicas) - {leader})
     for name in ("data", "notes", "store"):
         shutil.copytree(cluster.config.state_dir(node) / name, tmp_path / node / name)
     shutil.copy(cluster.directory / "primacy.secret", tmp_path)

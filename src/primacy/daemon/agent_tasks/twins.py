@@ -2,20 +2,22 @@
 
 Such a copy has the node's incarnations, so it could vote and acknowledge in the node's name. It is
 recognised at once if the node's address leads to the original, and otherwise within seconds,
-because both publish the node's status. The machine whose agent has just started gives way.
+because both publish the node's status or the original leads the store. The machine whose
+agent has just started gives way.
 """
 
 import asyncio
+from collections import defaultdict
 from contextlib import suppress
 
-from primacy.coordination.api import Store
+from primacy.coordination.api import Store, StoreStatus
 from primacy.daemon.components import Components
 from primacy.daemon.lifecycle import Halt, ProcessLifecycle
 from primacy.daemon.store.access import singles_of
 from primacy.engines.layout import Layout
 from primacy.engines.node_state import NodeStateFile
 from primacy.errors import PrimacyError
-from primacy.model import Revision
+from primacy.model import NodeId, Revision
 from primacy.replication.records import NODES_PREFIX, NodeStatus, decoded, node_key
 
 ANSWER_WITHIN_S = 0.3
@@ -26,6 +28,8 @@ NEW_FOR_S = 4.0
 CONFIRMED_WITHIN_S = 15.0
 STATUSES_MIN = 3
 """One or two statuses of another agent may be the last words of this one's predecessor."""
+COMMITS_MIN = 3
+"""A member that reports this many commit indexes in one term, seconds apart, has a live leader."""
 
 
 async def refuse_if_answered(parts: Components) -> None:
@@ -48,14 +52,39 @@ async def refuse_if_published(parts: Components, store: Store, lifecycle: Proces
     """
     starts = _server_starts(parts)
     key = node_key(NODES_PREFIX, parts.node)
+    commits: dict[tuple[NodeId, int], set[int]] = defaultdict(set)
     while True:
         with suppress(PrimacyError):
-            if await _is_contested(store, key, lifecycle.name):
-                break
-            return
+            if not await _is_contested(store, key, lifecycle.name):
+                return
+            sign = "publishes its status"
+            break
+        for each in await _followers_of_another(parts):
+            commits[each.node, each.term].add(each.commit_index)
+        if any(len(each) >= COMMITS_MIN for each in commits.values()):
+            sign = "leads the store in its name"
+            break
         await parts.clock.sleep(1.0)
     lifecycle.is_leaving = _server_starts(parts) != starts
-    raise _twin(parts, "publishes its status")
+    raise _twin(parts, sign)
+
+
+async def _followers_of_another(parts: Components) -> list[StoreStatus]:
+    """Return the members that take this node for their leader, although its member does not lead.
+
+    A copy cannot use a store that the original leads, since every member refers it to itself.
+    """
+    if parts.config.store.url:
+        return []
+    answers: dict[NodeId, StoreStatus] = {}
+    with suppress(PrimacyError):
+        async with singles_of(parts.config) as singles:
+            for name, member in singles.items():
+                with suppress(PrimacyError):
+                    answers[name] = await member.status()
+    if parts.node not in answers or answers[parts.node].leader == parts.node:
+        return []
+    return [each for each in answers.values() if each.leader == parts.node]
 
 
 def _server_starts(parts: Components) -> int:
