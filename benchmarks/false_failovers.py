@@ -4,7 +4,8 @@
 
 Three nodes share `--cores` cores with `--busy` spinning processes. Random agents and databases are
 suspended for half a second while clients write. The targets are no failover with the default
-profile, at most one per hour with `fast`, and no lost write.
+profile, at most one per hour with `fast`, and no lost write. After a failover or a failure, the
+cluster's directory is kept, since the agents' logs show the cause.
 """
 
 import argparse
@@ -257,11 +258,13 @@ async def measure(options: Options) -> dict[str, object]:
         settings=f'[cluster]\nname = "calm"\nengine = "{options.engine}"\n'
         f"lease_ttl_s = {PROFILES[options.profile]}\n{database_of(options.engine).settings}\n",
     )
+    told: dict[str, object] = {}
     try:
-        return await Hour(options, cluster).run()
+        told = await Hour(options, cluster).run()
+        return told
     finally:
         await cluster.stop_all()
-        if not options.is_kept:
+        if told.get("ok") and not told["failovers"] and not options.is_kept:
             shutil.rmtree(root, ignore_errors=True)
         else:
             print(f"kept: {root}", file=sys.stderr)
