@@ -104,7 +104,8 @@ def make(commands: list[list[str]], log: Path) -> Result:
         and not re.search("^!!!|^INTERNALERROR", output, re.M)
     )
     took_s = time.monotonic() - began_s
-    return Result(has_passed, tested, code, took_s, "; ".join(counts), failed * has_run_all)
+    repeatable = failed if has_run_all else []
+    return Result(has_passed, tested, code, took_s, "; ".join(counts), repeatable)
 
 
 def run(part: str, *, is_recorded: bool = True) -> bool:
@@ -119,7 +120,7 @@ def run_failed(part: str) -> bool:
     """Run a part's failed tests after a fix. Its other results remain those of the earlier code."""
     before = result_of(part)
     if before is None or not before.failed:
-        sys.exit(f"{part} has no single tests to repeat. Run `make soak PART={part}`.")
+        sys.exit(f"No failed tests are recorded for {part}. Run `make soak PART={part}`.")
     if before.code == code_digest():
         sys.exit(f"Nothing has changed since {part} failed. Fix the cause first.")
     listed = OUTPUT / f"{part}.failed"

@@ -72,7 +72,8 @@ async def refuse_if_published(parts: Components, store: Store, lifecycle: Proces
 async def _followers_of_another(parts: Components) -> list[StoreStatus]:
     """Return the members that take this node for their leader, although its member does not lead.
 
-    A copy cannot use a store that the original leads, since every member refers it to itself.
+    A copy cannot read statuses while the original leads the store. The members send its requests
+    to the leader by name, and that name leads back to the copy.
     """
     if parts.config.store.url:
         return []
