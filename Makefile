@@ -124,10 +124,10 @@ soak-growth: install
 	$(BIN)/python benchmarks/sqlite_growth.py
 	$(BIN)/python -m tests.unit.engines.sqlite.storage.random_sql --statements 100000 --seed $(SEED)
 
-soak-administrator: servers
-	failed=0; for engine in $(ENGINES); do \
-		$(BIN)/python -m tests.integration.administrator.soak $$engine --seed $(SEED) $(ARGS) || failed=1; \
-	done; exit $$failed
+soak-actions-%: servers
+	$(BIN)/python -m tests.integration.administrator.soak $* --seed $(SEED) $(ARGS)
+
+soak-administrator: $(ENGINES:%=soak-actions-%)
 
 soak-sqlite: soak-crashes soak-growth
 

@@ -17,7 +17,10 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 OUTPUT = Path(".soak")
-TARGETS = ("seeds", "mutants", "faults", "crashes", "growth", "administrator")
+TARGETS = (
+    *("seeds", "mutants", "faults", "crashes", "growth"),
+    *("actions-postgresql", "actions-mysql", "actions-mariadb"),
+)
 """The parts that have a target `soak-NAME`. Each folder with soak tests is a part too."""
 FOLDERS = ("unit", "sim", "spec", "conformance/*", "integration/*")
 CODE = ("src", "tests", "spec", "scripts", "Makefile", "pyproject.toml", "requirements.lock")

@@ -15,13 +15,16 @@ actions = Actions()
 
 
 def on_every_node(admin, *statements):
-    """A former primary is stopped again for its rewind, which ends the sessions that it has."""
+    """A promotion or a rewind ends a node's sessions, and a reset can hide the server's notice."""
 
     def has_run(node):
-        with suppress(psycopg.errors.AdminShutdown):
+        try:
             admin.sql(*statements, node=node)
-            return True
-        return False
+        except psycopg.OperationalError as error:
+            if error.sqlstate not in (None, psycopg.errors.AdminShutdown.sqlstate):
+                raise
+            return False
+        return True
 
     for node in admin.cluster.nodes:
         assert becomes_true(partial(has_run, node))
