@@ -79,6 +79,7 @@ def _lasting_problems(admin: Administrator) -> list[str]:
     answer = status(admin)
     if answer.get("diverged"):
         admin.primacy("diverged", "dismiss")
+        answer = status(admin)
     return answer["problems"]
 
 
