@@ -1,6 +1,7 @@
-"""Cut or lossy links at a replica that leads the store do not depose the primary."""
+"""Bad links or a slow disk at a replica that leads the store do not depose the primary."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from tests.sim.mutants import with_parts
@@ -9,6 +10,7 @@ from primacy.consensus.machine import LinksLossy, TransferLeadership
 from primacy.consensus.raft.timing import Timing
 from primacy.runtime.features import Level
 from primacy.sim import run
+from primacy.sim.core.disk import DiskRates
 from primacy.sim.settings import DAMAGE_SEEDS, draw
 from primacy.sim.store.store_client import SimStore
 
@@ -99,3 +101,21 @@ def test_primary_keeps_its_epoch(seed, fault, consensus, monkeypatch):
 def test_primary_is_deposed_if_the_leadership_does_not_move(fault, consensus, monkeypatch):
     before, after = epochs_around(fault, 0, consensus, monkeypatch, level=Level.V5)
     assert after != before
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize(("level", "moves"), [(Level.V6, True), (Level.V5, False)])
+def test_leadership_leaves_a_disk_that_is_slow_but_not_hung(consensus, level, moves, monkeypatch):
+    leaders = []
+
+    def slow_disk(context, _primary, leader):
+        disk = context.nodes[leader].member.disk
+        monkeypatch.setattr(disk, "_rates", DiskRates(fsync_s=0.7))
+        monkeypatch.setattr(disk, "_rng", Mock(expovariate=lambda _: 0.5))
+        for after_s in (0, 3):
+            context.after(after_s, lambda: leaders.append(context.leader()))
+
+    before, after = epochs_around(slow_disk, 0, consensus, monkeypatch, level=level)
+    assert None not in leaders
+    assert (leaders[0] != leaders[1]) == moves
+    assert after == before or not moves

@@ -8,10 +8,11 @@ import itertools
 import re
 import time
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from tests.integration.partial.clients import Writer, rows_on
-from tests.integration.partial.faults import FAULTS, Fault
+from tests.integration.partial.faults import DISK, FAULTS, Fault, bad_syncs
 from tests.integration.partial.testbed import Testbed, messages
 from tests.polling import until
 
@@ -144,6 +145,19 @@ def test_writes_resume(bed_for, request, engine, role, fault):
     for name in bed.hosts:
         until(lambda n=name: bed.acknowledged <= rows_on(bed.config, n), f"every write on {name}")
     assert not failures, "; ".join(failures)
+
+
+@pytest.mark.soak
+def test_store_leaves_a_leader_whose_syncs_are_slow_but_never_hang(bed_for):
+    bed = bed_for("sqlite")
+    delay_s = bed.config.lease_ttl_s / 5
+    with Trial(bed, "leader", Fault(partial(bad_syncs, delay_s=delay_s), DISK)) as trial:
+        trial.start_writer(trial.before.primary)
+        with trial.fault.apply(bed, bed.hosts[trial.node]):
+            failures = trial.observe(60)
+        after = bed.wait_until_healthy()
+    assert failures + trial.needless_failovers(after) == []
+    assert after.store.leader != trial.node
 
 
 @pytest.mark.soak

@@ -1,9 +1,10 @@
-"""When the leadership moves away from a cut or lossy link, and when it stays."""
+"""When the leadership moves away from a cut or lossy link or a slow disk, and when it stays."""
 
 from tests.unit.consensus.raft_steps import TIMING, B, C, leader, sent
 
 from primacy.consensus.machine import LinksLossy, Tick
 from primacy.consensus.raft.bridging import Bridging
+from primacy.consensus.raft.disk_lag import DiskLag
 from primacy.consensus.raft.messages import TimeoutNow
 from primacy.consensus.raft.node import State
 from primacy.runtime.member.packet_loss import LossWindow
@@ -58,3 +59,25 @@ def test_link_is_lossy_only_while_it_loses_several_packets_and_a_large_share():
     assert verdicts((0, 0), (4, 1), (8, 2), (12, 2)) == [False, False, True, False]
     assert verdicts((0, 0), (500, 9), (1000, 20)) == [False] * 3
     assert verdicts((900, 0), (5, 3)) == [False] * 2  # A new connection.
+
+
+def lag_verdicts(*samples):
+    lag = DiskLag(TIMING)
+    return [lag.is_lasting(at_s, committed=ours, durable=own) for at_s, ours, own in samples]
+
+
+def test_disk_lags_once_committed_entries_wait_for_its_second_late_sync():
+    verdicts = lag_verdicts((0, 1, 0), (1, 2, 0), (2, 3, 1), (2.3, 3, 1), (2.5, 3, 1))
+    assert verdicts == [False, False, False, False, True]
+
+
+def test_disk_does_not_lag_after_single_stalls():
+    assert not any(lag_verdicts((0, 1, 0), (5, 2, 1), (5.1, 3, 2), (9, 3, 3), (20, 3, 3)))
+
+
+def test_disk_does_not_lag_if_the_others_are_as_slow():
+    assert not any(lag_verdicts((0, 0, 0), (2, 1, 0), (2.1, 1, 1), (4, 2, 1), (4.1, 2, 2)))
+
+
+def test_disk_does_not_lag_while_it_keeps_up_with_a_stream_of_writes():
+    assert not any(lag_verdicts(*((index / 100, index + 1, index) for index in range(500))))

@@ -17,6 +17,7 @@ from primacy.consensus.paxos.leader import Leader
 from primacy.consensus.paxos.messages import Message
 from primacy.consensus.raft.bridging import ABSTAIN_TIMEOUTS, Bridging
 from primacy.consensus.raft.core import Restored, State
+from primacy.consensus.raft.disk_lag import DiskLag
 from primacy.consensus.raft.timing import Limits, Timing
 from primacy.model import LogIndex, NodeId, Term
 
@@ -50,6 +51,7 @@ class MultiPaxos:
         self._leader_heard_at_s = -math.inf
         self._acknowledged = 0
         self._bridging = Bridging(timing)
+        self._disk_lag = DiskLag(timing)
         if self.is_admitted and self._group.peers:
             self._restart_timer()
 
@@ -100,9 +102,14 @@ class MultiPaxos:
             recovered = self._role.recovered_values()
             self._set_leader(self.node)
             self._role = Leader(group, acceptor, self._limits, recovered, self._now_s)
+            self._disk_lag = DiskLag(self._timing)
             self.wake_at_s = self._now_s
         if isinstance(self._role, Leader):
             self._role.advance()
+            if self._limits.bridges_cut_links and self._disk_lag.is_lasting(
+                self._now_s, committed=acceptor.chosen, durable=acceptor.durable
+            ):
+                self._leave_and_abstain(self._role)
         elif self.leader is not None and acceptor.durable > self._acknowledged:
             self._acknowledged = acceptor.durable
             group.send(self.leader, messages.Accepted(self.term, acceptor.durable))
@@ -134,9 +141,12 @@ class MultiPaxos:
                 pass
 
     def _on_lossy_links(self, role: Leader, peers: frozenset[NodeId]) -> None:
-        heard_at_s = role.heard_at_s(without=self.node)
-        is_replaceable = len(peers.intersection(heard_at_s)) >= self._group.majority
-        if is_replaceable and self._bridging.try_leaving(self._now_s):
+        if len(peers.intersection(self._group.peers)) >= self._group.majority:
+            self._leave_and_abstain(role)
+
+    def _leave_and_abstain(self, role: Leader) -> None:
+        if self._bridging.try_leaving(self._now_s):
+            heard_at_s = role.heard_at_s(without=self.node)
             successor = max(heard_at_s, key=heard_at_s.__getitem__)
             self._group.send(successor, messages.TakeOver(self.term))
             self._follow(None)

@@ -17,7 +17,7 @@ from primacy.model import NodeId
 PAUSE_TIMEOUTS = 10
 """The election timeouts between two transfers by one member, in case no member reaches all."""
 ABSTAIN_TIMEOUTS = 3
-"""The election timeouts for which a leader that has left because of its links does not campaign."""
+"""The election timeouts for which a leader that left for its links or disk does not campaign."""
 
 
 class Bridging:

@@ -9,6 +9,7 @@ import math
 
 from primacy.consensus.raft.bridging import ABSTAIN_TIMEOUTS, Bridging
 from primacy.consensus.raft.core import Core, State
+from primacy.consensus.raft.disk_lag import DiskLag
 from primacy.consensus.raft.messages import (
     PreVoteReply,
     PreVoteRequest,
@@ -32,6 +33,7 @@ class Election:
         self._transfer_due_s = math.inf
         self._is_timeout_now_sent = False
         self._bridging = Bridging(core.timing)
+        self._disk_lag = DiskLag(core.timing)
 
     # ---- candidate ----------------------------------------------------------------------
 
@@ -112,6 +114,7 @@ class Election:
             core.name_leader(core.node)
             core.election_due_s = math.inf
             self.transfer_to = None
+            self._disk_lag = DiskLag(core.timing)
             self._recollection.on_caught_up()
             self._replication.lead()
 
@@ -210,8 +213,20 @@ class Election:
 
     def on_lossy_links(self, peers: frozenset[NodeId]) -> None:
         core = self._core
-        is_replaceable = core.state is State.LEADER and core.membership.is_quorum(peers)
-        if is_replaceable and self._bridging.try_leaving(core.now_s):
+        if core.state is State.LEADER and core.membership.is_quorum(peers):
+            self._leave_and_abstain()
+
+    def leave_if_disk_lags(self) -> None:
+        core = self._core
+        if core.state is not State.LEADER or not core.limits.bridges_cut_links:
+            return
+        committed, durable = core.commit_index, core.stable_index
+        if self._disk_lag.is_lasting(core.now_s, committed=committed, durable=durable):
+            self._leave_and_abstain()
+
+    def _leave_and_abstain(self) -> None:
+        core = self._core
+        if self._bridging.try_leaving(core.now_s):
             self.leave_to_another()
             core.election_due_s = core.now_s + ABSTAIN_TIMEOUTS * core.timing.election_timeout_max_s
 

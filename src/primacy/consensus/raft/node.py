@@ -198,6 +198,7 @@ class Raft:
                 assert_never(event)
         if core.state is State.LEADER and not was_leader:
             self._quorum_due_s = core.now_s + core.timing.election_timeout_max_s
+        self._election.leave_if_disk_lags()
         self._election.go_on_with_transfer()
         self._reads.settle()
         core.flush()

@@ -23,6 +23,14 @@ class Timing:
         """
         return self.election_timeout_min_s + self.election_timeout_max_s
 
+    @property
+    def disk_lag_max_s(self) -> float:
+        """How long committed entries may wait for one sync of the leader's own disk.
+
+        A request can wait for two syncs, and its client for a second or a quarter of the lease.
+        """
+        return min(0.4, self.election_timeout_min_s / 2)
+
     @classmethod
     def for_lease(cls, ttl_s: float) -> "Timing":
         """Derive timeouts with which an election takes much less than `ttl_s`."""
@@ -49,7 +57,7 @@ class Limits:
     doubts_own_disk: bool = False
     """Whether the member allows for its disk being an older copy. See `recollection`."""
     bridges_cut_links: bool = True
-    """See `bridging`. The simulator turns it off to replay runs of earlier releases."""
+    """See `bridging` and `disk_lag`. The simulator turns it off to replay earlier releases."""
     trailing_entries: int = 5_000
     """Entries kept after compaction, so that a slow follower does not need a snapshot."""
     trailing_bytes: int = 64 * 1024 * 1024
