@@ -37,7 +37,7 @@ class Result:
     summary: str
     """The counts that pytest printed, which show skipped tests."""
     failed: list[str] = field(default_factory=list)
-    """The tests that failed, provided that all others have run."""
+    """The tests or steps of administration that failed, provided that all others have run."""
 
 
 def parts() -> dict[str, list[list[str]]]:
@@ -100,10 +100,10 @@ def make(commands: list[list[str]], log: Path) -> Result:
             has_passed &= process.returncode == 0
     output = log.read_text(errors="replace")
     counts = re.findall(r"^(\d+ [a-z][\w, ]+) in [\d.]+s", output, re.M)
-    failed = re.findall(r"^(?:FAILED|ERROR) (tests/.+?)(?: - .*)?$", output, re.M)
+    failed = re.findall(r"^(?:FAILED|ERROR) (tests/.+?|[\w+-]+)(?: - .*)?$", output, re.M)
     has_run_all = (
         len(counts) == len(commands)
-        and all("::" in each for each in failed)
+        and all("::" in each for each in failed if each.startswith("tests/"))
         and not re.search("^!!!|^INTERNALERROR", output, re.M)
     )
     took_s = time.monotonic() - began_s
@@ -126,9 +126,13 @@ def run_failed(part: str) -> bool:
         sys.exit(f"No failed tests are recorded for {part}. Run `make soak PART={part}`.")
     if before.code == code_digest():
         sys.exit(f"Nothing has changed since {part} failed. Fix the cause first.")
-    listed = OUTPUT / f"{part}.failed"
-    listed.write_text("\n".join(before.failed))
-    after = make([["servers", "soak-folder", f"FOLDER=@{listed}"]], OUTPUT / f"{part}.again.log")
+    if part in TARGETS:
+        arguments = [f"soak-{part}", f"ARGS={' '.join(before.failed)}"]
+    else:
+        listed = OUTPUT / f"{part}.failed"
+        listed.write_text("\n".join(before.failed))
+        arguments = ["servers", "soak-folder", f"FOLDER=@{listed}"]
+    after = make([arguments], OUTPUT / f"{part}.again.log")
     summary = f"{before.summary}; then {after.summary} on {after.commit}"
     failed = [] if after.has_passed else after.failed or before.failed
     record(part, replace(before, has_passed=after.has_passed, summary=summary, failed=failed))

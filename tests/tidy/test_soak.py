@@ -10,7 +10,7 @@ import pytest
 SCRIPT = Path(__file__).parents[2] / "scripts/soak.py"
 MAKEFILE = """
 soak-%:
-\t@echo $* >> ran
+\t@echo $* $(ARGS) >> ran
 \t@test ! -e interrupt-$* || kill -INT $$(cut -d ' ' -f 4 /proc/$$PPID/stat)
 \t@test ! -e fail-$*
 \t@echo "3 passed, 1 skipped in 0.5s"
@@ -69,6 +69,15 @@ def test_failed_tests_run_again_only_after_a_change(soak, tmp_path):
     assert soak("unit", "--failed")[:2] == (0, ["folder"])
     assert (tmp_path / ".soak/unit.failed").read_text() == failed
     assert re.search(r"unit +outdated .* skipped; then 3 passed", soak()[2])
+
+
+def test_failed_steps_of_administration_run_again(soak, tmp_path):
+    (tmp_path / "printed").write_text("FAILED lock-roles+crash\nFAILED flush\n")
+    assert soak("actions-mysql")[0] == 1
+    (tmp_path / "printed").unlink()
+    (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = [pytest.mark.soak]")
+    ran = ["actions-mysql", "lock-roles+crash", "flush"]
+    assert soak("actions-mysql", "--failed")[:2] == (0, ran)
 
 
 @pytest.mark.parametrize("line", ["ERROR tests/unit/test_two.py", "!!!!! KeyboardInterrupt !!!!!"])

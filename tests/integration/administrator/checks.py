@@ -80,6 +80,8 @@ def _lasting_problems(admin: Administrator) -> list[str]:
     if answer.get("diverged"):
         admin.primacy("diverged", "dismiss")
         answer = status(admin)
+    if answer["problems"]:
+        admin.ledger.last_error = "; ".join(answer["problems"])
     return answer["problems"]
 
 

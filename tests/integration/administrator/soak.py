@@ -147,8 +147,10 @@ def main() -> int:
         if name not in actions or fault not in {"", *FAULTS}:
             parser.error(f"{name} or its fault is unknown; see --list")
     steps = (options.steps or draw_steps(options.engine, options.seed))[: options.limit]
+    began_s = time.monotonic()
     failed = run(options.engine, steps, options.seed, options.server)
-    _say(f"{len(steps) - len(failed)} of {len(steps)} steps passed. {' '.join(failed)}")
+    took_s = time.monotonic() - began_s
+    _say(f"{len(steps) - len(failed)} passed, {len(failed)} failed in {took_s:.0f}s")
     return 1 if failed else 0
 
 
