@@ -102,7 +102,7 @@ spec-soak:  ## Check the TLA+ models at larger bounds, which takes hours
 	SPEC_BOUNDS=soak $(MAKE) spec ARGS="-k passes $(ARGS)"
 
 soak-folder: install
-	$(PYTEST) $(FOLDER) -m soak --durations=15 $(or $(ARGS),$(PARALLEL))
+	$(PYTEST) $(FOLDER) -m soak --durations=15 $(JOURNAL:%=-p tests.resuming --journal=%) $(or $(ARGS),$(PARALLEL))
 
 soak-mutants: mutants
 

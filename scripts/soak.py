@@ -13,6 +13,7 @@ import re
 import subprocess
 import sys
 import time
+from collections import Counter
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
@@ -82,12 +83,13 @@ def state_of(result: Result | None, code: str) -> str:
     return "passed" if result.code == code else "outdated"
 
 
-def make(commands: list[list[str]], log: Path) -> Result:
+def make(commands: list[list[str]], log: Path, *, is_resumed: bool = False) -> Result:
     """Run `make` with each list of arguments, and copy the output to `log`."""
     tested, code, began_s = commit(), code_digest(), time.monotonic()
     has_passed = True
     OUTPUT.mkdir(exist_ok=True)
-    with log.open("wb") as file:
+    with log.open("ab" if is_resumed else "wb") as file:
+        start = file.tell()
         for arguments in commands:
             command = ["make", "--no-print-directory", *arguments]
             with subprocess.Popen(
@@ -98,7 +100,7 @@ def make(commands: list[list[str]], log: Path) -> Result:
                         copy.write(chunk)
                         copy.flush()
             has_passed &= process.returncode == 0
-    output = log.read_text(errors="replace")
+    output = log.read_bytes()[start:].decode(errors="replace")
     counts = re.findall(r"^(\d+ [a-z][\w, ]+) in [\d.]+s", output, re.M)
     failed = re.findall(r"^(?:FAILED|ERROR) (tests/.+?|[\w+-]+)(?: - .*)?$", output, re.M)
     has_run_all = (
@@ -112,11 +114,33 @@ def make(commands: list[list[str]], log: Path) -> Result:
 
 
 def run(part: str, *, is_recorded: bool = True) -> bool:
-    """Run one part, and return whether it passed."""
-    result = make(parts()[part], OUTPUT / f"{part if is_recorded else 'unrecorded'}.log")
-    if is_recorded:
-        record(part, result)
+    """Run one part, without the tests that an interrupted run of the same code has finished."""
+    if not is_recorded:
+        return make(parts()[part], OUTPUT / "unrecorded.log").has_passed
+    journal = OUTPUT / f"{part}.{code_digest()[:12]}.finished"
+    earlier = journal.read_text().splitlines() if journal.exists() else []
+    commands = [[*each, f"JOURNAL={journal}"] for each in parts()[part]]
+    result = make(commands, OUTPUT / f"{part}.log", is_resumed=bool(earlier))
+    result = with_earlier(result, [line.split(" ", 2) for line in earlier])
+    record(part, result)
+    journal.unlink(missing_ok=True)
     return result.has_passed
+
+
+def with_earlier(result: Result, tests: list[list[str]]) -> Result:
+    """Add the outcome, seconds and id of each test that ran before an interruption."""
+    if not tests:
+        return result
+    counts = Counter(outcome for outcome, _, _ in tests)
+    summary = ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items()))
+    failed = [test for outcome, _, test in tests if outcome == "failed"]
+    return replace(
+        result,
+        has_passed=result.has_passed and not failed,
+        took_s=result.took_s + sum(float(took_s) for _, took_s, _ in tests),
+        summary=f"{summary}; resumed: {result.summary}",
+        failed=failed + result.failed if result.has_passed or result.failed else [],
+    )
 
 
 def run_failed(part: str) -> bool:
@@ -192,4 +216,4 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except KeyboardInterrupt:
-        sys.exit("Interrupted. `make soak PART=all` continues with the unfinished parts.")
+        sys.exit("Interrupted. `make soak PART=all` continues with the unfinished tests.")

@@ -1,6 +1,8 @@
 """The soak report resumes after an interruption, and knows which results still hold."""
 
+import json
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -86,3 +88,37 @@ def test_part_that_did_not_run_every_test_must_run_whole(soak, tmp_path, line):
     assert soak("unit")[0] == 1
     (tmp_path / "tests/unit/test_two.py").touch()
     assert soak("unit", "--failed")[:2] == (1, [])
+
+
+INTERRUPTED = """
+import os, pathlib, pytest, signal
+pytestmark = pytest.mark.soak
+
+@pytest.mark.parametrize("name", "abcd")
+def test_it(name):
+    with open("ran", "a") as file:
+        print(name, file=file)
+    if name == "c" and os.path.exists("script"):
+        script = int(pathlib.Path("script").read_text())
+        os.unlink("script")
+        os.kill(script, signal.SIGINT)
+        pytest.exit("interrupted")
+    assert name != "b"
+"""
+
+
+def test_interrupted_part_keeps_its_finished_tests_and_their_failures(soak, tmp_path):
+    (tmp_path / "tests/unit/test_one.py").write_text(INTERRUPTED)
+    shutil.copy(SCRIPT.parents[1] / "tests/resuming.py", tmp_path)
+    (tmp_path / "Makefile").write_text(
+        "soak-folder:\n"
+        "\t@test -e begun || { cut -d ' ' -f 4 /proc/$$PPID/stat > script; touch begun; }\n"
+        f"\t@PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest -q $(FOLDER)"
+        " -p resuming --journal=$(JOURNAL)\n"
+    )
+    assert soak("unit")[:2] == (1, ["a", "b", "c"])
+    assert soak("unit")[:2] == (1, ["c", "d"])
+    result = json.loads((tmp_path / ".soak/unit.json").read_text())
+    assert result["summary"].startswith("1 failed, 1 passed; resumed: 2 passed")
+    assert result["failed"] == ["tests/unit/test_one.py::test_it[b]"]
+    assert soak("unit")[:2] == (1, ["a", "b", "c", "d"])
