@@ -176,6 +176,7 @@ def test_replica_supplies_the_log_that_a_cloned_primary_lacks(run):
 def test_restored_cluster_grows_and_its_archive_follows_a_lossy_recovery(run):
     with cluster_of(backup="first", nodes=1) as cluster:
         sql(cluster, "CREATE TABLE t (x)", "INSERT INTO t VALUES (1)")
+        cluster.wait_until_archived()
         run("restore", "-o", "copy.db", on=cluster)
     with cluster_of(source="copy.db", consensus="paxos") as cluster:
         assert sql(cluster, "SELECT x FROM t") == [(1,)]
