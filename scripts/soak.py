@@ -123,7 +123,8 @@ def run(part: str, *, is_recorded: bool = True) -> bool:
     result = make(commands, OUTPUT / f"{part}.log", is_resumed=bool(earlier))
     result = with_earlier(result, [line.split(" ", 2) for line in earlier])
     record(part, result)
-    journal.unlink(missing_ok=True)
+    if result.has_passed or result.failed:  # Otherwise, pytest did not reach the last test.
+        journal.unlink(missing_ok=True)
     return result.has_passed
 
 

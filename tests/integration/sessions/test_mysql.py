@@ -335,8 +335,9 @@ def test_every_session_variable_moves(cluster):
         inheriting = stack.enter_context(closing(opened(cluster, cluster.url)))
         choosing = stack.enter_context(closing(opened(cluster, cluster.url)))
         rows(choosing, "SET group_concat_max_len = 7777")
-        before = variables(changing)
+        before, former = variables(changing), server_of(inheriting)
         cluster.switchover()
+        assert server_of(inheriting) != former
         after = variables(changing)
         assert len(changed) > 50
         assert [name for name in changed if after[name] != before[name]] == []
