@@ -248,7 +248,9 @@ def test_common_habits_survive_and_unreplicated_writes_end_a_session(cluster):
         rows(
             hasty, "SET max_statement_time = 0.001" if is_mariadb else "SET max_execution_time = 1"
         )
-        rows(unlogged, "SET sql_log_bin = 0; INSERT INTO unlogged VALUES (1); SET sql_log_bin = 1")
+        # A row that stayed would make the cluster replace this node during a later test.
+        writes = "INSERT INTO unlogged VALUES (1); DELETE FROM unlogged"
+        rows(unlogged, f"SET sql_log_bin = 0; {writes}; SET sql_log_bin = 1")
         change_user(changing)
         fetching.prepare("p", "SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3")
         fetching.execute("p", has_cursor=True)
