@@ -13,7 +13,7 @@ LATE_SYNCS = 2
 
 
 class DiskLag:
-    """Lasts for one term as the leader."""
+    """Counts the late syncs of a leader. A member creates a new one each time it is elected."""
 
     def __init__(self, timing: Timing) -> None:
         self._late_after_s = timing.disk_lag_max_s
