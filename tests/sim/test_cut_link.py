@@ -103,15 +103,18 @@ def test_primary_is_deposed_if_the_leadership_does_not_move(fault, consensus, mo
     assert after != before
 
 
+def set_sync_time(node, sync_s, monkeypatch):
+    monkeypatch.setattr(node.member.disk, "_rates", DiskRates(fsync_s=sync_s))
+    monkeypatch.setattr(node.member.disk, "_rng", Mock(expovariate=lambda _: 0.5))
+
+
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize(("level", "moves"), [(Level.V6, True), (Level.V5, False)])
 def test_leadership_leaves_a_disk_that_is_slow_but_not_hung(consensus, level, moves, monkeypatch):
     leaders = []
 
     def slow_disk(context, _primary, leader):
-        disk = context.nodes[leader].member.disk
-        monkeypatch.setattr(disk, "_rates", DiskRates(fsync_s=0.7))
-        monkeypatch.setattr(disk, "_rng", Mock(expovariate=lambda _: 0.5))
+        set_sync_time(context.nodes[leader], 0.7, monkeypatch)
         for after_s in (0, 3):
             context.after(after_s, lambda: leaders.append(context.leader()))
 
@@ -119,3 +122,20 @@ def test_leadership_leaves_a_disk_that_is_slow_but_not_hung(consensus, level, mo
     assert None not in leaders
     assert (leaders[0] != leaders[1]) == moves
     assert after == before or not moves
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("others_s", [0.2, 0.5])
+def test_leadership_stays_if_all_disks_are_slow(consensus, others_s, monkeypatch):
+    """Two syncs of 0.8 s would count as a hung disk, which any leader leaves."""
+    leaders = set()
+
+    def slow_disks(context, _primary, leader):
+        for name, node in context.nodes.items():
+            set_sync_time(node, 0.75 if name == leader else others_s, monkeypatch)
+        for tenths in range(60):
+            context.after(tenths / 10, lambda: leaders.add(context.leader()))
+
+    epochs_around(slow_disks, 0, consensus, monkeypatch)
+    assert len(leaders) == 1
+    assert None not in leaders

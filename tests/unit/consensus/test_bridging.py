@@ -1,5 +1,6 @@
 """When the leadership moves away from a cut or lossy link or a slow disk, and when it stays."""
 
+import pytest
 from tests.unit.consensus.raft_steps import TIMING, B, C, leader, sent
 
 from primacy.consensus.machine import LinksLossy, Tick
@@ -7,6 +8,7 @@ from primacy.consensus.raft.bridging import Bridging
 from primacy.consensus.raft.disk_lag import DiskLag
 from primacy.consensus.raft.messages import TimeoutNow
 from primacy.consensus.raft.node import State
+from primacy.consensus.raft.timing import Timing
 from primacy.runtime.member.packet_loss import LossWindow
 
 
@@ -61,23 +63,45 @@ def test_link_is_lossy_only_while_it_loses_several_packets_and_a_large_share():
     assert verdicts((900, 0), (5, 3)) == [False] * 2  # A new connection.
 
 
-def lag_verdicts(*samples):
-    lag = DiskLag(TIMING)
-    return [lag.is_lasting(at_s, committed=ours, durable=own) for at_s, ours, own in samples]
+def leaves_at_ms(own_ms, others_ms, *, lease_s=3.0):
+    """Return when a leader leaves, given how long each sync takes that begins at some moment."""
+    lag = DiskLag(Timing.for_lease(lease_s))
+    syncs, reached, last = {}, {"own": 0, "others": 0}, 0
+    for now_ms in range(0, 30_000, 10):
+        last += now_ms % 130 == 0
+        for disk, duration_ms in (("own", own_ms), ("others", others_ms)):
+            if disk in syncs and syncs[disk][0] <= now_ms:
+                reached[disk] = syncs.pop(disk)[1]
+            if disk not in syncs and reached[disk] < last:
+                syncs[disk] = (now_ms + duration_ms(now_ms), last)
+        indexes = {"last": last, "committed": reached["others"], "durable": reached["own"]}
+        if lag.is_lasting(now_ms / 1000, **indexes):
+            return now_ms
+    return None
 
 
-def test_disk_lags_once_committed_entries_wait_for_its_second_late_sync():
-    verdicts = lag_verdicts((0, 1, 0), (1, 2, 0), (2, 3, 1), (2.3, 3, 1), (2.5, 3, 1))
-    assert verdicts == [False, False, False, False, True]
+@pytest.mark.parametrize("others_ms", [10, 60])
+@pytest.mark.parametrize("own_ms", [700, 1500])
+def test_leader_leaves_during_its_second_late_sync(own_ms, others_ms):
+    assert own_ms < leaves_at_ms(lambda _: own_ms, lambda _: others_ms) <= 2 * own_ms
 
 
-def test_disk_does_not_lag_after_single_stalls():
-    assert not any(lag_verdicts((0, 1, 0), (5, 2, 1), (5.1, 3, 2), (9, 3, 3), (20, 3, 3)))
+def test_leader_stays_after_single_stalls():
+    assert leaves_at_ms(lambda at_ms: 1000 if at_ms % 5000 < 200 else 10, lambda _: 10) is None
 
 
-def test_disk_does_not_lag_if_the_others_are_as_slow():
-    assert not any(lag_verdicts((0, 0, 0), (2, 1, 0), (2.1, 1, 1), (4, 2, 1), (4.1, 2, 2)))
+@pytest.mark.parametrize("lease_s", [3.0, 60.0])
+@pytest.mark.parametrize(("own_ms", "others_ms"), [(10, 10), (350, 300), (550, 500), (850, 800)])
+def test_leader_stays_if_the_others_are_about_as_slow(own_ms, others_ms, lease_s):
+    assert leaves_at_ms(lambda _: own_ms, lambda _: others_ms, lease_s=lease_s) is None
 
 
-def test_disk_does_not_lag_while_it_keeps_up_with_a_stream_of_writes():
-    assert not any(lag_verdicts(*((index / 100, index + 1, index) for index in range(500))))
+def test_leader_stays_if_the_others_are_faster_but_too_slow_for_an_election():
+    assert leaves_at_ms(lambda _: 1500, lambda _: 400) is None
+
+
+def test_leader_stays_if_all_disks_become_slow_at_once():
+    def slow_later(slow_ms):
+        return lambda at_ms: 10 if at_ms < 5000 else slow_ms
+
+    assert leaves_at_ms(slow_later(1200), slow_later(500)) is None

@@ -235,7 +235,10 @@ def _no_majority(snapshot: ClusterStatus) -> str:
     if missing and _is_first_start(snapshot):
         return f"a first start needs all nodes; waiting for {missing}"
     if len(snapshot.stores) > len(snapshot.members) // 2:
-        cause = f"the store has no working leader, although {count}. Check the network between them"
+        cause = (
+            f"the store has no working leader, although {count}."
+            " Check the network between them, and look for `store-sync-slow` in their logs"
+        )
     else:
         cause = (
             f"the store has no majority: {count}, and without one writes stop."

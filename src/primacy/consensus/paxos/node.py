@@ -107,7 +107,7 @@ class MultiPaxos:
         if isinstance(self._role, Leader):
             self._role.advance()
             if self._limits.bridges_cut_links and self._disk_lag.is_lasting(
-                self._now_s, committed=acceptor.chosen, durable=acceptor.durable
+                self._now_s, last=acceptor.last, committed=acceptor.chosen, durable=acceptor.durable
             ):
                 self._leave_and_abstain(self._role)
         elif self.leader is not None and acceptor.durable > self._acknowledged:

@@ -2,6 +2,9 @@
 
 A member applies only what it has synced, so a leader with a slow disk answers every request late,
 even though the others have committed it. Clients give up long before that disk counts as hung.
+
+If the other disks are slow too, the leader stays. A group can serve requests on disks that are too
+slow for it to finish an election.
 """
 
 import math
@@ -16,14 +19,20 @@ class DiskLag:
     """Counts the late syncs of a leader. A member creates a new one each time it is elected."""
 
     def __init__(self, timing: Timing) -> None:
-        self._late_after_s = timing.disk_lag_max_s
-        self._durable = 0
+        self._timing = timing
+        self._last = self._durable = 0
+        self._timed: tuple[int, float] | None = None
+        """The index of the entry whose commit is being timed, and when it was appended."""
+        self._commit_took_s = math.inf
         self._behind_since_s = math.inf
         self._late_syncs = 0
 
-    def is_lasting(self, now_s: float, *, committed: int, durable: int) -> bool:
-        """Note the indexes after a step, and return whether committed entries keep waiting."""
-        is_late = now_s - self._behind_since_s >= self._late_after_s
+    def is_lasting(self, now_s: float, *, last: int, committed: int, durable: int) -> bool:
+        """Note the indexes after a step, and return whether another member would lead better."""
+        took_s, timing = self._commit_time_s(now_s, last, committed), self._timing
+        # Disks of equal speed that sync at different moments lag by up to one commit.
+        lag_s = now_s - self._behind_since_s - took_s
+        is_late = took_s <= timing.quick_commit_s and lag_s >= timing.disk_lag_max_s
         late_syncs = self._late_syncs + is_late
         if durable > self._durable:
             self._durable, self._behind_since_s = durable, math.inf
@@ -31,3 +40,12 @@ class DiskLag:
         if committed > durable:
             self._behind_since_s = min(self._behind_since_s, now_s)
         return is_late and late_syncs >= LATE_SYNCS
+
+    def _commit_time_s(self, now_s: float, last: int, committed: int) -> float:
+        """Time one new entry after another, and return how long a commit currently takes."""
+        if self._timed is not None and committed >= self._timed[0]:
+            self._commit_took_s, self._timed = now_s - self._timed[1], None
+        if self._timed is None and last > self._last:
+            self._timed = (last, now_s)
+        self._last = last
+        return max(self._commit_took_s, now_s - self._timed[1] if self._timed else 0.0)

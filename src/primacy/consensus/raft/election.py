@@ -220,8 +220,8 @@ class Election:
         core = self._core
         if core.state is not State.LEADER or not core.limits.bridges_cut_links:
             return
-        committed, durable = core.commit_index, core.stable_index
-        if self._disk_lag.is_lasting(core.now_s, committed=committed, durable=durable):
+        last, committed, durable = core.log.last_index, core.commit_index, core.stable_index
+        if self._disk_lag.is_lasting(core.now_s, last=last, committed=committed, durable=durable):
             self._leave_and_abstain()
 
     def _leave_and_abstain(self) -> None:

@@ -31,6 +31,11 @@ class Timing:
         """
         return min(0.4, self.election_timeout_min_s / 2)
 
+    @property
+    def quick_commit_s(self) -> float:
+        """A quorum that commits this quickly can also finish an election, which syncs twice."""
+        return self.election_timeout_min_s / 4
+
     @classmethod
     def for_lease(cls, ttl_s: float) -> "Timing":
         """Derive timeouts with which an election takes much less than `ttl_s`."""
