@@ -33,6 +33,8 @@ def faults(reader):
 @prepares
 def api(reader):
     deploy_for_switchover_to_b(reader)
+    # Just after a switchover, a replica may be reconnecting, and `status` then exits with 1.
+    reader.replace("primacy status", "eventually primacy status")
     reader.run_through("/switchover")
     assert status(reader)["primary"] == "b"
     assert "prometheus" in reader.run_through("token list")
