@@ -113,7 +113,7 @@ def wait_for_another_primary(program, cluster, old):
 @pytest.mark.soak
 @pytest.mark.parametrize("python", PYTHONS)
 def test_driver_and_demo_on_each_python(python, home):
-    packages = ("--upgrade", "pytest", "hypothesis")
+    packages = ("--upgrade", "pytest", "pytest-timeout", "hypothesis")
     interpreter = servers.program(python, "python3")
     venv = wheels.install(home, *packages, python=interpreter, extras="[sqlalchemy]")
     demo = output_of(venv / "bin/primacy", "demo", "--profile", "wan", "--json", cwd=home)
