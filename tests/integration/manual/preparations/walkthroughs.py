@@ -77,7 +77,8 @@ def postgresql_walkthrough(reader):
     """)
     assert "en-US" in reader.run_through(r"\l shop")
     page = (ROOT / "docs/guides/postgresql-walkthrough.md").read_text()
-    (locale,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    ((written, locale),) = re.findall(r"```toml\n(.*?)(initdb_options.*?)```", page, re.DOTALL)
+    assert reader.sh("cat primacy.toml").rstrip().endswith(written.rstrip())
     reader.sh(f"tee -a primacy.toml bundles/*/primacy.toml <<'END'\n{locale}END")
     start_deployment(reader)
     primary = status(reader)["primary"]
