@@ -1,6 +1,9 @@
 """PostgreSQL sessions in restarts, crashes and drains that run out, and with rarer features."""
 
 import asyncio
+import json
+import os
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
@@ -21,6 +24,8 @@ from tests.integration.sessions.postgresql_support import (
 )
 from tests.integration.sessions.support import last_epoch, reader_on, succeed, url_at
 from tests.polling import until
+
+from primacy.routing.moving.mode import IDLE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -89,6 +94,24 @@ def test_a_transaction_that_outlasts_the_deadline_is_ended(cluster, connect):
     with pytest.raises(psycopg.errors.AdminShutdown, match="WITH HOLD"):
         holding.execute("FETCH c")
     assert value(patient, "SELECT count(*) FROM notes WHERE body = 'never'") == 0
+
+
+@pytest.mark.parametrize(("stopped_s", "verdict"), [(5, False), (60, None)])
+def test_the_listing_waits_a_while_for_a_state_that_is_being_read(
+    cluster, connect, stopped_s, verdict
+):
+    session = connect()
+    backend = value(session, "SELECT pg_backend_pid()")
+    session.execute("LISTEN news")
+    with ThreadPoolExecutor() as pool:
+        os.kill(backend, signal.SIGSTOP)
+        try:
+            time.sleep(3 * IDLE_S)
+            listing = pool.submit(succeed, cluster, "sessions", "--json")
+            wait([listing], timeout=stopped_s)
+        finally:
+            os.kill(backend, signal.SIGCONT)
+    assert [each["would_move"] for each in json.loads(listing.result())["sessions"]] == [verdict]
 
 
 def test_a_reader_moves_when_its_replica_restarts(cluster, connect):

@@ -154,8 +154,11 @@ class MovableSession(ConnectingSession):
     async def describe(self) -> SessionReport:
         """Report the session as it is, with what a switchover would do to it."""
         self.note_idle()
-        if self._is_attached:
-            await self.upkeep()
+        is_being_read = self._upkeep is not None and self._is_quiet()
+        if self._is_attached and (is_being_read or self._is_unread()):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(AUXILIARY_S):
+                    await self._until_upkeep_is_done()
         obstacle = None if self._can_move else decisions.replication_obstacle()
         would_move: bool | None = False
         try:
