@@ -73,7 +73,7 @@ lint: install  ## Check formatting and style
 		" has over 500 lines; split it if it has more than one job" }' {} +
 
 types: install  ## Check type annotations
-	$(BIN)/mypy src
+	$(BIN)/mypy --num-workers auto src
 
 layers: install  ## Check the import rules between packages
 	PYTHONPATH=src $(BIN)/lint-imports
