@@ -511,11 +511,11 @@ class MovableSession(ConnectingSession):
     async def _complete_move(self, server: Link, left: Departure, found: Destination) -> None:
         """A new primary records whether it may have lost writes just after it opens."""
         async with asyncio.timeout(AUXILIARY_S):
-            while not self._check_history():
-                if not server.is_open:
-                    raise ConnectionResetError("the connection was closed")
+            while not self._check_history() and server.is_open:
                 self._woken.clear()
                 await self._woken.wait()
+        if not server.is_open:  # Another attempt can still use the saved state.
+            raise ConnectionResetError("the connection was closed")
         if succession := decisions.succession(left, found, self._context.view()):
             self._check_writes(succession)
         self._tracker.on_new_server()
