@@ -26,6 +26,7 @@ from tests.integration.sessions.support import last_epoch, reader_on, succeed, u
 from tests.polling import until
 
 from primacy.routing.moving.mode import IDLE_S
+from primacy.routing.route import DRAIN_HOLD_S, DRAIN_RESUME_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -94,6 +95,30 @@ def test_a_transaction_that_outlasts_the_deadline_is_ended(cluster, connect):
     with pytest.raises(psycopg.errors.AdminShutdown, match="WITH HOLD"):
         holding.execute("FETCH c")
     assert value(patient, "SELECT count(*) FROM notes WHERE body = 'never'") == 0
+
+
+def test_an_idle_session_does_not_return_to_a_server_that_is_being_drained(cluster, connect):
+    slow, resting = connect(), connect(application_name="resting")
+    resting.execute("SET far.away = 'yes'")
+    slow.execute("BEGIN")
+
+    def is_connected():
+        slow.execute("SELECT pg_stat_clear_snapshot()")
+        return value(slow, "SELECT bool_or(application_name = 'resting') FROM pg_stat_activity")
+
+    assert is_connected()
+    with ThreadPoolExecutor() as pool:
+        switched = pool.submit(cluster.switchover)
+        try:
+            until(lambda: not is_connected(), "the idle session leaves")
+            end_s = time.monotonic() + 5 * (DRAIN_HOLD_S + DRAIN_RESUME_S)
+            while time.monotonic() < end_s:
+                assert not is_connected()
+                time.sleep(0.02)
+        finally:
+            slow.execute("COMMIT")
+    assert node_of(resting) == switched.result()
+    assert value(resting, "SHOW far.away") == "yes"
 
 
 @pytest.mark.parametrize(("stopped_s", "verdict"), [(5, False), (60, None)])

@@ -18,7 +18,7 @@ from primacy.routing.link import Link
 from primacy.routing.moving.reasons import Ended, Moved
 from primacy.routing.pipe import ClientSide
 from primacy.routing.reports import BlockingCode, SessionReport
-from primacy.routing.route import FAILOVER_TTLS
+from primacy.routing.route import FAILOVER_TTLS, is_switching
 from primacy.routing.session import Arrival, BaseSession, SessionContext
 
 LOGIN_S = 60.0
@@ -113,12 +113,16 @@ class SessionMode(ABC):
         self._lost = (epoch, now_s)
 
     async def _keep(self, context: SessionContext) -> None:
-        """Serve idle sessions one at a time. A session with a request does not wait for this."""
-        clock = context.clock
+        """Serve idle sessions one at a time. A session with a request does not wait for this.
+
+        Upkeep stops for a switchover, or sessions would return to the server that they have left.
+        """
+        clock, drain_s = context.clock, context.policy.drain_s
         while True:
             await clock.sleep(IDLE_S)
             for session in [each for each in self.sessions if each.is_due()]:
-                if context.view().announced_mod:
+                view, now_s = context.view(), clock.boottime_s()
+                if view.announced_mod or is_switching(view, now_s=now_s, drain_s=drain_s):
                     break
                 began_s = clock.now_s()
                 with suppress(TimeoutError):
