@@ -28,7 +28,7 @@ class PrimacyError(Exception):
     __reduce__ = _parts
 
     def __init__(self, what: str, *, hint: str) -> None:
-        super().__init__(f"{what}. {hint}")
+        super().__init__(f"{what.removesuffix('.')}. {hint}")
         self.what = what
         self.hint = hint
 

@@ -40,6 +40,12 @@ def test_an_error_says_what_happened_and_what_to_do() -> None:
     assert str(error) == "the lease has ended. Take a new one."
 
 
+def test_an_error_that_ends_with_another_error_has_no_double_full_stop() -> None:
+    cause = Unavailable("a session did not end", hint="Wait.")
+    error = Conflict(f"not done: {cause}", hint="Try again.")
+    assert str(error) == "not done: a session did not end. Wait. Try again."
+
+
 def test_error_names_leader_if_known() -> None:
     assert "b leads" in str(NotLeader("b"))
     assert NotLeader(None).leader is None
