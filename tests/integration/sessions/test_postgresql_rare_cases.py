@@ -26,7 +26,7 @@ from tests.integration.sessions.support import last_epoch, reader_on, succeed, u
 from tests.polling import until
 
 from primacy.routing.moving.mode import IDLE_S
-from primacy.routing.route import DRAIN_HOLD_S, DRAIN_RESUME_S
+from primacy.routing.route import DRAIN_HOLD_S, DRAIN_RESUME_S, SWITCHOVER_HOLD_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -119,6 +119,25 @@ def test_an_idle_session_does_not_return_to_a_server_that_is_being_drained(clust
             slow.execute("COMMIT")
     assert node_of(resting) == switched.result()
     assert value(resting, "SHOW far.away") == "yes"
+
+
+def test_sessions_outlast_a_handover_that_a_stopped_process_delays(cluster, connect):
+    """The primary refuses all logins meanwhile, for longer than the routers hold their clients."""
+    resting, asking, backend = connect(), connect(), value(connect(), "SELECT pg_backend_pid()")
+    for session in (resting, asking):
+        session.execute("SET far.away = 'yes'")
+    with ThreadPoolExecutor() as pool:
+        os.kill(backend, signal.SIGSTOP)
+        try:
+            switched = pool.submit(cluster.switchover)
+            wait([switched], timeout=cluster.config.router.drain_s + SWITCHOVER_HOLD_S + 3)
+            asked = pool.submit(value, asking, "SHOW far.away")
+            arrived = pool.submit(connect)
+            wait([switched], timeout=5)
+        finally:
+            os.kill(backend, signal.SIGCONT)
+    assert asked.result() == value(resting, "SHOW far.away") == "yes"
+    assert node_of(resting) == node_of(arrived.result()) == switched.result()
 
 
 @pytest.mark.parametrize(("stopped_s", "verdict"), [(5, False), (60, None)])

@@ -18,7 +18,7 @@ from primacy.routing.link import Link
 from primacy.routing.moving.reasons import Ended, Moved
 from primacy.routing.pipe import ClientSide
 from primacy.routing.reports import BlockingCode, SessionReport
-from primacy.routing.route import FAILOVER_TTLS, is_switching
+from primacy.routing.route import FAILOVER_TTLS
 from primacy.routing.session import Arrival, BaseSession, SessionContext
 
 LOGIN_S = 60.0
@@ -117,12 +117,12 @@ class SessionMode(ABC):
 
         Upkeep stops for a switchover, or sessions would return to the server that they have left.
         """
-        clock, drain_s = context.clock, context.policy.drain_s
+        clock = context.clock
         while True:
             await clock.sleep(IDLE_S)
             for session in [each for each in self.sessions if each.is_due()]:
-                view, now_s = context.view(), clock.boottime_s()
-                if view.announced_mod or is_switching(view, now_s=now_s, drain_s=drain_s):
+                view = context.view()
+                if view.announced_mod or view.is_switching or view.is_upgrading:
                     break
                 began_s = clock.now_s()
                 with suppress(TimeoutError):
