@@ -352,6 +352,26 @@ def test_every_session_variable_moves(cluster):
 
 
 @pytest.mark.soak
+def test_large_user_variables_move_if_one_statement_can_set_them(cluster):
+    with ExitStack() as stack:
+
+        def connect(megabytes):
+            connection = stack.enter_context(closing(opened(cluster, cluster.url)))
+            rows(connection, "SET @large = REPEAT('x', %s)", megabytes * 1_000_000)
+            return connection
+
+        large, too_large = connect(15), connect(17)
+        as_root(cluster, "SET GLOBAL max_allowed_packet = 4 * 1024 * 1024")
+        limited = connect(3)
+        as_root(cluster, "SET GLOBAL max_allowed_packet = 64 * 1024 * 1024")
+        cluster.switchover()
+        assert rows(large, "SELECT @large = REPEAT('x', 15000000)") == ((1,),)
+        for connection in (too_large, limited):
+            with pytest.raises(pymysql.OperationalError, match="variables are too large"):
+                rows(connection, "SELECT 1")
+
+
+@pytest.mark.soak
 @pytest.mark.not_on("mysql")  # It needs three servers.
 def test_idle_sessions_survive_a_crash_if_their_state_is_known(cluster):
     survivor = cluster.replicas[0]

@@ -42,7 +42,7 @@ class SavedState:
         self._saved_at, self.obstacle = self.position, obstacle
 
     def forget(self) -> None:
-        self._saved_at = -1
+        self._saved_at = self._tried_at = -1
 
     def check(self) -> None:
         """Raise `Unmovable` unless the session can continue on another server."""

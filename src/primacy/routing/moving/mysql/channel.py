@@ -85,7 +85,7 @@ class Channel:
 
     async def run_all(self, payloads: Sequence[bytes]) -> list[Result]:
         """Send the commands at once. Raises the first error, after all answers have been read."""
-        self.link.write(b"".join(packets.packet(0, each) for each in payloads))
+        self.link.write(b"".join(map(packets.request, payloads)))
         results, failure = [], None
         for payload in payloads:
             try:

@@ -35,6 +35,8 @@ T = TypeVar("T")
 SEQUENCES_MAX = 50
 TRANSACTIONS_CACHED_S = 0.11
 """InnoDB renews its list of transactions only if nobody has read it for a tenth of a second."""
+TRANSACTIONS_READS_MAX = 20
+"""A monitor that reads the list all the time keeps it from being renewed."""
 
 _VARIABLES = """
 SELECT processlist_id AS id, variable_name AS name FROM performance_schema.threads
@@ -131,9 +133,11 @@ class Inspector:
             session.reset()
 
     async def _read_levels(self, clock: Clock) -> dict[object, bytes]:
-        while not (levels := await self._run(_read_levels)):
+        for _ in range(TRANSACTIONS_READS_MAX):
+            if levels := await self._run(_read_levels):
+                return levels
             await clock.sleep(TRANSACTIONS_CACHED_S)
-        return levels
+        return {}
 
     def _read_inventory(self, connection: Connection) -> Inventory:
         engine = "mariadb" if is_mariadb(connection) else "mysql"

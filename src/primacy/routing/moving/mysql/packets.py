@@ -65,6 +65,12 @@ def packet(sequence: int, payload: bytes) -> bytes:
     return len(payload).to_bytes(3, "little") + bytes([sequence & 0xFF]) + payload
 
 
+def request(payload: bytes) -> bytes:
+    """Return the packets of a command of any length. The last one is never full."""
+    starts = range(0, len(payload) + 1, PAYLOAD_BYTES_MAX)
+    return b"".join(packet(n, payload[at : at + PAYLOAD_BYTES_MAX]) for n, at in enumerate(starts))
+
+
 def command(kind: Command, argument: bytes = b"") -> bytes:
     return packet(0, bytes([kind]) + argument)
 

@@ -291,12 +291,15 @@ class Reading:
             b"@@timestamp",
             b"@@insert_id",
             b"@@sql_auto_is_null + 0",
+            b"@@max_allowed_packet",
         )
         row = await state.values(
             self._server, [*expressions, state.position_of(self._engine), *state.IDENTITY]
         )
-        lock_count, time, insert_id, finds_inserted, position = row[:5]
-        read.position, read.identity = position or b"", tuple(row[5:])
+        lock_count, time, insert_id, finds_inserted, packet_bytes_max, position = row[:6]
+        read.position, read.identity = position or b"", tuple(row[6:])
+        if len(state.set_variables(read.variables)) + 1 >= int(packet_bytes_max or 0):
+            raise Unmovable(Ended.OTHER_STATE, "its variables are too large")
         if lock_count != b"0":
             raise Unmovable(Ended.LOCK, "it holds a lock of GET_LOCK")
         if finds_inserted == b"1" and read.identity[2] != b"0":

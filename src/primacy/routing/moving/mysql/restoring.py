@@ -55,8 +55,9 @@ async def restore_state(server: Channel, saved: State, engine: str, login_names:
     names = list(saved.variables)
     commands = [query(_UTF8), query(_set_role(saved, engine)), *_use(saved.database)]
     if names:
-        clauses = (b"@%b = %b" % (quoted(name), value) for name, value in saved.variables.items())
-        commands += [query(b"SET " + b", ".join(clauses)), query(state.select_variables(names))]
+        commands += map(
+            query, (state.set_variables(saved.variables), state.select_variables(names))
+        )
     check = state.select([*(b"@@session." + name for name in saved.settings), *state.IDENTITY])
     others = _clauses(saved, (name for name in saved.settings if name not in CHARACTER_SETS))
     try:

@@ -249,6 +249,8 @@ class MySqlMovableSession(Connection):
         facts.check_movable()
         self._login.check_repeatable()
         if not facts.journal.is_complete or facts.has_next_transaction:
+            if self._saved.was_tried:  # The stop was planned, but the reading did not finish.
+                return False
             detail = "it has run a statement whose effect only its former server knew"
             raise Unmovable(Ended.UNKNOWN_STATE, detail)
         kept = {Value.CONNECTION_ID, *([] if previous.has_conditions else [Value.CONDITIONS])}

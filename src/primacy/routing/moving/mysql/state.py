@@ -77,6 +77,10 @@ def select_variables(names: Sequence[bytes]) -> bytes:
     return b"SELECT " + b", ".join(parts) + ALL_ROWS
 
 
+def set_variables(variables: Mapping[bytes, bytes]) -> bytes:
+    return b"SET " + b", ".join(b"@%b = %b" % (quoted(n), each) for n, each in variables.items())
+
+
 def decode_variables(names: Sequence[bytes], result: Result) -> dict[bytes, bytes]:
     row = result.rows[0]
     return {
