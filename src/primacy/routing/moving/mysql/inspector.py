@@ -29,14 +29,15 @@ from primacy.routing.moving.mysql import catalog, questions, stored_code
 from primacy.routing.moving.mysql.effects import CALLED
 from primacy.routing.moving.mysql.stored_code import Code, Inventory, Source
 from primacy.routing.moving.shared import SharedReadings
+from primacy.runtime.wait import wait_until
 
 T = TypeVar("T")
 
 SEQUENCES_MAX = 50
 TRANSACTIONS_CACHED_S = 0.11
 """InnoDB renews its list of transactions only if nobody has read it for a tenth of a second."""
-TRANSACTIONS_READS_MAX = 20
-"""A monitor that reads the list all the time keeps it from being renewed."""
+TRANSACTIONS_WAIT_S = 3.0
+"""How long to wait for a new list. A monitor that reads it all the time keeps it stale."""
 
 _VARIABLES = """
 SELECT processlist_id AS id, variable_name AS name FROM performance_schema.threads
@@ -133,11 +134,10 @@ class Inspector:
             session.reset()
 
     async def _read_levels(self, clock: Clock) -> dict[object, bytes]:
-        for _ in range(TRANSACTIONS_READS_MAX):
-            if levels := await self._run(_read_levels):
-                return levels
-            await clock.sleep(TRANSACTIONS_CACHED_S)
-        return {}
+        read = partial(self._run, _read_levels)
+        return await wait_until(
+            read, clock, within_s=TRANSACTIONS_WAIT_S, every_s=TRANSACTIONS_CACHED_S
+        )
 
     def _read_inventory(self, connection: Connection) -> Inventory:
         engine = "mariadb" if is_mariadb(connection) else "mysql"

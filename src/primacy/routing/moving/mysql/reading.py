@@ -298,7 +298,8 @@ class Reading:
         )
         lock_count, time, insert_id, finds_inserted, packet_bytes_max, position = row[:6]
         read.position, read.identity = position or b"", tuple(row[6:])
-        if len(state.set_variables(read.variables)) + 1 >= int(packet_bytes_max or 0):
+        request_bytes = 1 + len(state.set_variables(read.variables))  # With the command's code.
+        if request_bytes >= int(packet_bytes_max or 0):
             raise Unmovable(Ended.OTHER_STATE, "its variables are too large")
         if lock_count != b"0":
             raise Unmovable(Ended.LOCK, "it holds a lock of GET_LOCK")

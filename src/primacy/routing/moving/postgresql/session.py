@@ -109,7 +109,10 @@ class PostgresMovableSession(MovableSession):
         self._snapshot: Snapshot | None = None
         self._may_inspect = True
         self._is_preparing = self._has_waited_for_room = False
-        self._is_in_switchover = self._is_shut_out = False
+        self._is_in_switchover = False
+        """The latest login was sent to a primary during a switchover."""
+        self._is_shut_out = False
+        """That primary has refused it, so the session waits until the switchover is over."""
 
     async def run(self) -> Outcome:
         try:
@@ -148,7 +151,7 @@ class PostgresMovableSession(MovableSession):
     async def _try(self, found: Destination, deadline_s: float) -> bool:
         """A primary that is handing over refuses all logins, possibly beyond the routers' hold.
 
-        A session that it has refused waits for the outcome, since another attempt would end it.
+        It reopens briefly after a failed handover, but the next would end the sessions it let in.
         """
         self._is_in_switchover = found.epoch is not None and self._context.view().is_switching
         self._is_shut_out &= self._is_in_switchover
