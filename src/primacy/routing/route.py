@@ -17,7 +17,10 @@ from primacy.model import Epoch, NodeId, Revision
 from primacy.routing.view import RouterView, Seen
 
 SWITCHOVER_HOLD_S = 5.0
-"""The longest time for which a switchover pauses clients, beyond the time for draining."""
+"""How long a switchover pauses clients, beyond the time for draining.
+
+A primary that has disabled writes would fail their requests, so each report of it renews the pause.
+"""
 
 DRAIN_HOLD_S, DRAIN_RESUME_S = 0.75, 0.5
 """In the first half of a drain that does not finish, holding and resuming alternate.
@@ -183,7 +186,7 @@ def draining_nodes(
     if view.is_upgrading:
         spared = None if is_primary_held(view, policy, now_s=now_s) else primary
         found |= {node: view.upgrade_mod for node in view.nodes if node != spared}
-    elif is_switching(view, now_s=now_s, drain_s=policy.drain_s):
+    elif view.is_switching and is_switching(view, now_s=now_s, drain_s=policy.drain_s):
         is_held = is_primary_held(view, policy, now_s=now_s)
         nodes = (primary if is_held else None, view.switchover_target)
         found |= {node: view.switchover_mod for node in nodes if node}
@@ -194,6 +197,8 @@ def is_primary_held(view: RouterView, policy: RoutePolicy, *, now_s: float) -> b
     """Whether a switchover keeps new connections and transactions from the primary."""
     if not is_switching(view, now_s=now_s, drain_s=policy.drain_s):
         return False
+    if _is_closed(view, now_s=now_s):
+        return True
     waited_s = now_s - view.switchover_seen_at_s
     is_stuck = view.handover is None and view.drained_mod != view.switchover_mod
     if view.upgrade is not None and view.is_upgrading:
@@ -238,9 +243,13 @@ def is_confirmed(view: RouterView, policy: RoutePolicy, *, now_s: float) -> bool
 
 def is_switching(view: RouterView, *, now_s: float, drain_s: float = 0.0) -> bool:
     """Whether a switchover or an upgrade keeps anything new from being sent to the primary."""
-    if view.is_upgrading:
+    if view.is_upgrading or _is_closed(view, now_s=now_s):
         return True
     return view.is_switching and now_s - view.switchover_seen_at_s < SWITCHOVER_HOLD_S + drain_s
+
+
+def _is_closed(view: RouterView, *, now_s: float) -> bool:
+    return now_s - view.closed_at_s < SWITCHOVER_HOLD_S
 
 
 def _to_primary(

@@ -36,7 +36,14 @@ from primacy.routing.route import (
 from primacy.routing.session import Permits, Session, SessionContext
 from primacy.routing.status_socket import RouterStatus as RouterStatus
 from primacy.routing.survey import Surveyor
-from primacy.routing.view import RouterView, confirmed, followed, listed, with_election_time
+from primacy.routing.view import (
+    RouterView,
+    confirmed,
+    followed,
+    listed,
+    with_closing_time,
+    with_election_time,
+)
 from primacy.telemetry import Event, Sink
 
 RECONNECT_S = 0.1
@@ -357,6 +364,7 @@ class Router:
         if self._settings.mode and view.announced_mod not in (0, self._view.announced_mod):
             self._settings.mode.announced.set()
             self._announced.set()
+        view = with_closing_time(view, self._view)
         self._view = view = with_election_time(view, self._view, now_s=self._clock.boottime_s())
         rw = state_of_rw(view, self._settings.policy, now_s=self._clock.boottime_s())
         self._reachability.note_view()

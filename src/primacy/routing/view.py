@@ -81,6 +81,8 @@ class RouterView:
     """The revision of a switchover request that has begun, or 0 if there is none."""
     switchover_seen_at_s: float = NEVER_S
     switchover_target: NodeId | None = None
+    closed_at_s: float = NEVER_S
+    """When this primary last reported that it had disabled writes for a switchover."""
     announced_mod: Revision = Revision(0)
     """The revision of a switchover request that has not begun, or 0 if there is none."""
     announced_target: NodeId | None = None
@@ -180,6 +182,22 @@ def confirmed(view: RouterView, found: RangeResult, *, sent_at_s: float) -> Rout
 def with_election_time(view: RouterView, before: RouterView, *, now_s: float) -> RouterView:
     at_s = before.elected_at_s if view.primary == before.primary else now_s
     return view if at_s == view.elected_at_s else replace(view, elected_at_s=at_s)
+
+
+def with_closing_time(view: RouterView, before: RouterView) -> RouterView:
+    """A primary counts as closed until the switchover is over and it has enabled writes again.
+
+    It may enable them briefly between two attempts to hand over, and after a failed switchover it
+    enables them only once the request is gone.
+    """
+    seen = view.nodes.get(view.primary.node) if view.primary else None
+    is_read_only = seen is not None and seen.status.is_read_only
+    at_s = NEVER_S
+    if seen is not None and is_read_only and view.is_switching:
+        at_s = seen.at_s
+    elif view.primary == before.primary and (is_read_only or view.is_switching):
+        at_s = before.closed_at_s
+    return view if at_s == view.closed_at_s else replace(view, closed_at_s=at_s)
 
 
 def _as_old_as(old: RouterView, fresh: RouterView) -> RouterView:

@@ -20,11 +20,12 @@ from primacy.routing.route import (
     RoutePolicy,
     ToDatabase,
     ToPeer,
+    draining_nodes,
     reason_to_close,
     route,
     state_of_rw,
 )
-from primacy.routing.view import RouterView, Seen
+from primacy.routing.view import RouterView, Seen, with_closing_time
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 ONE = Incarnation("1")
@@ -111,6 +112,52 @@ def test_new_connections_wait_while_a_switchover_of_this_primary_is_asked_for() 
     assert asked(rw(A), asked_for) == Hold("a switchover from a is under way")
     done = view(switchover_mod=Revision(9), switchover_seen_at_s=NOW_S - 0.1)
     assert asked(rw(A), done) == ToDatabase(A, Epoch(4))
+
+
+def reporting(*, is_read_only, is_requested, primary=A, age_s=0.5):
+    """Return a view of a switchover that began a minute ago."""
+    return view(
+        primary,
+        nodes={primary: seen(primary, is_read_only=is_read_only, age_s=age_s)},
+        switchover_mod=Revision(11 if is_requested else 0),
+        switchover_seen_at_s=NOW_S - 60,
+    )
+
+
+CLOSED = reporting(is_read_only=True, is_requested=True)
+OPEN = reporting(is_read_only=False, is_requested=True)
+ENDED = reporting(is_read_only=True, is_requested=False)
+REOPENED = reporting(is_read_only=False, is_requested=False)
+LONG_CLOSED = reporting(is_read_only=True, is_requested=True, age_s=6.0)
+SLOW_SWITCHOVERS = {
+    "the primary has not disabled writes": ([OPEN], False),
+    "it has disabled them": ([OPEN, CLOSED], True),
+    "it is open between two attempts": ([CLOSED, OPEN], True),
+    "it stays open": ([LONG_CLOSED, OPEN], False),
+    "its agent has stopped reporting": ([LONG_CLOSED], False),
+    "the request is gone before writes are enabled": ([CLOSED, ENDED], True),
+    "writes are never enabled": ([LONG_CLOSED, ENDED], False),
+    "writes are enabled": ([CLOSED, ENDED, REOPENED], False),
+    "it is read-only for another reason": ([CLOSED, REOPENED, ENDED], False),
+    "the successor's report is outdated": (
+        [CLOSED, reporting(is_read_only=True, is_requested=False, primary=B)],
+        False,
+    ),
+}
+
+
+@pytest.mark.parametrize(("views", "is_held"), SLOW_SWITCHOVERS.values(), ids=SLOW_SWITCHOVERS)
+def test_a_slow_switchover_holds_clients_while_the_primary_is_closed(views, is_held):
+    known = RouterView()
+    for each in views:
+        known = with_closing_time(each, known)
+    assert isinstance(asked(rw(A), known), Hold) == is_held
+
+
+def test_no_server_is_drained_after_the_request_is_gone():
+    policy, closed = replace(POLICY, drain_s=5.0), with_closing_time(CLOSED, OPEN)
+    assert draining_nodes(closed, policy, now_s=NOW_S) == {A: 11}
+    assert draining_nodes(with_closing_time(ENDED, closed), policy, now_s=NOW_S) == {}
 
 
 def test_a_forwarded_connection_goes_to_the_database_here_or_nowhere() -> None:

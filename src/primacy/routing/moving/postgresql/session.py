@@ -109,10 +109,6 @@ class PostgresMovableSession(MovableSession):
         self._snapshot: Snapshot | None = None
         self._may_inspect = True
         self._is_preparing = self._has_waited_for_room = False
-        self._is_in_switchover = False
-        """The latest login was sent to a primary during a switchover."""
-        self._is_shut_out = False
-        """That primary has refused it, so the session waits until the switchover is over."""
 
     async def run(self) -> Outcome:
         try:
@@ -147,15 +143,6 @@ class PostgresMovableSession(MovableSession):
         self._startup = request
         self._can_move = not request.is_replication
         return self._arrival.forwarded is None
-
-    async def _try(self, found: Destination, deadline_s: float) -> bool:
-        """A primary that is handing over refuses all logins, possibly beyond the routers' hold.
-
-        It reopens briefly after a failed handover, but the next would end the sessions it let in.
-        """
-        self._is_in_switchover = found.epoch is not None and self._context.view().is_switching
-        self._is_shut_out &= self._is_in_switchover
-        return not self._is_shut_out and await super()._try(found, deadline_s)
 
     async def _call(self, server: Link) -> None:
         self._backend = await self._begin_login(server)
@@ -210,9 +197,8 @@ class PostgresMovableSession(MovableSession):
         sqlstate = error.report.sqlstate
         if sqlstate == _NO_RULE:
             await self._context.clock.sleep(VIEW_LAG_S)
-            self._is_shut_out = self._is_in_switchover
         is_full = sqlstate == _TOO_MANY and (self._is_started or await self._waits_for_room())
-        if sqlstate in _TRANSIENT or is_full or self._cut or self._is_leaving or self._is_shut_out:
+        if sqlstate in _TRANSIENT or is_full or self._cut or self._is_leaving:
             return
         if self._is_started:
             raise Unmovable(Ended.LOGIN, f"that server refuses its login: {error.report.text}")
