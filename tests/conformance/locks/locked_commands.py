@@ -9,7 +9,9 @@ from tests.conformance.locks.support import PRIMACY, WITHIN_S, running
 
 
 def locked(service, name, *rest, command="lock", **options):
-    return running(*PRIMACY, command, name, "--store", service.url, *rest, **options)
+    """A test run under `nohup` or in the background ignores signals that primacy must receive."""
+    program = ("env", "--default-signal", *PRIMACY)
+    return running(*program, command, name, "--store", service.url, *rest, **options)
 
 
 @contextmanager
