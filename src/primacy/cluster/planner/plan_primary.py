@@ -354,11 +354,8 @@ def _during_handover(view: View, policy: Policy) -> Plan:
     left_s = policy.handover_timeout_s - view.store.handover_for_s
     is_stale = view.store.primary is None or offer.epoch != view.store.primary.epoch
     if left_s <= 0 or is_stale:
-        return act(
-            WithdrawHandover(
-                request_id=offer.request_id,
-                epoch=offer.epoch,
-                reason=f"{offer.target} did not take over within {policy.handover_timeout_s:.1f} s",
-            )
-        )
+        has_stopped = view.engine.has_handed_over
+        result = "an election follows" if has_stopped else f"{view.node} remains primary"
+        why = f"{offer.target} did not take over within {policy.handover_timeout_s:.1f} s: {result}"
+        return act(WithdrawHandover(request_id=offer.request_id, epoch=offer.epoch, reason=why))
     return wait(f"writes are disabled: {offer.target} takes over", look_again_s=left_s)

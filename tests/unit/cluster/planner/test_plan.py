@@ -392,3 +392,12 @@ def test_a_claim_compares_every_seal_that_it_counted() -> None:
 )
 def test_flapping_backs_off_and_never_stops_trying(failovers: int, wait_s: float) -> None:
     assert back_off_s(failovers, free_count=3) == wait_s
+
+
+@pytest.mark.parametrize(
+    ("has_stopped", "result"), [(False, "a remains primary"), (True, "an election follows")]
+)
+def test_an_expired_offer_says_what_follows(has_stopped, result):
+    view, _ = SITUATIONS["an offer that nobody takes is withdrawn"]
+    view = replace(view, engine=replace(view.engine, has_handed_over=has_stopped))
+    assert plan(view, POLICY).reason == f"b did not take over within 3.0 s: {result}"
