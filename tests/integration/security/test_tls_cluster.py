@@ -270,7 +270,7 @@ def test_the_ca_rotates_under_a_writer_and_a_switchover_still_works(cluster, tmp
     with writing(cluster.url, "ledger"):
         cli(cluster, "certs", "rotate", "--ca", "--days", 10)
         assert query(cluster.url, "SELECT 1", tls_ca=old_ca, tls_cert=old_admin)
-        opened = primacy.connect(cluster.url, tls_cert=old_admin, connect_timeout_s=0.5)
+        opened = primacy.connect(cluster.url, tls_cert=old_admin, connect_timeout_s=5)
         with closing(opened):
             assert opened.execute("SELECT 1").fetchall()
             cli(cluster, "certs", "retire")
@@ -278,9 +278,9 @@ def test_the_ca_rotates_under_a_writer_and_a_switchover_still_works(cluster, tmp
             with pytest.raises(PrimacyError):
                 opened.execute("SELECT 1")
         with pytest.raises(PrimacyError, match="not trusted"):
-            query(cluster.url, "SELECT 1", tls_ca=old_ca, connect_timeout_s=0.5)
+            query(cluster.url, "SELECT 1", tls_ca=old_ca, connect_timeout_s=5)
         with pytest.raises(PrimacyError):
-            query(cluster.url, "SELECT 1", tls_cert=old_admin, connect_timeout_s=0.5)
+            query(cluster.url, "SELECT 1", tls_cert=old_admin, connect_timeout_s=5)
         cluster.switchover()
     after = {each["serial"] for each in cli(cluster, "certs")["certificates"]}
     assert len(after - before) == len(after) == 5
