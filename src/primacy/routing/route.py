@@ -19,7 +19,7 @@ from primacy.routing.view import RouterView, Seen
 SWITCHOVER_HOLD_S = 5.0
 """How long a switchover pauses clients, beyond the time for draining.
 
-A primary that has disabled writes would fail their requests, so each report of it renews the pause.
+The pause is renewed whenever the primary reports that it has disabled writes for the switchover.
 """
 
 DRAIN_HOLD_S, DRAIN_RESUME_S = 0.75, 0.5
@@ -187,6 +187,7 @@ def draining_nodes(
         spared = None if is_primary_held(view, policy, now_s=now_s) else primary
         found |= {node: view.upgrade_mod for node in view.nodes if node != spared}
     elif view.is_switching and is_switching(view, now_s=now_s, drain_s=policy.drain_s):
+        # Clients can be held after a failed switchover's request is gone, but nothing is drained.
         is_held = is_primary_held(view, policy, now_s=now_s)
         nodes = (primary if is_held else None, view.switchover_target)
         found |= {node: view.switchover_mod for node in nodes if node}
