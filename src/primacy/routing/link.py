@@ -16,6 +16,8 @@ from primacy.routing.pipe import HIGH_WATER_BYTES, PauseReason, Side
 class Link(Side):
     """Unlike a plain `Side`, it passes on only back-pressure to `other`, and never its end."""
 
+    parses_messages = True
+
     def __init__(self, on_change: Callable[[], None], may_pass: Callable[[], bool] | None) -> None:
         """If `may_pass` is false when data arrives, the data is dropped and the socket reset."""
         super().__init__(on_change)
@@ -41,17 +43,18 @@ class Link(Side):
         """Replace `side` as the protocol of its socket, from which it has `received` bytes."""
         self._transport = side.transport
         self._transport.set_protocol(self)
+        side.release(PauseReason.BACKLOG)  # Later, it would undo a pause of this link.
         self._silence = side._silence  # noqa: SLF001 - of the base class.
         if self._silence is not None:
             self._silence.on_silence = self._on_silence
-        self.data_received(received)
+        self._receive(received)
 
     def start_tls(self, session: TlsSession) -> None:
         """Treat the buffered bytes and all further ones as TLS records."""
         self.tls = session
         received = self.take()
         self.byte_count -= len(received)
-        self.data_received(received)
+        self._receive(received)
 
     def pair(self, other: "Link | None") -> None:
         """Read from `other` only while this socket can be written, and the other way round."""
@@ -65,7 +68,7 @@ class Link(Side):
                 if each._is_full:  # noqa: SLF001 - of the same class.
                     each.pause_writing()
 
-    def data_received(self, data: bytes) -> None:
+    def _receive(self, data: bytes) -> None:
         if self._may_pass is not None and not self._may_pass():
             self.is_withheld = True
             self.abort()
@@ -97,6 +100,8 @@ class Link(Side):
         return plain
 
     def eof_received(self) -> bool:
+        if self._backlog is not None:
+            self._backlog.flush()
         return False
 
     def connection_lost(self, _error: Exception | None) -> None:

@@ -51,10 +51,10 @@ class LoginWatcher(ServerSide):
         super().__init__(owner)
         self.is_over = asyncio.Event()
 
-    def data_received(self, data: bytes) -> None:
+    def _receive(self, data: bytes) -> None:
         if self.has_answered and not self.is_over.is_set() and not continues_login(data):
             self.is_over.set()
-        super().data_received(data)
+        super()._receive(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_over.set()

@@ -8,10 +8,12 @@ that half-closes before a server has answered is treated as gone.
 import asyncio
 import socket
 import struct
+from abc import abstractmethod
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol, cast
 
+from primacy.net.backlog import PIECE_BYTES, Backlog
 from primacy.net.silence import SilenceWatch
 
 HIGH_WATER_BYTES = 256 * 1024
@@ -37,15 +39,20 @@ class PauseReason(Enum):
     OTHER_IS_FULL = auto()
     EARLY_IS_FULL = auto()
     SWITCHOVER = auto()
+    BACKLOG = auto()
 
 
 class Side(asyncio.Protocol):
     """One socket of a session. It calls `on_change` whenever its owner may need to act."""
 
+    parses_messages = False
+    """Whether input costs time for each message, so that a large read has to be divided."""
+
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
         self._transport: asyncio.Transport | None = None
         self._holds: set[PauseReason] = set()
+        self._backlog: Backlog | None = None
         self._has_ended = False
         self._silent_s = CLIENT_SILENT_S
         self._silence: SilenceWatch | None = None
@@ -87,6 +94,24 @@ class Side(asyncio.Protocol):
     def _on_silence(self) -> None:
         self.was_silent = True
         self.abort()
+
+    def data_received(self, data: bytes) -> None:
+        if len(data) <= PIECE_BYTES:
+            self._receive(data)
+            return
+        size = PIECE_BYTES if self.parses_messages else len(data)
+        pieces = (data[start : start + size] for start in range(0, len(data), size))
+        self.hold(PauseReason.BACKLOG)
+        self._backlog = Backlog(self.transport, pieces, self._receive, self._end_backlog)
+        self._backlog.work()
+
+    def _end_backlog(self) -> None:
+        self._backlog = None
+        self.release(PauseReason.BACKLOG)
+
+    @abstractmethod
+    def _receive(self, data: bytes) -> None:
+        """Handle the next piece of input."""
 
     def eof_received(self) -> bool:
         self._has_ended = True
@@ -168,7 +193,7 @@ class ClientSide(Side):
         self.early: bytearray | None = bytearray()
         """The bytes to replay. None once a server has answered, when a retry is no longer safe."""
 
-    def data_received(self, data: bytes) -> None:
+    def _receive(self, data: bytes) -> None:
         self.byte_count += len(data)
         if self.early is not None:
             self.early += data
@@ -246,7 +271,7 @@ class ServerSide(Side):
         super().connection_made(transport)
         self._owner.on_connected(self)
 
-    def data_received(self, data: bytes) -> None:
+    def _receive(self, data: bytes) -> None:
         client = self.other
         if client is None:
             return

@@ -30,18 +30,20 @@ REFUSAL_S = 10.0
 class CommitWatcher(ServerSide):
     """Resets the connection instead of reporting the success of an unreplicated commit."""
 
+    parses_messages = True
+
     def __init__(self, owner: ServerOwner) -> None:
         super().__init__(owner)
         self._detector = CancelledCommitDetector()
         self.has_cut = False
 
-    def data_received(self, data: bytes) -> None:
+    def _receive(self, data: bytes) -> None:
         if self._detector.feed(data) and self.other is not None:
             self.has_cut = True
             self.other.abort()
             self.abort()
         else:
-            super().data_received(data)
+            super()._receive(data)
 
 
 class PostgresSession(Session):

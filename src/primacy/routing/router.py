@@ -160,7 +160,7 @@ class Router:
                     self.addresses[port_kind] = await listeners.open(port_kind, where, stack)
             self._listeners = listeners
             tasks.create_task(self._follow())
-            tasks.create_task(self._confirm())
+            tasks.create_task(self._confirm(tasks))
             tasks.create_task(self._learn_unknown_peers())
             tasks.create_task(self._poll_page())
             self._start_surveyor(tasks, listeners)
@@ -337,23 +337,34 @@ class Router:
             async for batch in batches:
                 self._set_view(followed(self._view, batch, now_s=self._clock.boottime_s()))
 
-    async def _confirm(self) -> None:
-        """Confirm the view with linearizable reads, each after a pause of a quarter of the TTL.
+    async def _confirm(self, tasks: asyncio.TaskGroup) -> None:
+        """Confirm the view with a linearizable read in every quarter of the TTL.
 
-        Sessions are reviewed even if the read fails, so that they notice a stale view.
+        A read stays open for as long as its answer could confirm anything. While one is overdue,
+        another is given up early, because that makes the store's client try a different member.
         """
         ttl_s = self._settings.policy.ttl_s
+        await self._clock.sleep(min(RECONNECT_MAX_S, ttl_s / 4))
+        is_overdue = False
         while True:
             is_stale = self._clock.boottime_s() - self._view.confirmed_at_s >= ttl_s
-            await self._clock.sleep(min(RECONNECT_MAX_S, ttl_s / 4) if is_stale else ttl_s / 4)
-            sent_at_s = self._clock.boottime_s()
-            try:
-                async with asyncio.timeout(ttl_s / 4):
-                    found = await self._store.range(PRIMARY_KEY)
-            except (PrimacyError, TimeoutError):
-                self._set_view(self._view)
-            else:
-                self._set_view(confirmed(self._view, found, sent_at_s=sent_at_s))
+            read = tasks.create_task(self._read_primary(within_s=ttl_s))
+            async with asyncio.TaskGroup() as period:
+                if is_overdue:
+                    period.create_task(self._read_primary(within_s=ttl_s / 4))
+                await self._clock.sleep(min(RECONNECT_MAX_S, ttl_s / 4) if is_stale else ttl_s / 4)
+            is_overdue = not read.done()
+
+    async def _read_primary(self, *, within_s: float) -> None:
+        """Sessions are reviewed even if the read fails, so that they notice a stale view."""
+        sent_at_s = self._clock.boottime_s()
+        try:
+            async with asyncio.timeout(within_s):
+                primary = await self._store.range(PRIMARY_KEY)
+        except (PrimacyError, TimeoutError):
+            self._set_view(self._view)
+        else:
+            self._set_view(confirmed(self._view, primary, sent_at_s=sent_at_s))
 
     def _set_view(self, view: RouterView) -> None:
         for key in view.unreadable if view is not self._view else ():

@@ -22,12 +22,14 @@ from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     Access,
     Branch,
+    CloseCursor,
     Done,
     Failure,
     Greeting,
     Login,
     Run,
     Statement,
+    frame_of,
 )
 from primacy.sqlwire.scram import verifier_of
 
@@ -465,6 +467,24 @@ def test_proxy_header_sets_client_address(server: Served) -> None:
         answer = raw.receive()
         assert isinstance(answer, Done)
         assert answer.rows == [(1,)]
+
+
+def test_stream_of_small_messages_leaves_turns_for_other_clients(
+    server: Served, connection: Connection
+) -> None:
+    last = Run(1, [Statement("INSERT INTO t (a) VALUES ('last')", [[]])])
+    with Raw(server.port) as raw:
+        raw.receive()
+        raw.send(Login(PROTOCOL_VERSION, "", "", b""))
+        raw.receive()
+        stream = frame_of(CloseCursor(1)) * 300_000 + frame_of(last)
+        sender = threading.Thread(target=raw.send, args=(stream,))
+        sender.start()
+        for _ in range(20):
+            assert connection.execute("SELECT a FROM t").fetchall() == []
+            time.sleep(0.001)
+        sender.join()
+        assert isinstance(raw.receive(), Done)
 
 
 def test_clients_over_connection_limit_get_error(tmp_path: Path) -> None:

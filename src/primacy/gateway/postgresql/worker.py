@@ -3,6 +3,7 @@
 import hmac
 import secrets
 import socket
+import sys
 import threading
 import traceback
 from contextlib import closing, suppress
@@ -32,6 +33,8 @@ LOGIN_WITHIN_S = 10
 LOGINS_MAX = 200
 """So many connections to one worker may be logging in. Further ones wait to be accepted."""
 KEEPALIVE_S = 60
+SWITCH_INTERVAL_S = 0.001
+"""How long a busy session keeps the GIL from another, which needs it again after every read."""
 
 
 class Worker:
@@ -49,6 +52,7 @@ class Worker:
         """By the process ID of their cancel keys, each with the whole key."""
 
     def serve(self) -> None:
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
         threading.Thread(target=self._receive_cancels, daemon=True).start()
         while True:
             self._logins.acquire()

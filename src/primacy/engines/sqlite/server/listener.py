@@ -20,6 +20,7 @@ from primacy.engines.sqlite.users import User, UserTable
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import Address
 from primacy.net.allowed import HINT, AllowedClients, refusal_for
+from primacy.net.backlog import PIECE_BYTES, Backlog
 from primacy.net.network import Admit, peer_address
 from primacy.net.proxy import Ends, header_in
 from primacy.net.silence import SilenceWatch
@@ -79,6 +80,8 @@ class Connection(asyncio.Protocol):
         self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
+        self._backlog: Backlog | None = None
+        self._is_slow = False
         self._head: bytes | None = b""
         """Buffered bytes that may be a PROXY header, or None once past that stage."""
         self._greeting: Greeting | None = None
@@ -132,13 +135,15 @@ class Connection(asyncio.Protocol):
         self._listener.forget(self)
 
     def pause_writing(self) -> None:
+        self._is_slow = True
         if self._transport is not None:
             self._transport.pause_reading()
         if self._session is not None:
             self._session.wait_for_client(is_slow=True)
 
     def resume_writing(self) -> None:
-        if self._transport is not None:
+        self._is_slow = False
+        if self._transport is not None and self._backlog is None:
             self._transport.resume_reading()
         if self._session is not None:
             self._session.wait_for_client(is_slow=False)
@@ -149,20 +154,42 @@ class Connection(asyncio.Protocol):
         try:
             if self._head is not None:
                 data = self._behind_header(data)
-            for payload in self._decoder.feed(data):
-                if self._transport is None or self._transport.is_closing():
-                    return
-                if (session := self._session) is None:
-                    self._check_size(len(payload))
-                message = from_client(payload)
-                if session is not None and isinstance(message, _REQUESTS):
-                    session.client = self
-                    session.on_message(message)
-                else:
-                    self._on_message(message)
+            payloads = self._decoder.feed(data)
+            if self._transport is None or self._transport.is_closing():
+                return
+            if len(payloads) > 1 or len(data) > PIECE_BYTES:
+                self._transport.pause_reading()
+                self._backlog = Backlog(self._transport, payloads, self._receive, self._end_backlog)
+                self._backlog.work()
+            elif payloads:
+                self._receive(payloads[0])
             if self._session is None:
                 self._check_size(self._decoder.buffered_bytes)
         except PrimacyError as error:
+            self._reject(error)
+
+    def _receive(self, payload: bytes) -> None:
+        if self._close_timer is not None:
+            return
+        try:
+            if (session := self._session) is None:
+                self._check_size(len(payload))
+            message = from_client(payload)
+            if session is not None and isinstance(message, _REQUESTS):
+                session.client = self
+                session.on_message(message)
+            else:
+                self._on_message(message)
+        except PrimacyError as error:
+            self._reject(error)
+
+    def _end_backlog(self) -> None:
+        self._backlog = None
+        if self._transport is not None and not self._transport.is_closing() and not self._is_slow:
+            self._transport.resume_reading()
+
+    def _reject(self, error: PrimacyError) -> None:
+        if self._transport is not None and not self._transport.is_closing():
             self._listener.note("sql-client-refused", self.client, error.what)
             self._refuse(Branch.REJECTED, error.what, error.hint)
 
