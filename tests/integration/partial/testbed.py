@@ -22,7 +22,7 @@ from primacy.errors import Unavailable
 from primacy.local.cluster import Cluster
 from primacy.local.network import Namespaces
 from primacy.local.nodes import LocalCluster
-from primacy.local.options import ClusterOptions
+from primacy.local.options import ClusterOptions, Settings, merged
 from primacy.security import bundles
 from primacy.sqlwire.scram import SALT_BYTES, verifier_of
 
@@ -110,6 +110,24 @@ def _problems(status: ClusterAnswer) -> list[str]:
 
 
 @contextmanager
+def configured(root: Path, engine: str, settings: Settings) -> Iterator[LocalCluster]:
+    """Create the network, the configuration and the certificates, but start no node."""
+    if engine == "sqlite":
+        settings = merged(settings, {"sqlite": {"users_file": "users"}})
+        verifier = verifier_of(clients.PASSWORD, salt=os.urandom(SALT_BYTES))
+        bundles.write_file(root / "users", f"{clients.USER} {verifier}\n".encode())
+    bundles.create_secret(root / bundles.TOKEN_FILE)
+    tables = ClusterOptions(engine=engine, tls=True, settings=settings).initial()
+    with closing(Namespaces(NODES, random.Random())) as network:
+        processes = LocalCluster(
+            root, clock=SystemClock(), names=NODES, settings=tables, network=network
+        )
+        with closing(Cluster(processes)) as cluster:
+            bundles.create_certificates(cluster.config)
+            yield processes
+
+
+@contextmanager
 def running(engine: str, lease_s: float, logs: Path) -> Iterator[Testbed]:
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-partial-")))
@@ -117,22 +135,9 @@ def running(engine: str, lease_s: float, logs: Path) -> Iterator[Testbed]:
         settings = {"cluster": {"lease_ttl_s": lease_s}}
         if engine == "mysql":
             settings["mysql"] = {"server": servers.program("mysql", "mysqld")}
-        if engine == "sqlite":
-            settings["sqlite"] = {"users_file": "users"}
-            verifier = verifier_of(clients.PASSWORD, salt=os.urandom(SALT_BYTES))
-            bundles.write_file(root / "users", f"{clients.USER} {verifier}\n".encode())
-        bundles.create_secret(root / bundles.TOKEN_FILE)
-        processes = LocalCluster(
-            root,
-            clock=SystemClock(),
-            names=NODES,
-            settings=ClusterOptions(engine=engine, tls=True, settings=settings).initial(),
-            network=stack.enter_context(closing(Namespaces(NODES, random.Random()))),
-        )
-        stack.callback(Cluster(processes).close)
+        processes = stack.enter_context(configured(root, engine, settings))
         bed = Testbed(processes, logs)
         config = bed.config
-        bundles.create_certificates(config)
         bed.log(f"the agents' logs are in {logs}")
         for host in bed.hosts.values():
             stack.callback(host.power_off)

@@ -1,0 +1,105 @@
+"""The checks after a round and after a seed. They use neither `status` nor `verify`."""
+
+import re
+import warnings
+from contextlib import closing
+from functools import partial
+
+from tests.integration.crash.dialects import query
+from tests.integration.crash.faults import Causes
+from tests.integration.crash.ledger import COMMITS, Table, read_tables
+from tests.integration.crash.logs import Decision
+from tests.integration.crash.testbed import WITHIN_S, Testbed
+from tests.integration.crash.work import commit_row
+
+import primacy
+from primacy.daemon.drill.connections import open_connection
+from primacy.local.cluster import run_blocking
+
+REPAIRS = ("Claim", "Salvage", "Rewind", "Clone")
+
+
+def check_copies(bed: Testbed) -> None:
+    """Every node's own server has exactly what the ledger allows, and all have the same."""
+
+    def commit_last() -> int:
+        with bed.routed() as connection:
+            return bed.dialect.finish_transactions(connection) and commit_row(bed, connection)
+
+    def read_copy(node: str) -> dict[str, Table] | None:
+        with bed.direct(node) as connection:
+            is_current = query(connection, f"SELECT 1 FROM {COMMITS} WHERE id = {last}")
+            return read_tables(connection, bed.dialect) if is_current else None
+
+    last = bed.wait(commit_last, "the unfinished transactions end")
+    bed.wait_until_healed()
+    differences = []
+    for node in sorted(bed.nodes, key=lambda node: node != bed.logs.primary):
+        copy = bed.wait(partial(read_copy, node), f"{node} shows the last commit and its tables")
+        for has_committed in bed.ledger.decide(copy):
+            bed.report.count("Unknown bulk transactions", "kept" if has_committed else "undone")
+        differences += [f"on {node}, {each}" for each in bed.ledger.differences(copy)]
+    assert not differences, "; ".join(differences)
+
+
+def check_explained(bed: Testbed, causes: Causes) -> None:
+    """The faults explain every election and every clone since the last check."""
+    bed.watch()
+    decisions = bed.logs.decisions
+    claimants, elected = set(), []
+    for each in decisions:
+        if each.action == "Claim":
+            claimants.add(each.node)
+        elif each.action == "Open" and each.node in claimants:
+            claimants.clear()
+            elected.append(each.node)
+    assert len(elected) <= causes.elections, (
+        f"the faults explain {causes.elections} election(s), but {elected} were elected"
+    )
+    first_clones = {each.node: each for each in reversed(decisions) if each.action == "Clone"}
+    for clone in first_clones.values():
+        explanation = _explain(bed, clone, causes)
+        assert explanation, f"no fault explains the clone of {clone.node}: {clone.reason}"
+        bed.report.count("Clones", explanation)
+    for _, action in {each[:2] for each in decisions if each.action in REPAIRS}:
+        bed.report.count("Agents' actions", action)
+    decisions.clear()
+
+
+def _explain(bed: Testbed, clone: Decision, causes: Causes) -> str:
+    if clone.node in causes.reinitialised:
+        return "requested"
+    if clone.node in causes.interrupted:
+        return "interrupted rewind"
+    if causes.elections and re.search(bed.dialect.irreversible, clone.reason):
+        return "irreversible divergence"
+    has_short_log = bed.setup.log_file_bytes and clone.node in causes.stopped
+    if has_short_log and re.search(bed.dialect.log_is_gone, clone.reason):
+        return "log expired"
+    return ""
+
+
+def check_restore(bed: Testbed) -> None:
+    """The archive alone gives the same data. This ends the cluster."""
+    bed.cluster.wait_until_archived()
+    check_explained(bed, Causes())
+    run_blocking(bed.processes.stop_all())
+    root, engine = bed.processes.root, bed.config.cluster.engine
+    with bed.command("restore", "--output", root / "restored") as restore:
+        assert restore.wait(4 * WITHIN_S) == 0, "the restore failed; see commands.log"
+    settings = {"cluster": {"lease_ttl_s": 30.0}, engine: bed.dialect.settings(bed.server, None)}
+    with (
+        warnings.catch_warnings(action="ignore"),  # About settings that an import leaves out.
+        primacy.local_cluster(
+            directory=root / "check",
+            engine=engine,
+            nodes=1,
+            source=root / "restored",
+            partitions=False,
+            settings=settings,
+        ) as cluster,
+        closing(open_connection(cluster.url)) as connection,
+    ):
+        differences = list(bed.ledger.differences(read_tables(connection, bed.dialect)))
+    assert not differences, f"in the restored database, {'; '.join(differences)}"
+    bed.report.count("Checks passed", "restore")

@@ -1,0 +1,204 @@
+"""What differs between the engines: settings, SQL, catalogs and the documented reasons to clone."""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import pymysql
+from tests import servers
+
+ROWS_PER_INSERT = 500
+
+
+def query(connection, *statements: str) -> list[tuple]:
+    """Run the statements, and return the rows of the last one."""
+    cursor = connection.cursor()
+    for statement in statements:
+        cursor.execute(statement)
+    return list(map(tuple, cursor.fetchall())) if cursor.description else []
+
+
+def column(connection, statement: str) -> list:
+    return [row[0] for row in query(connection, statement)]
+
+
+class Sqlite:
+    """The other dialects inherit what they have in common with this one."""
+
+    lacks: tuple[str, ...] = ("partition", "prepared")
+    text = "TEXT"
+    drops_max = 1
+    version = "SELECT sqlite_version()"
+    truncate = "DELETE FROM {table}"
+    rewrite = "ALTER TABLE {table} ADD COLUMN {column} INTEGER DEFAULT {value}"
+    repeat = "replace(hex(zeroblob({times})), '00', {text})"
+    tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB '_primacy*'"
+    indexes = "SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name = '{table}'"
+    partitions = ""
+    hold = ("BEGIN", "SELECT count(*) FROM commits")
+    """What a reader runs on a replica."""
+    conflict: tuple[str, ...] = ()
+    """What must then run on the primary, for the reader to hold the replica back."""
+    log_files = "data/log/*"
+    irreversible = r"diverged: .*(DDL|schema|too large|can be undone)"
+    """Matches the reasons for which a node with diverged transactions may be cloned."""
+    log_is_gone = r"no longer (has|in)|purged|removed"
+
+    def settings(self, server: str, log_file_bytes: int | None) -> dict:
+        return {"log_keep_mb": 64} if log_file_bytes else {}
+
+    def create(self, table: str, options: str = "") -> list[str]:
+        columns = f"id INTEGER PRIMARY KEY, n INTEGER, body {self.text}"
+        return [f"CREATE TABLE {table} ({columns}) {options}"]
+
+    def series(self, ids: range) -> str:
+        step = f"SELECT id + 1 FROM s WHERE id < {ids[-1]}"
+        return f"(WITH RECURSIVE s(id) AS (SELECT {ids[0]} UNION ALL {step}) SELECT id FROM s) s"
+
+    def send_rows(self, connection, table: str, rows: Sequence[tuple]) -> None:
+        """Load rows from the client, in one transaction."""
+        query(connection, "BEGIN")
+        for start in range(0, len(rows), ROWS_PER_INSERT):
+            values = ", ".join(map(repr, rows[start : start + ROWS_PER_INSERT]))
+            query(connection, f"INSERT INTO {table} (id, n, body) VALUES {values}")
+        query(connection, "COMMIT")
+
+    def log_file(self, connection, state_dir: Path) -> object:
+        """Return something that changes when the node's log reaches the end of a file."""
+        return max(state_dir.glob(self.log_files))
+
+    def finish_transactions(self, connection) -> bool:
+        """End the sessions of departed clients and commit what they prepared. True if none is left.
+
+        SQLite has one writer, so its next commit comes after all of theirs.
+        """
+        return True
+
+
+class Postgresql(Sqlite):
+    lacks = ()
+    drops_max = 10
+    version = "SHOW server_version"
+    truncate = "TRUNCATE {table}"
+    rewrite = f"{Sqlite.rewrite}, ALTER n TYPE BIGINT USING n + 0"
+    repeat = "repeat({text}, {times})"
+    tables = """SELECT relname FROM pg_class WHERE relkind IN ('r', 'p') AND NOT relispartition
+        AND relnamespace = 'public'::regnamespace"""
+    indexes = "SELECT indexname FROM pg_indexes WHERE tablename = '{table}' AND indexname !~ 'pkey'"
+    partitions = "SELECT inhrelid FROM pg_inherits WHERE inhparent = '{table}'::regclass"
+    add_partition = (
+        "CREATE TABLE {table}_{low} PARTITION OF {table} FOR VALUES FROM ({low}) TO ({high})"
+    )
+    commit_prepared = "COMMIT PREPARED '{name}'"
+    hold = ("BEGIN", "SELECT count(*) FROM report")
+    conflict = ("SET lock_timeout = '1s'", "TRUNCATE report")
+    irreversible = r"diverged: .*(has been recycled|checkpoint)"
+
+    def settings(self, server: str, log_file_bytes: int | None) -> dict:
+        programs = {}
+        if server != "postgresql":
+            programs = {"bin_dir": str(servers.directory(server) / "bin")}
+        if not log_file_bytes:
+            return {**programs, "initdb_options": []}
+        sizes = {"min_wal_size": "2MB", "max_wal_size": "8MB", "max_slot_wal_keep_size": "128MB"}
+        return {**programs, "initdb_options": ["--wal-segsize=1"], "settings": sizes}
+
+    def create(self, table: str, options: str = "") -> list[str]:
+        uncompressed = f"ALTER TABLE {table} ALTER body SET STORAGE EXTERNAL"
+        return [*super().create(table, options), uncompressed]
+
+    def create_partitioned(self, table: str, high: int) -> list[str]:
+        first = self.add_partition.format(table=table, low=0, high=high)
+        return ["BEGIN", *self.create(table, "PARTITION BY RANGE (id)"), first, "COMMIT"]
+
+    def prepare(self, name: str, statements: Iterable[str]) -> list[str]:
+        return ["BEGIN", *statements, f"PREPARE TRANSACTION '{name}'"]
+
+    def send_rows(self, connection, table: str, rows: Sequence[tuple]) -> None:
+        with connection.cursor().copy(f"COPY {table} (id, n, body) FROM STDIN") as copy:
+            for row in rows:
+                copy.write_row(row)
+
+    def log_file(self, connection, state_dir: Path) -> object:
+        """Segments are recycled, so their files say nothing."""
+        flushed = """CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
+            ELSE pg_current_wal_flush_lsn() END"""
+        size = "pg_size_bytes(current_setting('wal_segment_size'))"
+        return query(connection, f"SELECT div({flushed} - '0/0', {size})")
+
+    def finish_transactions(self, connection) -> bool:
+        others = "pg_stat_activity WHERE usename = current_user AND pid <> pg_backend_pid()"
+        if query(connection, f"SELECT pg_terminate_backend(pid) FROM {others}"):
+            return False
+        for name in column(connection, "SELECT gid FROM pg_prepared_xacts"):
+            query(connection, self.commit_prepared.format(name=name))
+        return True
+
+
+class MariaDb(Sqlite):
+    lacks = ()
+    text = "LONGTEXT"
+    drops_max = 10
+    version = "SELECT version()"
+    truncate = Postgresql.truncate
+    rewrite = f"{Sqlite.rewrite}, ALGORITHM = COPY"
+    repeat = Postgresql.repeat
+    tables = "SHOW TABLES"
+    _of_table = "table_schema = database() AND table_name = '{table}'"
+    indexes = f"""SELECT DISTINCT index_name FROM information_schema.statistics
+        WHERE {_of_table} AND index_name <> 'PRIMARY'"""
+    partitions = f"""SELECT 1 FROM information_schema.partitions
+        WHERE {_of_table} AND partition_name IS NOT NULL"""
+    add_partition = "ALTER TABLE {table} ADD PARTITION (PARTITION p{low} VALUES LESS THAN ({high}))"
+    commit_prepared = "XA COMMIT '{name}'"
+    hold = ("LOCK TABLES commits READ",)
+    log_files = "data/binlog.[0-9]*"
+    irreversible = r"diverged: .*(DDL|an event of kind|outside of transactions)"
+
+    def settings(self, server: str, log_file_bytes: int | None) -> dict:
+        names = {"server": "mariadbd", "client": "mariadb", "install_db": "mariadb-install-db"}
+        names |= {"backup": "mariadb-backup", "binlog": "mariadb-binlog"}
+        programs = {key: servers.program(server, name) for key, name in names.items()}
+        return {**programs, "settings": self._log_sizes(log_file_bytes)}
+
+    def _log_sizes(self, log_file_bytes: int | None) -> dict:
+        if not log_file_bytes:
+            return {}
+        sizes = dict.fromkeys(("max_binlog_size", "max_relay_log_size"), log_file_bytes)
+        return {**sizes, "binlog_expire_logs_seconds": 30}
+
+    def series(self, ids: range) -> str:
+        return f"(SELECT seq AS id FROM seq_{ids[0]}_to_{ids[-1]}) s"
+
+    def create_partitioned(self, table: str, high: int) -> list[str]:
+        first = f"PARTITION p0 VALUES LESS THAN ({high})"
+        return self.create(table, f"PARTITION BY RANGE (id) ({first})")
+
+    def prepare(self, name: str, statements: Iterable[str]) -> list[str]:
+        return [f"XA START '{name}'", *statements, f"XA END '{name}'", f"XA PREPARE '{name}'"]
+
+    def finish_transactions(self, connection) -> bool:
+        others = "information_schema.processlist WHERE id <> connection_id()"
+        sessions = query(connection, f"SELECT id, command FROM {others}")
+        for session, command in sessions:
+            if command == "Sleep":
+                with suppress(pymysql.OperationalError):  # It has ended meanwhile.
+                    query(connection, f"KILL {session}")
+        if sessions:
+            return False
+        for *_, name in query(connection, "XA RECOVER"):
+            text = name if isinstance(name, str) else name.decode()
+            query(connection, self.commit_prepared.format(name=text))
+        return True
+
+
+class MySql(MariaDb):
+    irreversible = "diverged: "
+    series = Sqlite.series
+
+    def settings(self, server: str, log_file_bytes: int | None) -> dict:
+        variables = {"cte_max_recursion_depth": 1_000_000, **self._log_sizes(log_file_bytes)}
+        return {"server": servers.program(server, "mysqld"), "settings": variables}
+
+
+DIALECTS = {"sqlite": Sqlite(), "postgresql": Postgresql(), "mariadb": MariaDb(), "mysql": MySql()}

@@ -1,0 +1,247 @@
+"""Carries out the faults of one round, and requires that writes resume where they must."""
+
+import random
+import signal
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+
+from tests.integration.crash.schedule import CRASHES, PHASES, Fault
+from tests.integration.crash.testbed import WITHIN_S, Testbed
+from tests.integration.crash.work import Work
+from tests.power import cut_power
+
+from primacy.daemon.adapter import adapter_for
+from primacy.local.cluster import run_blocking
+from primacy.local.processes import node_parts, send
+from primacy.runtime.processes import ProcessName
+
+FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
+FILE_END_WITHIN_S = 4.0
+POLL_S = 0.005
+RECOVERY_S = 75.0
+"""What writes may take beyond the promised five leases: for servers to start and apply their logs,
+and for clients to leave a dead host."""
+
+
+@dataclass
+class Causes:
+    """What the faults of a round can explain."""
+
+    elections: int = 0
+    stopped: set[str] = field(default_factory=set)
+    """The nodes whose databases were stopped or cut off."""
+    reinitialised: set[str] = field(default_factory=set)
+    interrupted: set[str] = field(default_factory=set)
+    """The nodes that were being rewound when a fault struck anywhere."""
+
+
+class Faults:
+    def __init__(self, bed: Testbed, work: Work, number: int) -> None:
+        self.causes = Causes()
+        self._bed = bed
+        self._work = work
+        self._rng = random.Random(f"{bed.setup.seed}/{number}/faults")
+        self._lease_s = bed.config.lease_ttl_s
+        self._commands = ExitStack()
+
+    def play(self, first: Fault, second: Fault | None = None) -> None:
+        bed = self._bed
+        with self._commands:
+            victims = self._victims(first.target)
+            with self._work.busy():
+                time.sleep(self._rng.uniform(1, 3.5))
+                self._strike(first, victims)
+            if second is None or second.moment != "promotion":
+                self._bring_back(first, victims, must_resume=True)
+            if second is not None:
+                self._play_second(second, victims)
+            bed.processes.network.heal()
+            bed.processes.start_all()
+            self._wait_for_writes("writes resume with all nodes up")
+
+    def _play_second(self, fault: Fault, first_victims: Sequence[str]) -> None:
+        logs = self._bed.logs
+        candidates = self._bed.nodes if fault.moment == "promotion" else first_victims
+        busy = self._wait_for_phase(fault.moment, candidates)
+        if not busy:
+            self._bed.report.count("Moments missed", fault.moment)
+            return
+        victims = [busy] if fault.target == "busy" else self._victims(fault.target)
+        with self._work.busy():
+            time.sleep(0.02 * 2 ** self._rng.uniform(0, 3 if fault.moment == "promotion" else 6))
+            self._strike(fault, victims)
+        # An election needs the absent node if another has lost its data or had no time to catch up.
+        actions = [each.action for each in logs.decisions if each.action in ("Claim", "Open")]
+        is_opening = actions[-1:] == ["Claim"]
+        has_clone = any(each.action == "Clone" for each in logs.decisions)
+        self._bring_back(fault, victims, must_resume=not (has_clone or is_opening))
+
+    def _victims(self, target: str) -> list[str]:
+        primary = self._bed.logs.primary
+        replicas = self._rng.sample([node for node in self._bed.nodes if node != primary], 2)
+        groups = {"primary": [primary], "replica": replicas[:1], "replicas": replicas}
+        return groups.get(target, [primary, *replicas])
+
+    # ---- moments
+
+    def _wait_for_file_end(self, node: str) -> bool:
+        bed = self._bed
+        deadline_s = time.monotonic() + FILE_END_WITHIN_S
+        with bed.direct(node) as connection:
+            current_file = partial(bed.dialect.log_file, connection, bed.config.state_dir(node))
+            first_file = current_file()
+            while current_file() == first_file:
+                if time.monotonic() > deadline_s:
+                    return False
+                time.sleep(POLL_S)
+        return True
+
+    def _wait_for_phase(self, phase: str, nodes: Sequence[str]) -> str:
+        """Return the first of the nodes that enters the phase, or "" if none does."""
+        decisions, actions = self._bed.logs.decisions, PHASES[phase]
+        if phase in ("promotion", "rewind"):
+            actions = actions[self._rng.randrange(len(actions)) :]
+        earlier = len(decisions)
+        deadline_s = time.monotonic() + 3 * self._lease_s
+        while time.monotonic() < deadline_s:
+            self._bed.watch()
+            for each in decisions[earlier:]:
+                if each.node in nodes and each.action in actions:
+                    return each.node
+            time.sleep(4 * POLL_S)
+        return ""
+
+    # ---- faults
+
+    def _strike(self, fault: Fault, victims: Sequence[str]) -> None:
+        bed = self._bed
+        # Finding the processes takes longer than a moment lasts.
+        doomed = self._processes(victims) if fault.kind in ("power-cut", "kill-host") else []
+        is_reached = fault.moment != "file-end" or self._wait_for_file_end(victims[0])
+        self._work.expects_errors = True
+        send(doomed, signal.SIGSTOP)
+        bed.report.count("Moments reached" if is_reached else "Moments missed", fault.moment)
+        self._record(fault, victims)
+        if fault.kind in ("kill-database", "kill-agent", "kill-guard", "kill-router"):
+            self._kill_part(victims, fault.kind.removeprefix("kill-"))
+        else:
+            getattr(self, f"_{fault.kind.replace('-', '_')}")(victims)
+        bed.logs.follow()
+
+    def _record(self, fault: Fault, victims: Sequence[str]) -> None:
+        bed, causes = self._bed, self.causes
+        under_way = sorted(set(self._work.under_way))
+        bed.logs.follow()
+        actions = {each.node: each.action for each in bed.logs.decisions}
+        bed.say(f"  {fault.kind} of {' '.join(victims)} during {', '.join(under_way) or 'commits'}")
+        bed.report.count("Faults", fault.kind)
+        if fault.kind in CRASHES:
+            for kind in under_way:
+                bed.report.count("Crashes during work", kind)
+            for action in set(actions.values()) - {"Wait"}:
+                bed.report.count("Crashes during an agent's action", action)
+        causes.interrupted |= {node for node, action in actions.items() if action == "Rewind"}
+        if fault.kind not in ("kill-router", "reinit"):
+            causes.stopped.update(victims)
+            ends_majority = fault.kind != "kill-database" and len(causes.stopped) > 1
+            is_electing = causes.elections > 0
+            causes.elections += bed.logs.primary in victims or ends_majority or is_electing
+
+    def _processes(self, nodes: Sequence[str]) -> list[ProcessName]:
+        return [each for node in nodes for each in self._bed.processes.all_of(node)]
+
+    def _kill_part(self, victims: Sequence[str], part: str) -> None:
+        for node in victims:
+            if process := node_parts(self._bed.config.state_dir(node), node).get(part):
+                send([process], signal.SIGKILL)
+            if part == "agent":
+                self._bed.processes.reap(node)
+
+    def _kill_host(self, victims: Sequence[str]) -> None:
+        for node in victims:
+            self._bed.cluster.kill(node)
+
+    def _power_cut(self, victims: Sequence[str]) -> None:
+        bed = self._bed
+        self._isolate(victims)  # A host without power does not close its connections.
+        cut_power(
+            [bed.disks[node] for node in victims],
+            partial(self._processes, victims),
+            keeps_journal=self._rng.random() < 0.5,
+            while_stopped=bed.logs.follow,
+        )
+        for node in victims:
+            bed.processes.reap(node)
+            bed.logs.forget(node)
+            adapter_for(bed.config).page(bed.config, node).unlink(missing_ok=True)
+
+    def _isolate(self, victims: Sequence[str]) -> None:
+        for node in victims:
+            for other in set(self._bed.nodes) - {node}:
+                self._bed.processes.network.cut(node, other)
+                self._bed.processes.network.cut(other, node)
+
+    def _cut_links(self, victims: Sequence[str]) -> None:
+        self._isolate(victims)
+        time.sleep(self._rng.uniform(0.2, 1.5) * self._lease_s)
+
+    def _stall_disks(self, victims: Sequence[str]) -> None:
+        with ExitStack() as frozen:
+            for node in victims:
+                self._bed.disks[node].control(FIFREEZE)
+                frozen.callback(self._bed.disks[node].control, FITHAW)
+            time.sleep(self._rng.uniform(1, 10))
+
+    def _clean_restart(self, victims: Sequence[str]) -> None:
+        run_blocking(self._bed.processes.shut_down(victims))
+
+    def _switchover(self, _victims: Sequence[str]) -> None:
+        self._request("switchover")
+
+    def _rolling_restart(self, _victims: Sequence[str]) -> None:
+        self._request("restart", "--rolling", "--databases")
+
+    def _reinit(self, victims: Sequence[str]) -> None:
+        self.causes.reinitialised.update(victims)
+        self._commands.enter_context(self._bed.command("reinit", "--yes", *victims))
+
+    def _request(self, *arguments: str) -> None:
+        """Bulk work may be a good reason to refuse, so a refusal is only counted."""
+        with self._bed.command(*arguments) as process:
+            with self._work.busy():
+                time.sleep(self._rng.uniform(2, 6))
+            self._bed.wait(lambda: process.poll() is not None, f"{arguments[0]} ends", 2 * WITHIN_S)
+        self._bed.report.count(
+            "Requests refused" if process.returncode else "Requests", arguments[0]
+        )
+
+    # ---- healing
+
+    def _bring_back(self, fault: Fault, victims: Sequence[str], *, must_resume: bool) -> None:
+        processes = self._bed.processes
+        if fault.stays_away:
+            away = victims[0]
+            processes.network.heal()
+            if fault.kind in ("power-cut", "cut-links"):
+                self._isolate([away])
+            for node in set(self._bed.nodes) - {away}:
+                processes.start(node)
+            if must_resume:
+                self._wait_for_writes(f"writes resume without {away}")
+                self._bed.report.count("Checks passed", "writes resumed before a victim's return")
+                with self._work.busy():
+                    time.sleep(self._rng.uniform(0, 3))
+            else:
+                time.sleep(2 * self._lease_s)
+            self._bed.say(f"  {away} returns")
+        processes.network.heal()
+        processes.start_all()
+
+    def _wait_for_writes(self, what: str) -> None:
+        since_s = time.monotonic()
+        within_s = 5 * self._lease_s + RECOVERY_S
+        self._bed.wait(lambda: self._work.newest_sent_s > since_s, what, within_s)
+        self._bed.say(f"  {what} after {time.monotonic() - since_s:.1f} s")

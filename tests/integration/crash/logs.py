@@ -1,0 +1,79 @@
+"""Follows the nodes' logs, and keeps copies that a power cut does not shorten."""
+
+import re
+import time
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from primacy.telemetry import log_time
+
+FILES = ("agent.log", "guard/guard.log", "guard/server.out", "server.log")
+DECISION = re.compile(r" decided action=(\w+) reason=(.*)")
+ALARM = re.compile(
+    r"PANIC|Traceback \(most|got signal (6|11)\b|by signal (6|11)\b|Assertion.*fail|\[FATAL\]"
+    r"|decided action=Report(Damage|Mismatch)|router-session-failed"
+)
+
+
+class Decision(NamedTuple):
+    node: str
+    action: str
+    reason: str
+
+
+class Logs:
+    """Only the thread that causes the faults calls `follow`."""
+
+    def __init__(self, state_dirs: Mapping[str, Path], copies: Path) -> None:
+        self.decisions: list[Decision] = []
+        """What the agents have decided since the last check."""
+        self.alarms: list[str] = []
+        self.primary = ""
+        """The node that has last enabled writes."""
+        self._state_dirs = state_dirs
+        self._copies = copies
+        self._offsets: Counter[Path] = Counter()
+        copies.mkdir()
+
+    def note(self, text: str) -> None:
+        """Add a line to the test's own timeline."""
+        with (self._copies / "test.log").open("a") as file:
+            file.write(f"{log_time(time.time())} test {text}\n")
+
+    def follow(self) -> None:
+        lines = [
+            (line, node)
+            for node in self._state_dirs
+            for name in FILES
+            for line in self._read(node, name)
+        ]
+        for line, node in sorted(lines, key=lambda each: each[0].partition(" ")[0]):
+            if ALARM.search(line):
+                self.alarms.append(f"{node} logged: {line}")
+            if decided := DECISION.search(line):
+                self.decisions.append(Decision(node, *decided.groups()))
+                self.primary = node if decided[1] == "Open" else self.primary
+
+    def forget(self, node: str) -> None:
+        """Continue after whatever a power cut has left of a node's logs."""
+        for name in FILES:
+            path = self._state_dirs[node] / name
+            self._offsets[path] = path.stat().st_size if path.exists() else 0
+
+    def _read(self, node: str, name: str) -> list[str]:
+        path = self._state_dirs[node] / name
+        try:
+            if path.stat().st_size < self._offsets[path]:
+                self._offsets[path] = 0
+            with path.open("rb") as file:
+                file.seek(self._offsets[path])
+                text = file.read()
+        except FileNotFoundError:
+            return []
+        if text := text[: text.rfind(b"\n") + 1]:
+            self._offsets[path] += len(text)
+            with (self._copies / f"{node}-{path.name}").open("ab") as copy:
+                copy.write(text)
+        return text.decode(errors="replace").splitlines()

@@ -1,0 +1,117 @@
+"""The crash test: bulk work, crashes and power cuts on a real cluster. See docs/verification.md.
+
+Each seed gets a new cluster, plays its rounds and ends with a restore. The next seed follows until
+the time is up.
+"""
+
+import argparse
+import itertools
+import shutil
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from tests import servers
+from tests.integration.crash import checks, testbed
+from tests.integration.crash.dialects import DIALECTS
+from tests.integration.crash.faults import Faults
+from tests.integration.crash.report import Report, say
+from tests.integration.crash.schedule import Fault, Setup, draw_round, draw_setup
+from tests.integration.crash.work import Work
+from tests.loops import why_no_loop
+
+import primacy
+from primacy.local.network import why_no_namespaces
+
+ROUNDS_PER_SEED = 8
+LEASE_S = 6.0
+
+
+def play(
+    server: str, setup: Setup, rounds: Iterable[Sequence[Fault]], report: Report, lease_s: float
+) -> None:
+    """Play the rounds on a new cluster. A failure raises, and keeps the cluster's files."""
+    root = Path(tempfile.mkdtemp(prefix=f"crash-{setup.seed}-"))
+    root.chmod(0o755)  # The servers run as other users.
+    try:
+        with testbed.running(root, server, setup, report, lease_s) as bed:
+            for number, planned in enumerate(rounds, 1):
+                bed.say(f"round {number}: {'; then '.join(map(str, planned))}")
+                work = Work(bed, number)
+                faults = Faults(bed, work, number)
+                with work.running():
+                    faults.play(*planned)
+                checks.check_copies(bed)
+                checks.check_explained(bed, faults.causes)
+                report.count("Rounds passed", f"seed {setup.seed}:")
+            bed.say("restoring the archive")
+            checks.check_restore(bed)
+    except BaseException as error:
+        error.add_note(f"The logs are in {root}/logs, and the disks' images beside them.")
+        raise
+    shutil.rmtree(root)
+
+
+def _options() -> argparse.Namespace:
+    listed = (each.stem for each in servers.INSTALLER.with_name("servers").glob("*.toml"))
+    versions = [
+        name
+        for name in listed
+        for engine, _, version in [name.partition("-")]
+        if engine in DIALECTS and (version.isdigit() or version == "newest")
+    ]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("server", choices=sorted([*DIALECTS, *versions]))
+    parser.add_argument("--seed", type=int, default=1, help="the first seed")
+    parser.add_argument(
+        "--minutes", type=float, default=0, help="start no round after this; 0 plays one seed"
+    )
+    parser.add_argument("--rounds", type=int, default=ROUNDS_PER_SEED, help="for each seed")
+    parser.add_argument("--lease", type=float, default=LEASE_S, help="in seconds")
+    options = parser.parse_args()
+    if options.rounds < 1 or not options.minutes >= 0 or not 1 <= options.lease <= 60:
+        parser.error("give at least 1 round, 0 or more minutes, and a lease of 1 to 60 seconds")
+    if reason := why_no_loop() or why_no_namespaces():
+        parser.error(f"cannot create disks and networks: {reason}")
+    return options
+
+
+def main() -> int:
+    options = _options()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    report, failures, began_s = Report(), 0, time.monotonic()
+
+    def is_time_up() -> bool:
+        return time.monotonic() - began_s > 60 * options.minutes
+
+    def rounds(seed: int) -> Iterator[list[Fault]]:
+        for number in range(1, options.rounds + 1):
+            yield draw_round(seed, number)
+            if options.minutes and is_time_up():
+                return
+
+    say(f"testing the primacy in {Path(primacy.__file__).parent}")
+    try:
+        for seed in itertools.count(options.seed):
+            try:
+                play(options.server, draw_setup(seed), rounds(seed), report, options.lease)
+            except Exception:  # noqa: BLE001 - it is reported, and the next seed follows.
+                failures += 1
+                say(
+                    f"seed {seed} FAILED\n{traceback.format_exc(limit=-2)}Repeat it with: "
+                    f"make crash-test ENGINE={options.server} SEED={seed} MINUTES=0 "
+                    f'ARGS="--rounds {options.rounds} --lease {options.lease:g}"'
+                )
+            if is_time_up():
+                return 1 if failures else 0
+    finally:
+        passed, took_s = report.counts["Rounds passed"].total(), time.monotonic() - began_s
+        say(f"report\n{report}\n{passed} passed, {failures} failed in {took_s:.0f}s")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

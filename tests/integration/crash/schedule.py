@@ -1,0 +1,91 @@
+"""What a seed decides: the settings, the kinds of work, and the faults of each round."""
+
+import random
+from dataclasses import dataclass
+
+WORK = (
+    *("update", "delete", "large-value", "rewrite", "copy", "partition", "drop", "index"),
+    *("truncate", "savepoints", "prepared", "readers"),
+)
+"""A seed picks from these. Small commits and bulk loads always run."""
+CRASHES = {"power-cut": 5, "kill-host": 2, "kill-database": 2}
+OTHER_FAULTS = {
+    "cut-links": 3,
+    "clean-restart": 2,
+    "kill-agent": 1,
+    "kill-guard": 1,
+    "kill-router": 1,
+}
+OPERATIONS = {"switchover": "primary", "rolling-restart": "all", "stall-disks": "all"}
+TARGETS = {"primary": 5, "all": 3, "replica": 1, "replicas": 1}
+PHASES = {
+    "promotion": ("Seal", "Claim", "Drain", "BeginEpoch"),
+    "rewind": ("SaveDiverged", "Rewind"),
+    "clone": ("Clone",),
+    "recovery": ("Start", "Salvage"),
+    "catch-up": ("Follow",),
+}
+"""The phases in which a second fault strikes, and the agent's actions that begin them."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    kind: str
+    target: str
+    """One of `TARGETS`, or "busy" for the node that is in the phase."""
+    moment: str = "random"
+    """Also "file-end", for the end of a log file, or one of `PHASES`."""
+    stays_away: bool = False
+    """Whether one victim, preferably the primary, returns only after writes have resumed."""
+
+    def __str__(self) -> str:
+        away = ", one stays away" if self.stays_away else ""
+        return f"{self.kind} of {self.target} at {self.moment}{away}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    seed: int
+    work: tuple[str, ...]
+    log_file_bytes: int | None
+    """The size of log files, if the server allows it. None keeps sizes and retention as usual."""
+    statement_bytes_max: int
+    commit_every_s: float
+    backup_every_s: float
+
+
+def draw_setup(seed: int) -> Setup:
+    rng = random.Random(seed)
+    log_file_bytes = rng.choice([4096, 1 << 16, 1 << 20, None])
+    return Setup(
+        seed=seed,
+        work=tuple(each for each in WORK if rng.random() < 0.6),
+        log_file_bytes=log_file_bytes,
+        statement_bytes_max=rng.choice([2, 6]) << 20 if log_file_bytes else 16 << 20,
+        commit_every_s=rng.choice([0.05, 0.2, 1.0]),
+        backup_every_s=rng.choice([60.0, 86400.0]),
+    )
+
+
+def draw_round(seed: int, number: int) -> list[Fault]:
+    """Return one fault, or one that leads to a phase and another that strikes in it."""
+    rng = random.Random(f"{seed}/{number}")
+
+    def pick(weights: dict[str, int]) -> str:
+        return rng.choices(list(weights), list(weights.values()))[0]
+
+    moment, stays_away = rng.choice(["random", "file-end"]), rng.random() < 0.6
+    shape = pick({"crash": 7, "two crashes": 7, "other": 4, "operation": 2})
+    if shape == "operation":
+        return [Fault(*rng.choice(list(OPERATIONS.items())))]
+    if shape != "two crashes":
+        kind = pick(CRASHES if shape == "crash" else OTHER_FAULTS)
+        return [Fault(kind, pick(TARGETS), moment, stays_away)]
+    phase = rng.choice(list(PHASES))
+    if phase == "clone":
+        first = Fault("reinit", "replica")
+    else:
+        target = "primary" if phase in ("promotion", "rewind") else pick(TARGETS)
+        first = Fault(pick(CRASHES), target, moment, stays_away=phase != "recovery")
+    target = pick({"busy": 3, "all": 1, "primary": 0 if phase == "promotion" else 3})
+    return [first, Fault(pick(CRASHES), target, phase, stays_away)]

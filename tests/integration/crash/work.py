@@ -1,0 +1,156 @@
+"""The clients of one round: small commits through every router, bulk jobs, and readers."""
+
+import itertools
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+from tests.integration.crash.dialects import query
+from tests.integration.crash.jobs import Job
+from tests.integration.crash.ledger import COMMITS, checksum
+from tests.integration.crash.testbed import Testbed
+from tests.integration.partial.clients import ERRORS
+
+JOBS = 2
+STEPS_PER_JOB = 5
+TABLES_KEPT = 4
+"""So many checked tables stay for the next round. The others are dropped, to bound the checks."""
+RETRY_S = 0.2
+NOT_FROM_FAULTS = {"ProgrammingError", "IntegrityError", "DataError", "NotSupportedError"}
+
+_keys = itertools.count(1)
+
+
+def commit_row(bed: Testbed, connection) -> int:
+    key = next(_keys)
+    body = f"row {key}"
+    with bed.ledger.committing(key, (0, checksum(body))):
+        query(connection, f"INSERT INTO {COMMITS} VALUES ({key}, 0, '{body}')")
+    return key
+
+
+class Work:
+    def __init__(self, bed: Testbed, number: int) -> None:
+        self.newest_sent_s = 0.0
+        """When the newest acknowledged small commit was sent."""
+        self.expects_errors = False
+        self.under_way: list[str] = []
+        """The kinds of work that are running at this moment."""
+        self._bed = bed
+        self._kinds = [each for each in bed.setup.work if each not in bed.dialect.lacks]
+        self._rng = random.Random(f"{bed.setup.seed}/{number}/work")
+        self._names = map(f"t{number}_{{}}".format, itertools.count())
+        self._is_over = threading.Event()
+        self._is_busy = threading.Event()
+        old = [name for name, (table,) in bed.ledger.tables.items() if table and name != "report"]
+        self._rng.shuffle(old)
+        self._unwanted = old[TABLES_KEPT:]
+        self._unwanted_lock = threading.Lock()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        nodes = self._bed.nodes
+        with self._bed.routed() as connection:
+            while len(self._unwanted) > (2 * TABLES_KEPT if "drop" in self._kinds else 0):
+                self._drop(connection)
+        clients = [(self._commit, node) for node in nodes]
+        clients += [(self._run_job, node) for node in self._rng.sample(nodes, JOBS)]
+        clients += [(self._read, node) for node in nodes if "readers" in self._kinds]
+        threads = ThreadPoolExecutor(len(clients))
+        results = [threads.submit(self._repeat, *client) for client in clients]
+        try:
+            yield
+        finally:
+            self._is_over.set()
+            threads.shutdown(wait=False)  # After a failure, they end when the cluster does.
+        self._bed.wait(lambda: all(each.done() for each in results), "the clients get answers")
+        for each in results:
+            each.result()
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Bulk transactions begin only in this block, so that a slow round makes no more data."""
+        self._is_busy.set()
+        try:
+            yield
+        finally:
+            self._is_busy.clear()
+
+    def _repeat(self, client: Callable[[str], None], node: str) -> None:
+        while not self._is_over.is_set():
+            try:
+                client(node)
+            except ERRORS as error:
+                self._bed.logs.note(f"{client.__name__} through {node}: {error!r:.300}")
+                classes = {each.__name__ for each in type(error).__mro__}
+                if not self.expects_errors or classes & NOT_FROM_FAULTS:
+                    raise AssertionError(f"no fault explains a client's {error!r}") from error
+                time.sleep(RETRY_S)
+
+    def _may_begin(self) -> bool:
+        while not self._is_over.is_set():
+            if self._is_busy.wait(RETRY_S):
+                return True
+        return False
+
+    @contextmanager
+    def _doing(self, kind: str, subject: str) -> Iterator[None]:
+        self._bed.logs.note(f"{kind} of {subject} begins")
+        self.under_way.append(kind)
+        try:
+            yield
+        finally:
+            self.under_way.remove(kind)
+        self._bed.logs.note(f"{kind} of {subject} is done")
+        self._bed.report.count("Work done", kind)
+
+    def _commit(self, router: str) -> None:
+        with self._bed.routed(router) as connection:
+            while not self._is_over.wait(self._rng.uniform(0, 2 * self._bed.setup.commit_every_s)):
+                sent_s = time.monotonic()
+                commit_row(self._bed, connection)
+                self.newest_sent_s = max(self.newest_sent_s, sent_s)
+                self._bed.report.count("Work done", "small commit")
+
+    def _run_job(self, router: str) -> None:
+        bed = self._bed
+        if not self._may_begin():
+            return
+        with bed.routed(router) as connection:
+            job = Job(next(self._names), connection, bed.dialect, bed.ledger, bed.setup)
+            is_partitioned = "partition" in self._kinds and job.rng.random() < 0.5
+            left_out = ["readers"] if is_partitioned else ["readers", "partition"]
+            kinds = ["load", "client-load", *(k for k in self._kinds if k not in left_out)]
+            first = "create-partitioned" if is_partitioned else "create"
+            for kind in [first, "load", *job.rng.choices(kinds, k=STEPS_PER_JOB)]:
+                if not self._may_begin():
+                    return
+                if kind == "drop":
+                    self._drop(connection)
+                    continue
+                with self._doing(kind, job.name):
+                    getattr(job, kind.replace("-", "_"))()
+
+    def _drop(self, connection) -> None:
+        with self._unwanted_lock:
+            names = self._unwanted[: self._bed.dialect.drops_max]
+            del self._unwanted[: len(names)]
+        if listed := ", ".join(names):
+            with self._doing("drop", listed), self._bed.ledger.changing(dict.fromkeys(names)):
+                query(connection, f"DROP TABLE {listed}")
+
+    def _read(self, node: str) -> None:
+        """A replica may end a reader that holds it back, so errors are no failures."""
+        bed = self._bed
+        self._is_over.wait(self._rng.uniform(0, 1.5))
+        if self._may_begin() and node != bed.logs.primary:
+            with suppress(*ERRORS), bed.direct(node) as reader:
+                query(reader, *bed.dialect.hold)
+                if bed.dialect.conflict:
+                    with bed.routed() as writer:
+                        query(writer, *bed.dialect.conflict)
+                with self._doing("reader", node):
+                    self._is_over.wait(self._rng.uniform(1, 4))
