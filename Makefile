@@ -23,6 +23,7 @@ PARALLEL := -n $$(($(WORKERS) + 1)) --dist loadfile --no-loadscope-reorder
 # The quick tier's clusters are small, and wait more than they compute.
 PARALLEL_QUICK := $(subst + 1,+ 2,$(PARALLEL))
 QUICK := not servers and not soak
+FIRST_TESTS := tests/integration/test_smoke.py tests/tidy tests/unit
 INSTALL_SERVERS := $(BIN)/python scripts/install_servers.py
 # Installs the server for ENGINE, unless it is built in, and puts its programs on the path.
 WITH_ENGINE := $(if $(wildcard scripts/servers/$(ENGINE).toml),\
@@ -46,8 +47,13 @@ $(STAMP): requirements.lock pyproject.toml scripts/make-venv.sh
 demo: install  ## Show a cluster surviving four faults (ENGINE=..., ARGS="--fault all")
 	@$(WITH_ENGINE) $(BIN)/primacy demo --engine $(ENGINE) $(ARGS)
 
-test: lint types layers  ## Run the static checks and the tests that need only Python
-	$(PYTEST) tests -m "$(QUICK)" $(PARALLEL_QUICK) --durations=15 $(ARGS)
+test: install  ## Run the unit tests, and take one SQLite cluster through its main tasks
+	$(PYTEST) $(FIRST_TESTS) -m "$(QUICK)" $(PARALLEL) $(ARGS)
+
+test-all: test test-rest  ## Run the static checks and all tests that need only Python
+
+test-rest: lint types layers
+	$(PYTEST) tests $(FIRST_TESTS:%=--ignore=%) -m "$(QUICK)" $(PARALLEL_QUICK) --durations=15 $(ARGS)
 
 test-servers: servers  ## Install outside servers and test against them (Debian, as root)
 	$(PYTEST) tests -m "servers and not soak" $(PARALLEL) --durations=15 $(ARGS)

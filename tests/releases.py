@@ -11,7 +11,14 @@ from pathlib import Path
 
 import pytest
 
-COMMITS = {"0.1.0": "7c544ea", "0.2.0": "5772d46e", "0.3.0": "e2b194a9", "0.4.0": "1942e86b"}
+COMMITS = {
+    "0.1.0": "7c544ea",
+    "0.2.0": "5772d46e",
+    "0.3.0": "e2b194a9",
+    "0.4.0": "1942e86b",
+    "0.5.0": "4475ff49",
+}
+LEVELS = {"0.2.0": 3, "0.3.0": 4, "0.4.0": 5, "0.5.0": 6}
 REPOSITORY = Path(__file__).parents[1]
 
 

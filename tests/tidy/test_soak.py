@@ -26,7 +26,9 @@ runpy.run_path({str(SCRIPT)!r}, run_name="__main__")"""
 
 
 @pytest.fixture
-def soak(tmp_path):
+def soak(tmp_path, monkeypatch):
+    for name in ("MAKEFLAGS", "ARGS"):  # They come from the `make` that runs these tests.
+        monkeypatch.delenv(name, raising=False)
     (tmp_path / "Makefile").write_text(MAKEFILE)
     (tmp_path / "tests/unit").mkdir(parents=True)
     (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = pytest.mark.soak")

@@ -261,10 +261,9 @@ def server(*, patterns: list[str], beside: list[str], user: str) -> dict[str, ob
         loaded = [line.rpartition(" (")[0] for line in text_of(APPARMOR_PROFILES).splitlines()]
         fields["profile"] = next((name for name in loaded if name in (str(path), path.name)), "")
     uid, gid = pwd.getpwnam(user)[2:4] if _has_user(user) else (NOBODY, NOBODY)
+    ids: dict[str, Any] = {} if os.geteuid() else {"user": uid, "group": gid, "extra_groups": []}
     try:  # Another user may be able to change the program, so root does not run it.
-        version = run(
-            path, "--version", timeout_s=VERSION_WITHIN_S, user=uid, group=gid, extra_groups=[]
-        )
+        version = run(path, "--version", timeout_s=VERSION_WITHIN_S, **ids)
     except (Failure, OSError, subprocess.TimeoutExpired) as error:
         return fields | {"error": str(error)}
     return fields | {"version": version}

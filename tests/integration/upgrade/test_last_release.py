@@ -40,7 +40,6 @@ from primacy.sharding.map.authorities import read_authority
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
-LEVELS = {"0.2.0": 3, "0.3.0": 4, "0.4.0": 5}
 REPOSITORY = Path(__file__).parents[3]
 WITHIN_S = 400
 MYSQL = ("user=nobody", "settings.innodb_redo_log_capacity=8M", "settings.performance_schema=OFF")
@@ -253,7 +252,7 @@ def test_upgrade_under_load_loses_no_write(engine, release, machine, monkeypatch
         base = machine.run("backup", "create")["id"]
         if release == "0.3.0":
             try_on_one_node(machine, ledger)
-        assert machine.level() == LEVELS[release]
+        assert machine.level() == releases.LEVELS[release]
         machine.wait_until_loaded()
         machine.upgrade()
         machine.run("restart", "--rolling", "--agents", "--databases")

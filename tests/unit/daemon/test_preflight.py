@@ -192,6 +192,7 @@ def test_ports_of_processes_that_outlive_agent_are_not_conflicts(
     assert f"nodes.a.{key}" not in problems
 
 
+@pytest.mark.servers
 @pytest.mark.skipif(os.geteuid() != 0, reason="as another user the server runs as primacy does")
 def test_a_directory_that_the_server_may_not_enter_is_named(config: Config, tmp_path: Path) -> None:
     tmp_path.chmod(0o700)

@@ -37,6 +37,7 @@ def server_in(root):
     return remote.server(patterns=[f"{root}/*/postgres"], beside=PROGRAMS, user="nobody")
 
 
+@pytest.mark.servers
 def test_newest_complete_server_is_asked_for_its_version_and_not_by_root(root):
     assert server_in(root) is None
     install(root / "17", PROGRAMS[:-1], "echo 17")

@@ -89,6 +89,7 @@ def test_writable_directory_on_the_linkers_search_path_is_refused(tmp_path):
         check_trusted([program], tmp_path / "state")
 
 
+@pytest.mark.servers
 @pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
 def test_version_is_asked_as_the_servers_user():
     with tempfile.TemporaryDirectory() as folder:

@@ -202,6 +202,7 @@ def test_other_users_cannot_lock_page(path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.servers
 @pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: only root can give a file away")
 def test_page_owned_by_another_user_is_rejected(path: Path) -> None:
     path.touch()

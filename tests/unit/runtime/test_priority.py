@@ -28,6 +28,7 @@ def priorities(*, is_raised: bool) -> list[int]:
     return [int(each) for each in subprocess.check_output(command, timeout=60).split()]
 
 
+@pytest.mark.servers
 def test_threads_share_a_raised_priority_but_their_children_do_not() -> None:
     main, thread, child = priorities(is_raised=True)
     if main != AGENT_NICENESS:
