@@ -12,6 +12,8 @@ SEEDS ?= 2
 SOAK_SEEDS ?= 75
 ROUNDS ?= 10
 MINUTES ?= 60
+# The virtual environment whose primacy the crash test runs.
+TESTED ?= .venv
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
 BIN := .venv/bin
@@ -109,6 +111,10 @@ spec-soak:  ## Check the TLA+ models at larger bounds, which takes hours
 
 soak-folder: install
 	$(PYTEST) $(FOLDER) -m soak --durations=15 $(JOURNAL:%=-p tests.resuming --journal=%) $(or $(ARGS),$(PARALLEL))
+
+crash-test: install  ## Crash a cluster during bulk work (ENGINE=... SEED=... MINUTES=...; as root)
+	@$(INSTALL_SERVERS) network $(filter-out sqlite,$(ENGINE)) >/dev/null
+	$(TESTED)/bin/python -m tests.integration.crash.run $(ENGINE) --seed $(SEED) --minutes $(MINUTES) $(ARGS)
 
 soak-mutants: mutants
 

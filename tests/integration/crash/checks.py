@@ -7,10 +7,11 @@ from functools import partial
 
 from tests.integration.crash.dialects import query
 from tests.integration.crash.faults import Causes
-from tests.integration.crash.ledger import COMMITS, Table, read_tables
+from tests.integration.crash.ledger import COMMITS, read_tables
 from tests.integration.crash.logs import Decision
 from tests.integration.crash.testbed import WITHIN_S, Testbed
 from tests.integration.crash.work import commit_row
+from tests.integration.partial.clients import ERRORS
 
 import primacy
 from primacy.daemon.drill.connections import open_connection
@@ -26,16 +27,20 @@ def check_copies(bed: Testbed) -> None:
         with bed.routed() as connection:
             return bed.dialect.finish_transactions(connection) and commit_row(bed, connection)
 
-    def read_copy(node: str) -> dict[str, Table] | None:
+    def has_last(node: str) -> bool:
         with bed.direct(node) as connection:
-            is_current = query(connection, f"SELECT 1 FROM {COMMITS} WHERE id = {last}")
-            return read_tables(connection, bed.dialect) if is_current else None
+            return bool(query(connection, f"SELECT 1 FROM {COMMITS} WHERE id = {last}"))
 
     last = bed.wait(commit_last, "the unfinished transactions end")
     bed.wait_until_healed()
     differences = []
     for node in sorted(bed.nodes, key=lambda node: node != bed.logs.primary):
-        copy = bed.wait(partial(read_copy, node), f"{node} shows the last commit and its tables")
+        bed.wait(partial(has_last, node), f"{node} has the last commit")
+        try:
+            with bed.direct(node) as connection:
+                copy = read_tables(connection, bed.dialect)
+        except ERRORS as error:
+            raise AssertionError(f"{node} cannot read a table: {error!r}") from None
         for has_committed in bed.ledger.decide(copy):
             bed.report.count("Unknown bulk transactions", "kept" if has_committed else "undone")
         differences += [f"on {node}, {each}" for each in bed.ledger.differences(copy)]
