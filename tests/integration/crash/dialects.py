@@ -6,8 +6,12 @@ from pathlib import Path
 
 import pymysql
 from tests import servers
+from tests.integration.partial.clients import PASSWORD, USER
 
-ROWS_PER_INSERT = 500
+from primacy.config import Config
+from primacy.deploy.servers import server_of
+
+INSERT_BYTES = 500_000
 
 
 def query(connection, *statements: str) -> list[tuple]:
@@ -47,6 +51,10 @@ class Sqlite:
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
         return {"log_keep_mb": 64} if log_file_bytes else {}
 
+    def create_user(self, config: Config, primary: str) -> None:
+        if config.users_path is None:
+            server_of(config).create_user(config, primary, USER, PASSWORD)
+
     def create(self, table: str, options: str = "") -> list[str]:
         columns = f"id INTEGER PRIMARY KEY, n INTEGER, body {self.text}"
         return [f"CREATE TABLE {table} ({columns}) {options}"]
@@ -58,8 +66,9 @@ class Sqlite:
     def send_rows(self, connection, table: str, rows: Sequence[tuple]) -> None:
         """Load rows from the client, in one transaction."""
         query(connection, "BEGIN")
-        for start in range(0, len(rows), ROWS_PER_INSERT):
-            values = ", ".join(map(repr, rows[start : start + ROWS_PER_INSERT]))
+        count = INSERT_BYTES // len(repr(rows[-1]))
+        for start in range(0, len(rows), count):
+            values = ", ".join(map(repr, rows[start : start + count]))
             query(connection, f"INSERT INTO {table} (id, n, body) VALUES {values}")
         query(connection, "COMMIT")
 
@@ -199,6 +208,12 @@ class MySql(MariaDb):
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
         variables = {"cte_max_recursion_depth": 1_000_000, **self._log_sizes(log_file_bytes)}
         return {"server": servers.program(server, "mysqld"), "settings": variables}
+
+    def create_user(self, config: Config, primary: str) -> None:
+        super().create_user(config, primary)
+        socket = config.state_dir(primary) / "run" / config.engine.admin_socket
+        with pymysql.connect(unix_socket=str(socket)) as admin:
+            query(admin, f"GRANT XA_RECOVER_ADMIN ON *.* TO {USER}")
 
 
 DIALECTS = {"sqlite": Sqlite(), "postgresql": Postgresql(), "mariadb": MariaDb(), "mysql": MySql()}

@@ -52,7 +52,8 @@ class Faults:
         with self._commands:
             victims = self._victims(first.target)
             with self._work.busy():
-                time.sleep(self._rng.uniform(1, 3.5))
+                bed.wait(self._work.has_loaded, "a bulk load is acknowledged")
+                time.sleep(self._rng.uniform(0.2, 3))
                 self._strike(first, victims)
             if second is None or second.moment != "promotion":
                 self._bring_back(first, victims, must_resume=True)
@@ -180,12 +181,13 @@ class Faults:
 
     def _isolate(self, victims: Sequence[str]) -> None:
         for node in victims:
-            for other in set(self._bed.nodes) - {node}:
+            for other in set(self._bed.nodes) - set(victims):
                 self._bed.processes.network.cut(node, other)
                 self._bed.processes.network.cut(other, node)
 
     def _cut_links(self, victims: Sequence[str]) -> None:
-        self._isolate(victims)
+        for node in victims:
+            self._isolate([node])
         time.sleep(self._rng.uniform(0.2, 1.5) * self._lease_s)
 
     def _stall_disks(self, victims: Sequence[str]) -> None:

@@ -18,7 +18,6 @@ from tests.power import Disk
 
 from primacy.clock import SystemClock
 from primacy.daemon.store.access import store_of
-from primacy.deploy.servers import server_of
 from primacy.local.cluster import Cluster, run_blocking
 from primacy.local.nodes import LocalCluster
 from primacy.local.readiness import cluster_problems, read_view
@@ -90,6 +89,8 @@ class Testbed:
                 if value := condition():
                     return value
             except clients.ERRORS as error:
+                if reason != f" ({error!r})":
+                    self.logs.note(f"waiting until {what}: {error!r}")
                 reason = f" ({error!r})"
             time.sleep(POLL_S)
         raise AssertionError(f"not within {within_s:.0f} s: {what}{reason}")
@@ -113,9 +114,7 @@ class Testbed:
     def prepare(self) -> None:
         self.processes.start_all()
         self.wait_until_healed()
-        if self.config.cluster.engine != "sqlite":
-            login = (clients.USER, clients.PASSWORD)
-            server_of(self.config).create_user(self.config, self.logs.primary, *login)
+        self.dialect.create_user(self.config, self.logs.primary)
         with self.routed() as connection, self.ledger.changing({"report": Table()}):
             query(connection, *self.dialect.create(COMMITS), *self.dialect.create("report"))
             self.say(f"{self.server} {column(connection, self.dialect.version)[0]}, {self.setup}")

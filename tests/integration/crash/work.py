@@ -5,7 +5,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
 from tests.integration.crash.dialects import query
@@ -40,6 +40,8 @@ class Work:
         self.under_way: list[str] = []
         """The kinds of work that are running at this moment."""
         self._bed = bed
+        self._done: set[str] = set()
+        self._results: list[Future] = []
         self._kinds = [each for each in bed.setup.work if each not in bed.dialect.lacks]
         self._rng = random.Random(f"{bed.setup.seed}/{number}/work")
         self._names = map(f"t{number}_{{}}".format, itertools.count())
@@ -60,7 +62,7 @@ class Work:
         clients += [(self._run_job, node) for node in self._rng.sample(nodes, JOBS)]
         clients += [(self._read, node) for node in nodes if "readers" in self._kinds]
         threads = ThreadPoolExecutor(len(clients))
-        results = [threads.submit(self._repeat, *client) for client in clients]
+        self._results = results = [threads.submit(self._repeat, *client) for client in clients]
         try:
             yield
         finally:
@@ -78,6 +80,12 @@ class Work:
             yield
         finally:
             self._is_busy.clear()
+
+    def has_loaded(self) -> bool:
+        """Raises the error of a client that has failed."""
+        for each in filter(Future.done, self._results):
+            each.result()
+        return "load" in self._done
 
     def _repeat(self, client: Callable[[str], None], node: str) -> None:
         while not self._is_over.is_set():
@@ -105,6 +113,7 @@ class Work:
         finally:
             self.under_way.remove(kind)
         self._bed.logs.note(f"{kind} of {subject} is done")
+        self._done.add(kind)
         self._bed.report.count("Work done", kind)
 
     def _commit(self, router: str) -> None:
