@@ -75,7 +75,7 @@ class DamageHandler:
             for node, status in view.store.nodes.items()
             if view.node in status.bad_donors
         ]
-        if mark is not None and not mark.is_wrong and not mark.seen_on:
+        if mark is not None and not mark.is_wrong and (mark.is_vote or not mark.seen_on):
             doubts.append(describe(mark))
         doubt = "; ".join(doubts)
         if doubt and doubt != self._doubt and self._handling is not None:
@@ -99,6 +99,7 @@ class DamageHandler:
             action.detail,
             data_node_count=len(self.policy.data_nodes),
             wall_s=self._clock.wall_s(),
+            protects_authors=self._engine.capabilities.replicas_share_mistakes,
         )
         nodes = " ".join(each.node for each in judgement.outvoted or judgement.disputed)
         self._events(Event("data-suspected", {"nodes": nodes, "reason": action.reason}))
@@ -188,7 +189,7 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
     own, of_donor = store.suspects.get(view.node), store.suspects.get(donor)
     if of_donor is not None and of_donor.is_origin:
         of_donor = None
-    lacks_change = own is not None and own.seen_on is not None and not own.is_origin
+    lacks_change = own is not None and own.seen_on and not (own.is_origin or own.is_vote)
     if not incarnation or lacks_change:
         why_kept = ""
     elif own is not None:

@@ -14,10 +14,19 @@ import msgspec
 from primacy.clock import Clock
 from primacy.cluster.features import cluster_level
 from primacy.coordination.api import Compare, Delete, Op, Put, Store, Txn, unchanged
+from primacy.coordination.pagination import read_all
 from primacy.coordination.records import read, read_prefix
 from primacy.errors import Conflict
 from primacy.model import Member, NodeId, Revision
-from primacy.replication.records import NODES_PREFIX, NodeStatus, decoded, encoded, node_key
+from primacy.replication.records import (
+    BRANCHES_PREFIX,
+    NODES_PREFIX,
+    BranchRecord,
+    NodeStatus,
+    decoded,
+    encoded,
+    node_key,
+)
 from primacy.replication.restore import FIRST_EPOCH_KEY
 from primacy.replication.suspicion import (
     COPIES_PREFIX,
@@ -27,11 +36,13 @@ from primacy.replication.suspicion import (
     CopyRecord,
     Judgement,
     SuspectRecord,
+    authors_since,
     current_suspects,
     earns_vote,
     judge_mismatch,
 )
 from primacy.runtime.features import Level
+from primacy.verification.records import read_summary
 
 DETAILS_KEPT = 4
 """How many unreplicated changes a mark describes."""
@@ -93,18 +104,24 @@ async def record_mismatch(
     *,
     data_node_count: int,
     wall_s: float,
+    protects_authors: bool = False,
 ) -> Judgement:
     """Report copies that are equal within each group and differ between the groups.
 
     The losers are marked as outvoted, or all as disputed if no group has a majority. Copies that
-    have been replaced since they were compared are left out.
+    have been replaced since they were compared are left out. With `protects_authors`, a majority
+    against a copy that has been primary since the last equal comparison is a dispute too.
     """
     is_stored = await cluster_level(store) >= Level.V5
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         present = [marks.members.intersection(group) for group in groups]
         judgement = judge_mismatch(
-            present, data_node_count=data_node_count, copies=marks.copies, suspects=marks.suspects
+            present,
+            data_node_count=data_node_count,
+            copies=marks.copies,
+            suspects=marks.suspects,
+            authors=await _authors(store, marks) if protects_authors else (),
         )
         changes: list[Op] = [
             _put_mark(each, "outvoted", detail, judgement.majority, wall_s)
@@ -113,16 +130,38 @@ async def record_mismatch(
         changes += marks.ends_of_disputes(judgement.outvoted)
         for group in present:
             others = [each for each in judgement.disputed if each not in group]
-            changes += [
-                _put_mark(each, "disputed", detail, others, wall_s)
-                for each in judgement.disputed
-                if each in group and each.node not in marks.suspects
-            ]
+            if judgement.author is None:
+                changes += [
+                    _put_mark(each, "disputed", detail, others, wall_s)
+                    for each in judgement.disputed
+                    if each in group and each.node not in marks.suspects
+                ]
+            elif judgement.author in group:
+                changes += _marks_of_vote(judgement.author, others, detail, wall_s)
         if not changes or not is_stored:
             return judgement
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return judgement
     raise _contended()
+
+
+async def _authors(store: Store, marks: _Marks) -> list[Member]:
+    summary = await read_summary(store)
+    items = (await read_all(store, BRANCHES_PREFIX)).items
+    branches = [decoded(BranchRecord, item.value) for item in items]
+    primaries = {each.epoch: each.node for each in branches}
+    equal_epoch = summary.equal_epoch if summary else 0
+    return authors_since(equal_epoch, primaries, marks.members, marks.copies)
+
+
+def _marks_of_vote(
+    author: Member, opponents: Sequence[Member], detail: str, wall_s: float
+) -> list[Put]:
+    sides = {author: opponents} | dict.fromkeys(opponents, (author,))
+    return [
+        _put_mark(member, "disputed", detail, others, wall_s, seen_on=author.node, is_vote=True)
+        for member, others in sides.items()
+    ]
 
 
 async def record_unreplicated(store: Store, clock: Clock, origin: NodeId, detail: str) -> None:
@@ -140,8 +179,17 @@ async def record_unreplicated(store: Store, clock: Clock, origin: NodeId, detail
             if known and (known.is_wrong or (known.is_origin and known.node != origin)):
                 continue
             others = [it for it in marks.members - {member} if origin in (it.node, member.node)]
+            is_vote = known is not None and known.is_vote
             changes.append(
-                _put_mark(member, "disputed", joined, others, clock.wall_s(), seen_on=origin)
+                _put_mark(
+                    member,
+                    "disputed",
+                    joined,
+                    others,
+                    clock.wall_s(),
+                    seen_on=origin,
+                    is_vote=is_vote,
+                )
             )
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return
@@ -182,7 +230,7 @@ async def record_agreement(
     raise _contended()
 
 
-def _put_mark(
+def _put_mark(  # noqa: PLR0913 - the fields of the record.
     member: Member,
     cause: Cause,
     detail: str,
@@ -190,6 +238,7 @@ def _put_mark(
     wall_s: float,
     *,
     seen_on: NodeId | None = None,
+    is_vote: bool = False,
 ) -> Put:
     record = SuspectRecord(
         node=member.node,
@@ -199,6 +248,7 @@ def _put_mark(
         others=tuple(sorted(each.node for each in others)),
         wall_s=wall_s,
         seen_on=seen_on,
+        is_vote=is_vote,
     )
     return Put(node_key(SUSPECTS_PREFIX, member.node), encoded(record))
 

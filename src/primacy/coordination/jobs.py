@@ -162,11 +162,13 @@ class Jobs:
         *,
         group: str = "",
         auto_resume: bool = False,
+        steps: tuple[str, ...] = (),
     ) -> Job:
         """Record a new job.
 
         If `group` has an unfinished job with the same kind and parameters, that job is returned,
         so repeating a command resumes it. Any other unfinished job of the group is a `Conflict`.
+        With `steps`, only a process whose steps have these names can run the job.
         """
         job = Job(
             id=secrets.token_hex(4),
@@ -175,6 +177,7 @@ class Jobs:
             params=msgspec.json.decode(msgspec.json.encode(dict(params))),
             group=group,
             auto_resume=auto_resume,
+            steps=steps,
             created_at_s=self.clock.wall_s(),
             updated_at_s=self.clock.wall_s(),
         )

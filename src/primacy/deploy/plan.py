@@ -435,6 +435,15 @@ def _clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
             )
 
 
+def needs_comparison(goal: Goal, facts: Facts, node: str) -> bool:
+    """Whether the node may be leaving a release in which a restarted replica could skip rows."""
+    if goal.mode != "deploy" or goal.config.cluster.engine != "mariadb":
+        return False
+    service = _service(goal, facts, node)
+    installation = service.installation if service else None
+    return installation is None or installation.age[0] <= (0, 5, 0)
+
+
 def next_to_switch(nodes: Sequence[str], status: ClusterAnswer) -> str:
     """Choose an unhealthy node first, since the others wait for it, and the primary last."""
     healthy = {each.node for each in status.nodes if each.is_healthy}

@@ -446,6 +446,7 @@ class Deployment:
                     service=self._goal.service_name(node),
                     target=target.python,
                     level=target.level,
+                    compares=plan.needs_comparison(self._goal, self._facts[host], node),
                     timeout_s=self._options.timeout_s,
                 )
             except Unavailable as error:

@@ -23,6 +23,7 @@ from primacy.backup.storage import STAGING
 from primacy.clock import SystemClock
 from primacy.cluster.control import bodies, operations
 from primacy.cluster.control.answers import ClusterAnswer, as_json
+from primacy.cluster.control.diverged import diverged_line
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.rolling_restart import restart_with
 from primacy.cluster.features import cluster_level
@@ -37,6 +38,7 @@ from primacy.daemon.backup.access import (
     reason_of,
     storage_of,
 )
+from primacy.daemon.components import Components
 from primacy.daemon.config_apply import ConfigChange, distribute, validate
 from primacy.daemon.config_sync import replace_config
 from primacy.daemon.doctor.checks import examiner
@@ -45,6 +47,7 @@ from primacy.daemon.membership import records
 from primacy.daemon.preflight import check_run
 from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.deploy import remote, remote_commands
+from primacy.deploy.comparison import require_equal_copies
 from primacy.deploy.servers import server_of
 from primacy.engines.sqlite.users import User
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
@@ -54,6 +57,7 @@ from primacy.runtime.features import Level
 from primacy.security.records import Records
 from primacy.security.users import change_sql_user
 from primacy.sqlwire.scram import SALT_BYTES, verifier_of
+from primacy.telemetry import ignore
 from primacy.textfile import read_text
 
 POLL_S = 0.5
@@ -137,7 +141,9 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
         for member in answer.store.members:
             if member.excluded_reason and clock.now_s() - began_s > EXCLUDED_FOR_S:
                 raise Rejected(f"{member.node} may not vote", hint=f"{member.excluded_reason}.")
-        problems = (each for each in answer.findings if each.is_problem)
+        # Replaced data is kept for as long as the operator likes.
+        kept = {diverged_line(each) for each in answer.diverged if each.why_replaced}
+        problems = (it for it in answer.findings if it.is_problem and it.message not in kept)
         return "; ".join(
             f"{each.message} ({each.remedy})" for each in problems if each.name != LEFT_TO_CLUSTER
         )
@@ -146,10 +152,20 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
     return as_json(answers[0])
 
 
-async def switch(
-    *, config: str, node: str, service: str, target: str, level: int, timeout_s: float
+async def switch(  # noqa: PLR0913 - all are keywords.
+    *,
+    config: str,
+    node: str,
+    service: str,
+    target: str,
+    level: int,
+    timeout_s: float,
+    compares: bool = False,
 ) -> None:
-    """Restart the node from the interpreter `target`, under the rules of a rolling restart."""
+    """Restart the node from the interpreter `target`, under the rules of a rolling restart.
+
+    With `compares`, a primary hands over only after all copies have compared equal.
+    """
     loaded = load(Path(config))
     async with _control(loaded) as context:
         since = 0
@@ -174,10 +190,22 @@ async def switch(
             )
             await _wait(obstacle, timeout_s, f"See `journalctl -u {service}` on its host.")
 
+        async def compare() -> None:
+            if compares:
+                parts = Components(loaded, Path(config), NodeId(node), context.clock, ignore)
+                await require_equal_copies(parts, _report)
+
         if len(loaded.data_nodes) < 2:
             await restart()
         else:
-            await restart_with(context, NodeId(node), restart, timeout_s=timeout_s, report=_report)
+            await restart_with(
+                context,
+                NodeId(node),
+                restart,
+                timeout_s=timeout_s,
+                report=_report,
+                before_switchover=compare,
+            )
 
 
 async def reconfigure(

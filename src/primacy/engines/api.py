@@ -250,6 +250,8 @@ class Capabilities:
     """Whether a replica can follow a primary of an older major version."""
     accepts_proxy_header: bool = True
     """Whether the router may pass the client's address to the server in a PROXY header."""
+    replicas_share_mistakes: bool = False
+    """Whether replicas can apply the log wrongly in the same way, without an error."""
 
     def distance(self, transactions: int) -> int:
         """Convert a lag limit in transactions to the engine's position unit."""

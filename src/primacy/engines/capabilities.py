@@ -8,6 +8,7 @@ MARIADB = Capabilities(
     ack_on=frozenset({"received"}),
     alternative="sqlite",
     cascades=True,
+    replicas_share_mistakes=True,
 )
 
 MYSQL = Capabilities(
@@ -17,6 +18,7 @@ MYSQL = Capabilities(
     alternative="sqlite",
     cascades=True,
     accepts_proxy_header=False,
+    replicas_share_mistakes=True,
 )
 
 SQLITE = Capabilities(

@@ -11,6 +11,8 @@ has compared equal to another node. The records need feature level 5.
 
 A change that replication does not reproduce is no damage, and a majority says nothing about it. It
 puts all copies in a dispute whose marks have `seen_on`, and no copy is outvoted while that lasts.
+Where replicas can share a mistake, so does a majority against an *author*: a copy that has been
+primary since all copies were last equal.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -48,6 +50,9 @@ class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
     wall_s: float = 0.0
     seen_on: NodeId | None = None
     """If the dispute is about an unreplicated change, the node on which clients have seen it."""
+    is_vote: bool = False
+    """Whether `seen_on` is an author against which a majority has voted. Either side may then be
+    wrong, so each copy runs its own check, and is kept if it is replaced."""
 
     @property
     def is_origin(self) -> bool:
@@ -94,6 +99,8 @@ class Judgement:
     majority: tuple[Member, ...] = ()
     outvoted: tuple[Member, ...] = ()
     disputed: tuple[Member, ...] = ()
+    author: Member | None = None
+    """The author that the majority would have outvoted, if that is the reason for the dispute."""
 
 
 def current_suspects(
@@ -132,21 +139,43 @@ def judge_mismatch(
     data_node_count: int,
     copies: Mapping[NodeId, CopyRecord],
     suspects: Mapping[NodeId, SuspectRecord],
+    authors: Sequence[Member] = (),
 ) -> Judgement:
     """Decide between groups of copies that are equal within each group and differ between groups.
 
-    Copies that are already known to be wrong accuse no other copy.
+    Copies that are already known to be wrong accuse no other copy. `authors`, with the latest
+    first, cannot be outvoted.
     """
     wrong = {Member(each.node, each.incarnation) for each in suspects.values() if each.is_wrong}
     sides = [side for group in groups if (side := sorted(set(group) - wrong, key=str))]
     if len(sides) <= 1:
         return Judgement()
+    everyone = tuple(each for side in sides for each in side)
     is_for_operator = any(each.seen_on for each in suspects.values())
     for side in () if is_for_operator else sides:
         if 2 * sum(has_vote(each, copies, suspects) for each in side) > data_node_count:
-            losers = (each for other in sides if other is not side for each in other)
-            return Judgement(majority=tuple(side), outvoted=tuple(losers))
-    return Judgement(disputed=tuple(each for side in sides for each in side))
+            losers = tuple(each for each in everyone if each not in side)
+            if author := next((each for each in authors if each in losers), None):
+                return Judgement(disputed=everyone, author=author)
+            return Judgement(majority=tuple(side), outvoted=losers)
+    return Judgement(disputed=everyone)
+
+
+def authors_since(
+    equal_epoch: int,
+    primaries: Mapping[Epoch, NodeId],
+    members: Collection[Member],
+    copies: Mapping[NodeId, CopyRecord],
+) -> list[Member]:
+    """Return the copies that have been primary in `equal_epoch` or later, the latest first."""
+    last_epochs = {node: epoch for epoch, node in sorted(primaries.items()) if epoch >= equal_epoch}
+
+    def is_author(member: Member) -> bool:
+        copy = copies.get(member.node)
+        made_in = copy.epoch if copy and copy.replaces != member.incarnation else 0
+        return member.node in last_epochs and last_epochs[member.node] >= made_in
+
+    return sorted(filter(is_author, members), key=lambda each: -last_epochs[each.node])
 
 
 def earns_vote(member: Member, equal: Collection[Member], copy: CopyRecord) -> bool:
@@ -164,6 +193,8 @@ def describe(record: SuspectRecord) -> str:
             return f"its data is an older copy: {record.detail}"
         case "outvoted":
             return f"its data differs from that of the majority ({others}): {record.detail}"
+        case "disputed" if record.is_vote:
+            return f"its data differs from that of {others}: {record.detail}"
         case "disputed" if record.seen_on:
             return (
                 f"its data may differ from that of {others}: on {record.seen_on}, {record.detail}"

@@ -10,7 +10,7 @@ from primacy.verification.records import NodeResult, Summary
 _WORDS = {
     "equal": "equal",
     "wrong": "outvoted or damaged",
-    "disputed": "differs, and no side has a majority",
+    "disputed": "differs, and no vote can decide",
     "incomplete": "not compared in full",
 }
 

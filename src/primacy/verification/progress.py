@@ -18,6 +18,8 @@ class Progress(msgspec.Struct, kw_only=True):
     """It is kept in the job's record, from which the next primary goes on."""
 
     started_at_s: float
+    first_epoch: int = 0
+    """The epoch in which the first range was compared, or 0 if that is unknown."""
     cursor: Range | None = None
     """What is left of the current table."""
     units: int = 0

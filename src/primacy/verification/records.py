@@ -32,7 +32,7 @@ class NodeResult(msgspec.Struct, frozen=True, kw_only=True):
     """How one copy did in the latest comparison."""
 
     result: Result
-    """`wrong`: it is outvoted or damaged. `disputed`: it differs, and no side has a majority."""
+    """`wrong`: it is outvoted or damaged. `disputed`: it differs, and no vote has decided."""
     reason: str = ""
     """Why it is incomplete."""
     incarnation: Incarnation | None = None
@@ -72,6 +72,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     unchecked: tuple[Unchecked, ...] = ()
     """The first few of `unchecked_count`."""
     unchecked_count: int = 0
+    equal_epoch: int = 0
+    """The epoch in which the latest comparison began that found all copies equal, if known."""
 
     @property
     def is_equal(self) -> bool:

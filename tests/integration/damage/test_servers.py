@@ -28,7 +28,7 @@ def on_node(cluster, node, *statements):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("engine", ["mariadb", "mysql"])
-def test_replicas_outvote_a_primary_and_keep_its_writes(engine):
+def test_decision_against_a_primary_keeps_its_writes(engine):
     settings = {"cluster": {"lease_ttl_s": 10.0}}
     if engine == "mysql":
         settings[engine] = {"server": servers.program(engine, "mysqld"), "user": "nobody"}
@@ -46,6 +46,9 @@ def test_replicas_outvote_a_primary_and_keep_its_writes(engine):
             "UPDATE t SET n = 1",
             "INSERT INTO t VALUES (4, 4)",
         )
+        until(lambda: "either side may be wrong" in str(cli(cluster, "status", "--json")))
+        assert kept_on(cluster) == []
+        assert cli(cluster, "reinit", wrong, "--yes")[0] == 0
         until(lambda: list(cluster.config.state_dir(wrong).glob("kept/*")), within_s=240)
         assert cluster.wait_until_ready() != wrong
         mode = f"SELECT @@{'replica' if engine == 'mysql' else 'slave'}_exec_mode"
@@ -79,6 +82,30 @@ def test_replica_with_an_unreadable_file_is_repaired_and_its_data_kept(engine, p
                 path.write_bytes(bytes(100))
             cluster.start(node)
             until(lambda count=count: len(list(state_dir.glob("kept/*"))) == count)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ["mariadb", "mysql"])
+def test_replicas_that_stop_at_the_same_missing_row_do_not_replace_the_primary(engine):
+    with started(engine) as cluster:
+        primary, replicas = cluster.primary, cluster.replicas
+        on_node(
+            cluster,
+            primary,
+            "SET sql_log_bin = 0",
+            "INSERT INTO queue VALUES (1)",
+            "SET sql_log_bin = 1",
+            "UPDATE queue SET id = 2",
+        )
+        until(lambda: "either side may be wrong" in str(cli(cluster, "status", "--json")))
+        log = cluster.config.state_dir(primary) / "agent.log"
+        until(lambda: "data-checked" in log.read_text(), "the primary's own check")
+        for node in replicas:
+            assert cli(cluster, "reinit", node, "--yes")[0] == 0
+        assert cluster.wait_until_ready() == primary
+        assert kept_on(cluster) == replicas
+        assert all(on_node(cluster, node, "SELECT id FROM queue") == [(2,)] for node in replicas)
+        assert cli(cluster, "verify")[0] == 0
 
 
 def kept_on(cluster):

@@ -1,4 +1,4 @@
-"""A cluster that release 0.4.0 has deployed is maintained during and after its upgrade."""
+"""A cluster that an earlier release has deployed is maintained during and after its upgrade."""
 
 import json
 import shutil
@@ -29,8 +29,8 @@ curl -fsS --cacert tls/ca.crt -u "app:$(cat app.password)" https://10.0.0.{}:710
 BUILD = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
 
 
-def deploy_earlier_release(site, engine, tmp_path):
-    wheels.uv(*BUILD, "-o", tmp_path, releases.unpack("0.4.0", tmp_path / "earlier"))
+def deploy_earlier_release(site, engine, tmp_path, release="0.4.0"):
+    wheels.uv(*BUILD, "-o", tmp_path, releases.unpack(release, tmp_path / "earlier"))
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         wheel.extractall(site.admin.path("/opt/earlier"))
     return site.url(site.admin.sh(f"export {EARLIER}; {INIT} --engine {engine}; primacy deploy"))
@@ -128,3 +128,25 @@ def test_processes_and_units_of_the_earlier_release_work_with_the_new_files(site
         assert after["last_change"]["kind"] == "switchover"
     for host in site.hosts.values():
         assert not host.succeeds("grep -rq --include='*.log' Traceback /var/lib/primacy")
+
+
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_upgrade_of_mariadb_never_promotes_a_replica_that_lacks_rows(site, release, tmp_path):
+    def sql(node, statements):
+        socket = "$(find /var/lib/primacy -name db.sock)"
+        return site.hosts[node].sh(f"mariadb --socket {socket} -N app -e '{statements}'")
+
+    servers.directory("mariadb")
+    site.add_hosts()
+    deploy_earlier_release(site, "mariadb", tmp_path, release)
+    site.admin.sh(f"{EARLIER} primacy verify")  # The next one is then due in a day.
+    primary = site.status()["primary"]
+    sql(primary, "CREATE TABLE t (id INT KEY); SET sql_log_bin = 0; INSERT INTO t VALUES (7)")
+
+    assert "did not compare equal" in site.refusal("primacy deploy", code=1)
+    assert site.status()["primary"] == primary
+    for node in sorted(site.hosts.keys() - {primary}):
+        site.admin.sh(f"primacy reinit {node} --yes")
+    assert site.admin.sh("primacy deploy").count("the old files are in") == 2
+    assert site.status()["primary"] != primary
+    assert [sql(node, "SELECT id FROM t") for node in site.hosts] == ["7\n"] * 3

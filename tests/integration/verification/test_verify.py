@@ -98,9 +98,8 @@ def test_verify_finds_only_planted_rows_while_writes_continue(server):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("server", ["sqlite", pytest.param("mariadb", marks=pytest.mark.servers)])
-def test_background_comparison_outvotes_the_primary(server):
-    with started(server, {"verify": {"every_s": 20}}) as cluster:
+def test_background_comparison_outvotes_the_primary():
+    with started("sqlite", {"verify": {"every_s": 20}}) as cluster:
         until(lambda: compared_at(cluster))
         node = cluster.replicas[0]
         write_unlogged(cluster, node, "UPDATE orders SET amount = 9000 WHERE id = 700")
@@ -121,6 +120,41 @@ def test_a_node_that_has_lost_the_file_of_a_table_is_replaced(server):
         assert [each["reason"] for each in report["unchecked"] if not each["is_lasting"]] == []
         assert results(report) == dict.fromkeys(cluster.nodes, "equal") | {node: "wrong"}
         until(lambda: list(cluster.config.state_dir(node).glob("kept/*")), within_s=240)
+
+
+@pytest.mark.soak
+@pytest.mark.servers
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_former_primary_is_outvoted_only_after_a_later_equal_comparison(server):
+    change = "UPDATE orders SET amount = -amount WHERE id = 700"
+    with started(server) as cluster:
+        former = cluster.primary
+        assert verify(cluster)[0] == 0
+        cluster.switchover()
+        write_unlogged(cluster, former, change)
+        assert set(results(verify(cluster)[1]).values()) == {"disputed"}
+        assert f"primacy switchover --to {former}" in str(cli(cluster, "status", "--json"))
+
+        write_unlogged(cluster, former, change)
+        assert verify(cluster)[0] == 0
+        write_unlogged(cluster, former, change)
+        assert results(verify(cluster)[1])[former] == "wrong"
+
+
+@pytest.mark.soak
+@pytest.mark.servers
+@pytest.mark.parametrize("server", ["mariadb", "mariadb-newest"])
+def test_table_that_no_node_can_open_is_damage(server):
+    with started(server, nodes=2) as cluster:
+        sql(cluster, "CREATE TABLE parted (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2")
+        assert verify(cluster)[0] == 0
+        for node in cluster.nodes:
+            (cluster.config.state_dir(node) / "data/app/parted.par").write_bytes(b"x")
+            write_unlogged(cluster, node, "FLUSH LOCAL TABLES parted")
+        code, report = verify(cluster)
+        assert code == 1
+        damaged = {table_of(each): sorted(each["damaged"]) for each in report["differences"]}
+        assert damaged == {"parted": cluster.nodes}
 
 
 @pytest.mark.soak

@@ -8,8 +8,15 @@ from primacy.cluster.transactions import status_txn
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
 from primacy.model import Member
-from primacy.replication.records import NodeStatus, encoded
+from primacy.replication.records import (
+    BRANCHES_PREFIX,
+    BranchRecord,
+    NodeStatus,
+    encoded,
+    epoch_key,
+)
 from primacy.replication.suspicion import COPIES_PREFIX, CopyRecord
+from primacy.verification.records import SUMMARY_KEY, Summary
 
 A, B, C = (Member(node, f"{node}1") for node in "abc")
 
@@ -27,13 +34,15 @@ async def report(store, member):
     await store.txn(status_txn(NodeStatus(node=member.node, incarnation=member.incarnation)))
 
 
-async def clone(store, member, donor):
-    record = CopyRecord(node=member.node, donor=donor.node, epoch=1)
+async def clone(store, member, donor, epoch=1, **fields):
+    record = CopyRecord(node=member.node, donor=donor.node, epoch=epoch, **fields)
     await store.txn(Txn(then=(Put(COPIES_PREFIX + member.node, encoded(record)),)))
 
 
-async def differ(store, *groups):
-    return await suspects.record_mismatch(store, groups, "table t", data_node_count=3, wall_s=1.0)
+async def differ(store, *groups, **options):
+    return await suspects.record_mismatch(
+        store, groups, "table t", data_node_count=3, wall_s=1.0, **options
+    )
 
 
 async def causes(store):
@@ -115,3 +124,58 @@ async def test_only_a_later_comparison_of_all_copies_settles_an_unreplicated_cha
     assert len(await causes(store)) == 3
     await suspects.record_agreement(store, [A, B, C], started_at_s=SystemClock().wall_s())
     assert await causes(store) == {}
+
+
+async def with_primaries(nodes, equal_epoch=0):
+    """A cluster whose epochs, counted from 1, had these primaries."""
+    store = await cluster()
+    records = {SUMMARY_KEY: Summary(started_at_s=0, finished_at_s=0, equal_epoch=equal_epoch)}
+    for epoch, node in enumerate(nodes, 1):
+        branch = BranchRecord(epoch=epoch, node=node, first_sequence=epoch)
+        records[epoch_key(BRANCHES_PREFIX, epoch)] = branch
+    await store.txn(Txn(then=tuple(Put(key, encoded(each)) for key, each in records.items())))
+    return store
+
+
+DISPUTE = dict.fromkeys("abc", "disputed")
+OUTVOTED = {"a": "outvoted"}
+
+
+@pytest.mark.parametrize(
+    ("primaries", "equal_epoch", "expected"),
+    [
+        ("a", 1, DISPUTE),
+        ("abc", 0, DISPUTE),
+        ("ab", 1, DISPUTE),
+        ("abab", 2, DISPUTE),
+        ("ab", 2, OUTVOTED),
+        ("bc", 0, OUTVOTED),
+    ],
+)
+async def test_primary_since_the_last_equal_comparison_is_not_outvoted(
+    primaries, equal_epoch, expected
+):
+    store = await with_primaries(primaries, equal_epoch)
+    await differ(store, [A], [B, C], protects_authors=True)
+    assert await causes(store) == expected
+
+
+@pytest.mark.parametrize(
+    ("primaries", "replaces", "expected"),
+    [("ab", "a0", OUTVOTED), ("ab", A.incarnation, DISPUTE), ("aba", "a0", DISPUTE)],
+)
+async def test_only_a_finished_clone_ends_the_protection(primaries, replaces, expected):
+    store = await with_primaries(primaries)
+    await clone(store, A, B, epoch=2, replaces=replaces)
+    await differ(store, [A], [B, C], protects_authors=True)
+    assert await causes(store) == expected
+
+
+async def test_primary_that_fails_its_own_check_loses_the_dispute():
+    store = await with_primaries("a")
+    await differ(store, [A], [B], protects_authors=True)
+    await differ(store, [A], [B, C], protects_authors=True)
+    marks = (await suspects.read_suspects(store)).values()
+    assert [(each.seen_on, each.is_vote) for each in marks] == [("a", True)] * 3
+    await suspects.mark_suspect(store, A, "damaged", "a page", wall_s=2.0)
+    assert await causes(store) == {"a": "damaged"}

@@ -62,7 +62,8 @@ def _difference_lines(summary: Summary, differences: Sequence[Difference]) -> It
             verdict = f"{' and '.join(each.wrong)} {'is' if len(each.wrong) == 1 else 'are'} wrong"
         else:
             sides = " against ".join(" and ".join(group) for group in each.groups)
-            verdict = f"{sides}, with no majority"
+            has_majority = 2 * max(map(len, each.groups), default=0) > len(summary.nodes)
+            verdict = f"{sides}, {'which you must decide' if has_majority else 'with no majority'}"
         yield f"{each.table}, {each.range}: {verdict}"
         yield from (f"  {line}" for line in explain(each))
     if (more := summary.difference_count - len(differences)) > 0:

@@ -78,11 +78,14 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
         steps = [f"`primacy reinit {node} --yes`" for node in others]
         if snapshot.primary is None or snapshot.primary.node != origin:
             steps.insert(0, f"`primacy switchover --to {origin}`")
+        names = ", ".join(others)
+        how = f"from which {names} may differ"
+        if mark.is_vote:
+            how = f"which differs from that of {names}, and either side may be wrong"
         yield Finding(
             "writers",
             "critical",
-            f"clients have seen the data of {origin}, from which {', '.join(others)} may differ:"
-            f" {mark.detail}",
+            f"clients have seen the data of {origin}, {how}: {mark.detail}",
             f"To keep it, run {', then '.join(steps)}. To discard it, run `primacy reinit {origin}"
             " --yes`. If the copies are equal, `primacy verify` clears this.",
             is_problem=True,

@@ -124,10 +124,12 @@ async def restart_with(
     *,
     timeout_s: float,
     report: Report,
+    before_switchover: Callable[[], Awaitable[None]],
 ) -> None:
     """Take one step of a rolling restart, in which `perform` restarts all processes of `node`.
 
     `perform` returns once the node has reported again. The node may be unhealthy before.
+    If it is the primary, `before_switchover` can refuse the step by raising an error.
     """
     failure: BaseException | None = None
     try:
@@ -136,7 +138,7 @@ async def restart_with(
             procedure = _RollingRestart(
                 context, watch, PARTS, expected, Progress(), timeout_s, report, {node}
             )
-            await procedure.make_way(node)
+            await procedure.make_way(node, before_switchover)
             await perform()
             procedure.excused.clear()
             await procedure.wait_until_healthy()
@@ -203,13 +205,16 @@ class _RollingRestart:
                 hint="Use --agents to restart its agent.",
             )
 
-    async def make_way(self, node: NodeId) -> None:
+    async def make_way(
+        self, node: NodeId, before_switchover: Callable[[], Awaitable[None]]
+    ) -> None:
         """Wait until the cluster can do without `node`, moving the primary role if necessary."""
         await self.wait_until_healthy()
         is_data_node = node in self.context.roster.data_nodes
         if is_data_node and not health_problems(self.watch.view(), (node,), ()):
             self.check_safe()
         if await tasks.primary_of(self.context) == node:
+            await before_switchover()
             await self.switch_away_from(node)
         await self.wait_for_majority_without(node)
 

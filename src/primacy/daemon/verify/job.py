@@ -76,7 +76,11 @@ async def _summary(parts: Components, store: Store, run: JobRun) -> Summary:
         reason = "a delayed replica is never at the primary's position"
         progress.add_unchecked(Unchecked(table=f"node {node}", reason=reason, is_lasting=True))
     await record_equal(store, progress, results)
+    equal_epoch = earlier.equal_epoch if earlier else 0
+    if all(each.result == "equal" for each in results.values()):
+        equal_epoch = max(equal_epoch, progress.first_epoch)
     return Summary(
+        equal_epoch=equal_epoch,
         started_at_s=progress.started_at_s,
         finished_at_s=now_s,
         nodes=results,

@@ -132,6 +132,8 @@ class Runner:
 
     def _add(self, batch: Batch, findings: Findings) -> None:
         progress = self._progress
+        if progress.cursor is None:
+            progress.first_epoch = self._primary.epoch
         progress.cursor = batch.cursor
         progress.units = batch.units
         progress.is_scanned = batch.cursor is None
@@ -235,11 +237,7 @@ class Runner:
     async def _save(self, *, is_final: bool) -> None:
         self._saved_s = self._clock.now_s()
         if is_final or self._saved_s - self._judged_s >= JUDGE_WITHIN_S:
-            count = len(compared_nodes(self._config))
-            wall_s = self._clock.wall_s()
-            await judge_differences(
-                self._store, self._progress, data_node_count=count, wall_s=wall_s
-            )
+            await judge_differences(self._config, self._store, self._progress, self._clock.wall_s())
         await self._run.save(progress=msgspec.json.decode(msgspec.json.encode(self._progress)))
 
     async def _pause_s(self, batch: Batch, took_s: float) -> float:

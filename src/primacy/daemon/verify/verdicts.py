@@ -3,7 +3,9 @@
 from msgspec.structs import replace
 
 from primacy.cluster.suspects import mark_suspect, read_suspects, record_agreement, record_mismatch
+from primacy.config import Config
 from primacy.coordination.api import Store
+from primacy.daemon.verify.roster import compared_nodes
 from primacy.model import Member, NodeId
 from primacy.verification.differences import Difference
 from primacy.verification.progress import Progress, equal_groups, sides
@@ -11,7 +13,7 @@ from primacy.verification.records import NodeResult
 
 
 async def judge_differences(
-    store: Store, progress: Progress, *, data_node_count: int, wall_s: float
+    config: Config, store: Store, progress: Progress, wall_s: float
 ) -> None:
     """Mark the nodes that are wrong, and note them in each difference that had no verdict."""
     judged: list[Difference] = []
@@ -21,13 +23,13 @@ async def judge_differences(
         if wrong is None:
             wrong = next((each.wrong for each in judged if sides(each) == sides(difference)), None)
         if wrong is None:
-            wrong = await _judge(store, progress, difference, data_node_count, wall_s)
+            wrong = await _judge(config, store, progress, difference, wall_s)
         judged.append(replace(difference, wrong=wrong))
     progress.differences = judged
 
 
 async def _judge(
-    store: Store, progress: Progress, difference: Difference, data_node_count: int, wall_s: float
+    config: Config, store: Store, progress: Progress, difference: Difference, wall_s: float
 ) -> tuple[NodeId, ...]:
     def member(node: NodeId) -> Member:
         return Member(node, progress.incarnations[node])
@@ -41,7 +43,12 @@ async def _judge(
     detail = f"`primacy verify` found a difference in {difference.table}"
     groups = [[member(node) for node in group] for group in difference.groups]
     judgement = await record_mismatch(
-        store, groups, detail, data_node_count=data_node_count, wall_s=wall_s
+        store,
+        groups,
+        detail,
+        data_node_count=len(compared_nodes(config)),
+        wall_s=wall_s,
+        protects_authors=config.engine.capabilities.replicas_share_mistakes,
     )
     if judgement.disputed:
         return ()

@@ -1,6 +1,5 @@
 """Builds the SQL that selects and hashes a range of one table's rows."""
 
-from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from itertools import groupby
@@ -21,6 +20,7 @@ _UNIQUE_INDEXES = """
 SELECT INDEX_NAME, COLUMN_NAME, COLLATION, SUB_PART, NULLABLE FROM information_schema.STATISTICS
 WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND NON_UNIQUE = 0 AND INDEX_TYPE = 'BTREE'
 ORDER BY INDEX_NAME <> 'PRIMARY', INDEX_NAME, SEQ_IN_INDEX"""
+_NO_SUCH_TABLE = ("server error 1049:", "server error 1146:")
 
 INTEGERS = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint"})
 _BINARY = frozenset({"binary", "varbinary"})
@@ -98,13 +98,20 @@ class Layout:
         return condition
 
 
+def _open(session: Session, table: TableName) -> None:
+    """Raise the server's error if the table exists and cannot be read."""
+    try:
+        session.rows(f"SELECT 1 FROM {quoted(table.schema)}.{quoted(table.name)} LIMIT 1")
+    except Unavailable as error:
+        if not error.what.startswith(_NO_SUCH_TABLE):
+            raise
+
+
 def layout_of(session: Session, table: TableName) -> Layout:
     qualified = f"{quoted(table.schema)}.{quoted(table.name)}"
     described = session.rows(_COLUMNS, table.schema, table.name)
     if not described:
-        # MariaDB also lists no columns if it cannot open the table. A query then raises `Corrupt`.
-        with suppress(Unavailable):
-            session.rows(f"SELECT 1 FROM {qualified} LIMIT 1")
+        _open(session, table)  # MariaDB also lists no columns if it cannot open the table.
         raise TableGone(table)
     kinds = {name: kind for name, kind, extra, _ in described if "VIRTUAL" not in extra}
     index = ""

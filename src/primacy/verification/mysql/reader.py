@@ -47,6 +47,8 @@ SELECT TABLE_SCHEMA, TABLE_NAME, ENGINE, DATA_LENGTH FROM information_schema.TAB
 WHERE TABLE_SCHEMA NOT IN %s AND TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED')"""
 _CREATED = """
 SELECT CREATE_TIME FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"""
+_ENGINE = """
+SELECT MAX(ENGINE) FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"""
 _BEGIN = "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY"
 
 
@@ -67,9 +69,15 @@ class MySqlReader:
         for schema, name, engine, size_bytes in self._session.rows(
             _TABLES, definitions.LOCAL_SCHEMAS
         ):
-            obstacle = f"the storage engine {engine} has no snapshots" if engine != "InnoDB" else ""
-            tables.append(Table(TableName("", schema, name), size_bytes or 0, obstacle))
+            table = TableName("", schema, name)
+            tables.append(Table(table, size_bytes or 0, self._obstacle(table, engine)))
         return sorted(tables, key=lambda each: each.name)
+
+    def _obstacle(self, table: TableName, engine: str | None) -> str:
+        """A table that the server cannot open has no engine. Reading it then reports the error."""
+        if engine is None:  # It may only have been locked.
+            engine = self._session.value(_ENGINE, table.schema, table.name)
+        return "" if engine in (None, "InnoDB") else f"the storage engine {engine} has no snapshots"
 
     def boundary(self, within: Range, units: int) -> Key | None:
         if within.table == DEFINITIONS:

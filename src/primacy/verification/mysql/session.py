@@ -20,7 +20,7 @@ _SETTINGS = (
     f" lock_wait_timeout = {LOCK_WAIT_S}, innodb_lock_wait_timeout = {LOCK_WAIT_S},"
     f" sql_select_limit = {2**64 - 1}, sql_big_selects = 1, wait_timeout = 600"
 )
-_DAMAGE = frozenset({1033, 1034, 1194, 1195, 1712, 1812, 1877, 1932})
+_DAMAGE = frozenset({1033, 1034, 1194, 1195, 1696, 1712, 1812, 1877, 1932})
 """A table's files are corrupt or missing."""
 _DAMAGE_IN_ENGINE = re.compile(r"server error 1030: \D*(180|194)\b")
 """MariaDB passes on InnoDB's own numbers for a corrupt index and a missing tablespace."""

@@ -94,7 +94,7 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
 def _replicated(status: ClusterAnswer, acks: int) -> Verdict:
     reason = f"Every acknowledged write was stored on at least {acks + 1} nodes."
     if "disputed" in _comparison_results(status):
-        reason = "The copies of the data differ, and no side has a majority."
+        reason = "The copies of the data differ, and no vote can decide."
         return Verdict("warn", "Review needed", reason, "Run `primacy verify`.")
     unhealthy = [node.node for node in status.nodes if not node.is_healthy]
     if unhealthy:

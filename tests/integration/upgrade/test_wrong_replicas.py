@@ -1,0 +1,138 @@
+"""The steps of the upgrade notes repair the MariaDB replicas on which release 0.5.0 lost a row."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pymysql
+import pytest
+from tests import servers
+from tests.integration.manual.blocks import FENCED, ROOT
+from tests.integration.membership.hosts import PRIMACY
+from tests.integration.upgrade.test_last_release import WITHIN_S, connect, rows
+from tests.integration.upgrade.test_last_release import machine as machine
+from tests.polling import until
+
+from primacy.local.processes import node_processes
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.servers,
+    pytest.mark.soak,
+    pytest.mark.filterwarnings("ignore::ResourceWarning"),  # PyMySQL leaks a refused Unix socket.
+]
+
+WRITTEN = {1, 2, 3}
+
+
+def blocks_of_the_notes():
+    notes = (ROOT / "docs/upgrade-notes.md").read_text()
+    section = re.search(r"### MariaDB replicas may lack rows(.*?)\n##", notes, re.DOTALL)[1]
+    return [each["text"] for each in FENCED.finditer(section)]
+
+
+def follow(machine, block, code=0):
+    script = f'primacy() {{ {shlex.join(map(str, PRIMACY))} "$@"; }}\n{block}'
+    variables = {"PYTHONPATH": machine.home / "src", "PRIMACY_CONFIG": machine.config_path}
+    done = subprocess.run(
+        ["bash", "-ec", script],
+        cwd=machine.home,
+        env=os.environ | variables,
+        text=True,
+        capture_output=True,
+        timeout=2 * WITHIN_S,
+    )
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout
+
+
+def server_of(machine, node):
+    socket = machine.config_path.parent / node / "run/db.sock"
+    return pymysql.connect(unix_socket=str(socket), user="root", database="app", autocommit=True)
+
+
+def rows_on(machine, node):
+    try:
+        with server_of(machine, node) as server:
+            return rows(server)
+    except pymysql.MySQLError:
+        return None
+
+
+def lose_a_row_on_both_replicas(machine):
+    """They crash before a `CREATE TABLE ... SELECT`, and then skip the transaction after it."""
+    with server_of(machine, "a") as primary, ExitStack() as readers:
+        primary.query("CREATE TABLE ledger (id INT PRIMARY KEY)")
+        until(lambda: rows_on(machine, "b") == rows_on(machine, "c") == set())
+        pids = []
+        for node in "bc":
+            cursor = readers.enter_context(server_of(machine, node)).cursor()
+            cursor.execute("SELECT @@pid_file")
+            pids.append(int(Path(cursor.fetchone()[0]).read_text()))
+            cursor.execute("FLUSH LOCAL TABLES ledger WITH READ LOCK")
+        primary.query("INSERT INTO ledger VALUES (1)")
+        primary.query("CREATE TABLE copied (PRIMARY KEY (id)) SELECT id FROM ledger")
+        primary.query("INSERT INTO ledger VALUES (2)")
+        primary.query("INSERT INTO ledger VALUES (3)")
+        primary.query("CREATE TABLE last_statement (id INT PRIMARY KEY)")
+        for node in "bc":
+            data = machine.config_path.parent / node / "data"
+            log = max(data.glob("relay.0*"))
+            until(lambda log=log: b"last_statement" in log.read_bytes())
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+    until(lambda: rows_on(machine, "b") == rows_on(machine, "c") == {1, 3}, within_s=WITHIN_S)
+
+
+def end_the_primarys_comparison_process(machine):
+    path = machine.config_path
+    for process in node_processes(path.parent / "a", "a", path):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            words = Path(f"/proc/{process.pid}/cmdline").read_text().split("\0")
+            if {"primacy.daemon.services", "verify"} <= set(words):
+                os.kill(process.pid, signal.SIGTERM)
+
+
+def restored_rows(machine, archive, base):
+    output = machine.home / base
+    machine.run("restore", archive, "--backup", base, "--output", output)
+    place = ("--dir", "restored")
+    try:
+        url = machine.up("mariadb", "--from", output, "--nodes", 1, *place)["url"]
+        with closing(connect(url)) as restored:
+            return rows(restored)
+    finally:
+        machine.run("down", "--kill", *place)
+        (machine.home / "restored").rename(machine.home / f"restored-{base}")
+
+
+@pytest.mark.parametrize("release", ["0.5.0"])
+def test_steps_of_the_upgrade_notes_keep_every_row(machine):
+    compare, repair, back_up, finish = blocks_of_the_notes()
+    servers.directory("mariadb")
+    archive = machine.home / "archive"
+    if machine.up("mariadb", "--backup", archive)["primary"] != "a":
+        machine.run("switchover", "--to", "a")
+    machine.healthy_primary()
+    machine.run("verify")  # Its process stays for a while.
+    lose_a_row_on_both_replicas(machine)
+    assert machine.healthy_primary() == "a"
+
+    machine.wait_until_loaded()
+    machine.upgrade()
+    end_the_primarys_comparison_process(machine)
+    assert "row 2 exists only on a" in follow(machine, compare, code=1)
+    assert "either side may be wrong" in str(machine.run("status", code=1)["problems"])
+    for block in (repair, back_up, finish):
+        follow(machine, block)
+
+    assert [rows_on(machine, node) for node in "abc"] == [WRITTEN] * 3
+    kept = machine.config_path.parent.glob("*/kept/*/app/ledger.ibd")
+    assert sorted(each.parents[3].name for each in kept) == ["b", "c"]
+    machine.run("down")
+    bases = [each.stem for each in archive.glob("base/*.manifest")]
+    assert [restored_rows(machine, archive, base) for base in bases] == [WRITTEN] * 2
