@@ -4,6 +4,7 @@ A restore copies the log, unpacks the base backup and then replays the log. Each
 progress in a directory beside the output, from which the same restore continues later.
 """
 
+import filecmp
 import math
 import os
 import shutil
@@ -162,8 +163,16 @@ def check_position(catalog: Catalog, position: Position) -> None:
 
 def check_output(output: Path) -> None:
     for path in (output, companion(output), Path(f"{output}-wal"), Path(f"{output}-journal")):
-        if os.path.lexists(path):
+        if os.path.lexists(path) and not (path == companion(output) and _is_half_published(output)):
             raise Rejected(f"{path} exists and is never overwritten", hint="Choose a new --output.")
+
+
+def _is_half_published(output: Path) -> bool:
+    """Whether an attempt has written the companion file, and was interrupted before the data."""
+    data = Workspace(partial_directory(output)).data
+    with suppress(OSError):
+        return data.exists() and filecmp.cmp(companion(data), companion(output), shallow=False)
+    return False
 
 
 def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its plan.
@@ -211,6 +220,8 @@ def restore(
     output.parent.mkdir(parents=True, exist_ok=True)
     with locked_directory(partial_directory(output)) as directory:
         workspace = Workspace(directory)
+        if _is_half_published(output):
+            companion(output).unlink()
         try:
             reached, keys = _build(archive, plan, engine, workspace, report)
             replace_file(companion(workspace.data), [msgspec.json.encode(keys)])
@@ -225,10 +236,12 @@ def restore(
                 raise Unavailable(error.what, hint=f"{error.hint} {note}") from error
             error.add_note(note)
             raise
-        companion(workspace.data).rename(companion(output))
+        replace_file(directory / "published", [companion(workspace.data).read_bytes()])
+        (directory / "published").rename(companion(output))
         workspace.data.rename(output)
         sync_directory(output.parent)
         shutil.rmtree(directory, ignore_errors=True)
+        sync_directory(output.parent)  # Otherwise the copied log could come back.
     return reached, keys
 
 
@@ -312,6 +325,8 @@ def _replay(
         with workspace.journaling():
             reader = BaseReader(read, base.size_bytes, progress.mark, workspace)
             engine.unpack(base.info, reader, workspace.data)
+        if engine.can_continue(workspace.data):
+            workspace.sync_data()  # Its volume can lose power while the host keeps running.
     started = Replay(boot_id(), plan.target, end)
     workspace.save(msgspec.structs.replace(workspace.progress, replay=started))
     chunks = log.chunks(base.log_start, report)

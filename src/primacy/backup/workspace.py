@@ -17,10 +17,11 @@ from primacy.engines.unpacking import Mark
 from primacy.errors import Conflict, Rejected
 from primacy.model import Position
 from primacy.runtime.decoding import from_json
-from primacy.runtime.files import lock_directory, replace_file, sync_directory
+from primacy.runtime.files import lock_directory, replace_file, sync_directory, sync_file, sync_tree
 from primacy.runtime.temporary import large_files_directory
 
-FORMAT = 1
+FORMAT = 2
+"""In format 1, a replay could begin before the unpacked files had been synced."""
 SAVE_EVERY_S = 5.0
 """A crash loses this much unpacking. Each save syncs the files, which the end does again."""
 _SCRATCH = ".backup-"
@@ -32,7 +33,7 @@ class Replay(msgspec.Struct, frozen=True):
     """A replay that has begun to change the unpacked files."""
 
     boot_id: str
-    """A replay does not sync its writes, so it can continue only until the host restarts."""
+    """As a precaution, a replay is not continued after the host has restarted."""
     target: Target
     end: Position
 
@@ -117,6 +118,9 @@ class Workspace:
     def save(self, progress: Progress) -> None:
         replace_file(self.directory / "progress", [msgspec.json.encode(progress)])
         self.progress = progress
+
+    def sync_data(self) -> None:
+        sync_tree(self.data) if self.data.is_dir() else sync_file(self.data)
 
     def start_over(self, archive_id: str, base_id: str) -> None:
         """Discard the data. The copied log stays, because it is checked before it is used."""

@@ -12,7 +12,6 @@ import errno
 import fcntl
 import math
 import os
-import shutil
 import threading
 import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -292,6 +291,7 @@ def replace_config(path: Path, text: str) -> None:
     """
     path = path.resolve()
     status = path.stat()
-    shutil.copy2(path, path.with_name(path.name + PREVIOUS))
+    mode = status.st_mode & 0o7777
+    replace_file(path.with_name(path.name + PREVIOUS), [path.read_bytes()], mode=mode)
     owner = (status.st_uid, status.st_gid) if os.geteuid() == 0 else None
-    replace_file(path, [text.encode()], mode=status.st_mode & 0o7777, owner=owner)
+    replace_file(path, [text.encode()], mode=mode, owner=owner)

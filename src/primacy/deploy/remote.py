@@ -44,6 +44,7 @@ from primacy.deploy.remote_files import (
     restore,
     secret_digest,
     text_of,
+    write,
     write_pem,
 )
 
@@ -352,9 +353,8 @@ def install(
         run("nice", *pip, f"--constraint={upload}/constraints.txt", f"{upload}/{requirement}")
         run("sync", "--file-system", target)
         packages = target.glob("lib/*/site-packages/*.dist-info")
-        (target / COMPLETE).write_text(
-            "".join(f"{each.relative_to(target)}\n" for each in packages)
-        )
+        listing = "".join(f"{each.relative_to(target)}\n" for each in packages)
+        write(target / COMPLETE, listing, is_public=True)
 
 
 def _is_complete(release: Path) -> bool:
@@ -388,6 +388,7 @@ def start(*, python: str, config: str, node: str, service: str) -> None:
     if (LINK.is_symlink() or not LINK.exists()) and program != LINK:
         LINK.unlink(missing_ok=True)
         LINK.symlink_to(program)
+        run("sync", LINK.parent)
     states = zip(_units(service), _shown("ActiveState", service), strict=True)
     if idle := [unit for unit, state in states if state != "active"]:
         run("systemctl", "restart", *idle)  # Unlike a start, this ends the pause after a failure.
@@ -397,8 +398,7 @@ def switch(*, python: str, config: str, node: str, service: str) -> None:
     """Restart all processes of a node from another installation, and note the one it had."""
     before = _start_command(UNIT_DIR / _units(service)[0])[0]
     if before != python and _installation(before):
-        _previous_file(service).write_text(before)
-        run("sync", _previous_file(service))
+        write(_previous_file(service), before, is_public=True)
     start(python=python, config=config, node=node, service=service)
 
 

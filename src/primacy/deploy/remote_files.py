@@ -80,6 +80,7 @@ def put(*, directory: str, files: list[tuple[str, int, int | None]]) -> None:
     with received(Path(directory), files) as upload:
         run("sync", "--file-system", upload)
         _merge(upload, Path(directory))
+        run("sync", "--file-system", directory)
 
 
 def replace(*, directory: str, public: list[str], files: list[tuple[str, int, int | None]]) -> None:
@@ -96,9 +97,7 @@ def write_pem(*, path: str, pem: str) -> None:
     target = Path(path)
     if not PRIVATE_KEY.search(pem):
         pem += "".join(PRIVATE_KEY.findall(text_of(target)))
-    with received(target.parent, []) as upload:
-        (upload / target.name).write_text(pem)
-        _move(upload / target.name, target, is_public=not PRIVATE_KEY.search(pem))
+    write(target, pem, is_public=not PRIVATE_KEY.search(pem))
 
 
 def restore(*, path: str, text: str) -> None:
@@ -106,9 +105,15 @@ def restore(*, path: str, text: str) -> None:
     target = Path(path)
     with suppress(FileNotFoundError):
         shutil.copy2(target, f"{target}.invalid")
+        run("sync", f"{target}.invalid")
+    write(target, text, is_public=True)
+
+
+def write(target: Path, text: str, *, is_public: bool) -> None:
+    """Like `runtime.files.replace_file`, which a host without primacy does not have."""
     with received(target.parent, []) as upload:
         (upload / target.name).write_bytes(text.encode())
-        _move(upload / target.name, target, is_public=True)
+        _move(upload / target.name, target, is_public=is_public)
 
 
 def _move(source: Path, target: Path, *, is_public: bool) -> None:

@@ -266,7 +266,10 @@ class Restorer(Protocol):
         ...
 
     def can_continue(self, output: Path) -> bool:
-        """Whether an interrupted `replay` can be called again, with the same or a later target."""
+        """Whether an interrupted `replay` can be called again, with the same or a later target.
+
+        That must hold after a power cut too, given that the unpacked files had been synced.
+        """
         ...
 
     def check(self, output: Path, report: Report) -> Checked:

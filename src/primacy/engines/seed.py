@@ -71,9 +71,10 @@ def copy_tree(
 
 def discard_seed(seed: Path) -> None:
     """Delete a seed. One in a read-only directory is left for the operator to delete."""
-    if not os.access(seed.parent, os.W_OK):
+    if not (os.path.lexists(seed) and os.access(seed.parent, os.W_OK)):
         return
     if seed.is_dir():
         shutil.rmtree(seed, ignore_errors=True)
     else:
         seed.unlink(missing_ok=True)
+    sync_directory(seed.parent)

@@ -25,6 +25,7 @@ from primacy.local.processes import node_parts
 from primacy.local.readiness import primary_problems, read_view
 from primacy.local.setup import existing, is_local, planned_config, prepared
 from primacy.model import NodeId
+from primacy.runtime.files import replace_file
 
 LOCAL_USER = "local_app"
 """The account in a local cluster's URL. The usual name could clash with one of the source's."""
@@ -76,7 +77,7 @@ class Adoption:
             asyncio.run(copying.make_copies(source, missing, backup, self.report))
         if processes is None:
             return False
-        (root / USER_FILE).write_text(LOCAL_USER)
+        replace_file(root / USER_FILE, [LOCAL_USER.encode()], mode=None)
         processes.start_all()
         asyncio.run(run.catch_up(source, self.timeout_s, self.report))
         return True

@@ -24,7 +24,7 @@ from primacy.errors import Corrupt, Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.options import ClusterOptions, merged
 from primacy.local.setup import GROUP_MARKER, existing, is_local, planned_config, prepared
-from primacy.runtime.files import lock_directory, replace_file
+from primacy.runtime.files import lock_directory, replace_file, sync_directory
 
 MEMBERS_MAX = 16
 
@@ -210,6 +210,7 @@ class Group:
         replace_file(self.directory / GROUP_MARKER, [msgspec.json.encode(self.record)])
         if not (link := self.directory / FIRST_MEMBER).is_symlink():
             link.symlink_to(self.record.members[0])
+            sync_directory(self.directory)
 
 
 def read_group(directory: Path) -> GroupRecord | None:

@@ -130,7 +130,7 @@ class LocalCluster:
         secret = self.root / "primacy.secret"
         if not secret.exists():
             replace_file(secret, [secrets.token_hex(SECRET_BYTES).encode()])
-        self.config_path.write_text(tomlkit.dumps(tree))
+        replace_file(self.config_path, [tomlkit.dumps(tree).encode()], mode=None)
 
     def _add(self, name: str, node: Node, engine: str, state_dir: Path) -> None:
         self.nodes[NodeId(name)] = LocalNode(

@@ -8,7 +8,7 @@ from primacy.clock import SystemClock
 from primacy.config import CONFIG_NAME, Config, ConfigRejected, load, parse
 from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.daemon.adapter import adapter_for, new_host_problems
-from primacy.daemon.seeding import stage
+from primacy.daemon.seeding import confirm_seed, stage, unconfirmed_seed
 from primacy.engines.programs import server_owner
 from primacy.engines.seed import Report
 from primacy.errors import NotFound, Rejected
@@ -17,7 +17,7 @@ from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions, Settings, merged
 from primacy.local.processes import processes_under
 from primacy.local.relay_network import RelayNetwork
-from primacy.runtime.files import make_open_folder
+from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.processes import ProcessName
 
 MARKER = "local-cluster"
@@ -61,13 +61,15 @@ def prepared(
     relay = _relay(config) if partitions else None
     if relay is not None and config.tls.mode != "off":
         relay.certify(config)
-    return LocalCluster(
+    cluster = LocalCluster(
         directory,
         clock=SystemClock(),
         names=config.members if is_new else (),
         settings=options.initial() if is_new else {},
         network=relay,
     )
+    confirm_seed(directory)
+    return cluster
 
 
 def _relay(config: Config) -> RelayNetwork:
@@ -90,8 +92,7 @@ def planned_config(directory: Path, options: ClusterOptions) -> Config:
     return config
 
 
-def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Report) -> Config:
-    """Validate the options, then write every file except the configuration and the secret."""
+def _check_free(directory: Path, options: ClusterOptions) -> None:
     if orphans(directory):
         raise Rejected(
             f"processes of a deleted cluster are still running in {directory}",
@@ -105,6 +106,16 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
                 f"{path} exists and does not belong to a local cluster",
                 hint="Choose another directory.",
             )
+    if options.source is None and (seed := unconfirmed_seed(directory)):
+        raise Rejected(
+            f"an import into {directory} was interrupted",
+            hint=f"Repeat the command with --from, or remove {seed} to start an empty cluster.",
+        )
+
+
+def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Report) -> Config:
+    """Validate the options, then write every file except the configuration and the secret."""
+    _check_free(directory, options)
     config = planned_config(directory, options)
     if config.backup.url:
         from primacy.daemon.backup.access import check_unused
@@ -112,7 +123,7 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
         check_unused(config)
     if not directory.exists():
         make_open_folder(directory)
-        (directory / ".gitignore").write_text("*\n")
+        replace_file(directory / ".gitignore", [b"*\n"], mode=None)
     adapter = adapter_for(config)
     if server := adapter.confined_program(config):
         from primacy.engines.mariadb.installation import check_access
@@ -128,7 +139,8 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
 
         bundles.create_certificates(config)
         bundles.create_secret(directory / bundles.TOKEN_FILE)
-    (directory / MARKER).write_text("Start with `primacy up` and stop with `primacy down`.\n")
+    usage = b"Start with `primacy up` and stop with `primacy down`.\n"
+    replace_file(directory / MARKER, [usage], mode=None)
     return config
 
 

@@ -51,25 +51,37 @@ def replace_file(
     path: Path,
     pieces: Iterable[bytes],
     *,
-    mode: int = PRIVATE,
+    mode: int | None = PRIVATE,
     owner: tuple[int, int] | None = None,
 ) -> None:
     """Replace a file atomically and durably, with blocking I/O.
 
     A crash leaves either the old or the new content, and possibly a `.new` file. `mode` ignores the
-    umask. `owner` is a (uid, gid) pair and requires root.
+    umask, unless it is None. `owner` is a (uid, gid) pair and requires root.
     """
     beside = path.with_name(path.name + ".new")
-    fd = new_file(beside)
+    fd = new_file(beside, mode=0o666 if mode is None else PRIVATE)
     with os.fdopen(fd, "wb") as file:
         for piece in pieces:
             file.write(piece)
         file.flush()
-        os.fchmod(fd, mode)
+        if mode is not None:
+            os.fchmod(fd, mode)
         if owner is not None:
             os.fchown(fd, *owner)
         os.fsync(fd)
     beside.rename(path)
+    sync_directory(path.parent)
+
+
+def create_file(path: Path, content: bytes, *, mode: int = PRIVATE) -> None:
+    """Write a new file durably, or raise `FileExistsError`. The umask applies to `mode`."""
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    try:
+        write_all(fd, content)
+        os.fsync(fd)
+    finally:
+        os.close(fd)
     sync_directory(path.parent)
 
 

@@ -96,7 +96,9 @@ def test_long_restore_survives_the_thinning_of_keys(archive, primary, tmp_path, 
     copy_keys(-1)
     copy_keys(2)
     plan = plan_restore(archive.catalog(), target)
-    engine = SimpleNamespace(unpack=Engine().unpack, replay=replay_for_hours)
+    engine = SimpleNamespace(
+        unpack=Engine().unpack, can_continue=Engine().can_continue, replay=replay_for_hours
+    )
     assert restore(archive, plan, engine, tmp_path / "out", ignore)[1].keys == [("k", value)]
 
 

@@ -55,6 +55,9 @@ class Counting:
     def unpack(self, info, base, output):
         output.touch()
 
+    def can_continue(self, output):
+        return False
+
     def commits(self, chunks):
         for chunk in chunks:
             stamps = RECORD.iter_unpack(chunk.data.read())

@@ -167,7 +167,7 @@ def test_installing_again_remembers_what_was_masked(folder: Path) -> None:
 
 
 def test_masked_units_are_remembered_after_failed_install(folder: Path) -> None:
-    in_the_way = folder / "units" / "primacy-shop-a-guard.new"
+    in_the_way = folder / "units" / "primacy-shop-a-guard.service.new"
     in_the_way.mkdir()
     assert service(folder, "install") == 2
     in_the_way.rmdir()

@@ -4,7 +4,6 @@ The options are validated before anything is written. An existing configuration 
 is never overwritten.
 """
 
-import os
 import secrets
 import shlex
 import textwrap
@@ -49,7 +48,8 @@ from primacy.config import (
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.daemon.backup.restored import restored_settings
-from primacy.daemon.seeding import stage
+from primacy.daemon.seeding import confirm_seed, stage
+from primacy.runtime.files import create_file
 from primacy.security import bundles
 from primacy.security.bundles import TOKEN_FILE, create_secret
 
@@ -239,6 +239,8 @@ def _create(
             complain(f"note: {warning}")
     given.write()
     is_new_secret = _write_files(config, path, text, user)
+    if source:
+        confirm_seed(config.directory)
     _print_result(config, path, options, is_new_secret=is_new_secret, as_json=as_json)
 
 
@@ -341,11 +343,7 @@ def _write_user(config: Config, name: str) -> None:
 
 def _write_new(path: Path, text: str, *, mode: int) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(opened, "w") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
+    create_file(path, text.encode(), mode=mode)
 
 
 def _acks(given: str | None, data_node_count: int) -> int | str:

@@ -21,6 +21,7 @@ from primacy.daemon.systemd.install import (
     plan_gateway,
     plan_install,
     refuse_while_running,
+    sync_units,
     systemctl_of,
     unit_paths,
     update_needrestart,
@@ -96,6 +97,7 @@ def install(  # noqa: PLR0913 - one parameter per option.
     systemctl = systemctl_of(unit_dir)
     systemctl(["daemon-reload"])
     systemctl(["enable", paths.guard_unit, paths.agent_unit])
+    sync_units(unit_dir)
     start = f"systemctl start {paths.agent_unit.removesuffix('.service')}"
     if is_json:
         echo_json({"written": [str(each) for each in written], "masked": list(plan.masks)})
@@ -140,6 +142,7 @@ def uninstall(  # noqa: PLR0913 - one parameter per option.
             systemctl(["disable", paths.guard_unit, paths.agent_unit])
         for path in removed:
             path.unlink()
+        sync_units(unit_dir)
         update_needrestart(unit_dir, _warn)
         systemctl(["daemon-reload"])
     if is_json:
@@ -181,6 +184,7 @@ def _install_single(plan: Plan, *, is_dry: bool, is_json: bool) -> None:
     systemctl = systemctl_of(unit.parent)
     systemctl(["daemon-reload"])
     systemctl(["enable", unit.name])
+    sync_units(unit.parent)
     if is_json:
         echo_json({"written": [str(unit)], "masked": []})
     else:
@@ -195,6 +199,7 @@ def _remove_single(unit: Path, *, is_dry: bool, is_json: bool) -> None:
             raise Conflict(f"{unit.name} is running", hint=f"Run `systemctl stop {unit.name}`.")
         systemctl(["disable", unit.name])
         unit.unlink()
+        sync_units(unit.parent)
         update_needrestart(unit.parent, _warn)
         systemctl(["daemon-reload"])
     if is_json:

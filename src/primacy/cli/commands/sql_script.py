@@ -1,5 +1,6 @@
 """Runs a script of SQL statements and dot-commands in the SQL shell, with `.read` and `.once`."""
 
+import os
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout
@@ -10,6 +11,7 @@ from primacy.cli.format import printable
 from primacy.driver.exceptions import at_line
 from primacy.driver.scripts import is_complete, numbered_statements
 from primacy.errors import PrimacyError, Rejected
+from primacy.runtime.files import sync_directory
 from primacy.textfile import path_named, read_text
 
 SCRIPT_BYTES_MAX = 1 << 30
@@ -87,8 +89,12 @@ class ScriptRunner:
                     if not is_device and path.exists():
                         draft.chmod(path.stat().st_mode)
                     yield
+                    if not is_device:
+                        file.flush()
+                        os.fsync(file.fileno())
                 if not is_device:
                     draft.replace(path)
+                    sync_directory(path.parent)
         except OSError as error:
             raise Rejected(
                 f"cannot write {path}: {error.strerror}", hint="Check the path."

@@ -1,6 +1,5 @@
 """`primacy token`: add, list and remove the tokens of the HTTP API."""
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
@@ -15,6 +14,7 @@ from primacy.config import Config
 from primacy.daemon.store.access import store_of
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.runtime.files import create_file
 from primacy.security import tokens
 from primacy.security.records import Records
 from primacy.security.tokens import Token, Tokens
@@ -109,11 +109,9 @@ def _with_default(config: Path | None) -> tuple[Config, str]:
 
 def _write_new(path: Path, secret: str) -> None:
     try:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        create_file(path, f"{secret}\n".encode())
     except FileExistsError:
         raise Rejected(f"{path} exists", hint="Give the name of a new file.") from None
-    with os.fdopen(fd, "w") as file:
-        file.write(f"{secret}\n")
 
 
 def _change(config: Config, change: Callable[[Tokens], Tokens]) -> list[NodeId]:

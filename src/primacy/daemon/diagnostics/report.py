@@ -34,6 +34,7 @@ from primacy.daemon.event_log import LOG_NAME, OLDER_LOG_NAME
 from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
+from primacy.runtime.files import sync_file
 from primacy.runtime.page import PageReader, boottime_ns
 from primacy.security.logged_sql import clean_lines, clean_message, clean_server_log
 from primacy.security.redaction import Redactor, secrets_in
@@ -74,6 +75,8 @@ def write_archive(target: Path, entries: list[Entry], redactor: Redactor) -> int
             member.size = len(content)
             member.mode = 0o600
             archive.addfile(member, io.BytesIO(content))
+    if target.is_file():
+        sync_file(target.resolve())
     return target.stat().st_size
 
 

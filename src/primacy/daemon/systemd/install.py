@@ -24,7 +24,7 @@ from primacy.daemon.systemd.units import (
 )
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
-from primacy.runtime.files import replace_file
+from primacy.runtime.files import replace_file, sync_directory
 
 UNIT_DIR = Path("/etc/systemd/system")
 NEEDRESTART_FILE = Path("/etc/needrestart/conf.d/primacy.conf")
@@ -122,10 +122,7 @@ def write_units(plan: Plan) -> None:
     """
     try:
         for path, text in plan.files.items():
-            temporary = path.with_suffix(".new")
-            temporary.write_text(text)
-            temporary.chmod(0o644)
-            temporary.replace(path)
+            replace_file(path, [text.encode()], mode=0o644)
         for mask in plan.masks.values():
             mask.symlink_to(DEV_NULL)
     except OSError as error:
@@ -133,6 +130,13 @@ def write_units(plan: Plan) -> None:
             f"the units cannot be written: {error.strerror}: {error.filename}",
             hint="Run it as root, with a --unit-dir that exists.",
         ) from error
+
+
+def sync_units(unit_dir: Path) -> None:
+    """Make masks and removals durable, and the links of `systemctl enable`, which syncs nothing."""
+    for directory in (*unit_dir.glob("*.wants"), unit_dir):
+        if directory.is_dir():
+            sync_directory(directory)
 
 
 def update_needrestart(unit_dir: Path, warn: Callable[[str], None]) -> None:
@@ -183,7 +187,8 @@ def _read_own(path: Path) -> str | None:
     if not path.exists():
         return None
     text = path.read_bytes()[:UNIT_BYTES_MAX].decode(errors="replace")
-    if not is_ours(text):
+    is_empty = not text and path.is_file()  # A power cut could leave that with earlier releases.
+    if not (is_empty or is_ours(text)):
         raise Conflict(
             f"{path} was not written by `primacy service install`",
             hint="Move or remove the file first.",

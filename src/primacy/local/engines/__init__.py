@@ -9,7 +9,7 @@ from typing import Protocol, cast
 from primacy.config import Config
 from primacy.config.engines import engine_named
 from primacy.errors import Unavailable
-from primacy.runtime.files import replace_file
+from primacy.runtime.files import replace_file, sync_file
 
 USER = "app"
 USER_FILE = "app.user"
@@ -64,6 +64,7 @@ def reset_imported_password(config: Config, reset: Callable[[], object]) -> None
     if config.cluster.seed and not marker.exists():
         reset()
         marker.touch()
+        sync_file(marker)
 
 
 def password(config: Config) -> str:

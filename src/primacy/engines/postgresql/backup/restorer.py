@@ -39,7 +39,7 @@ from primacy.engines.programs import DIRECTORY, ProgramFailed
 from primacy.engines.seed import Report
 from primacy.engines.unpacking import BaseReader, unpack_tar
 from primacy.errors import Corrupt, Rejected, Unavailable
-from primacy.runtime.files import sync_tree
+from primacy.runtime.files import replace_file, sync_tree
 
 _DATABASES = (
     "SELECT encode(textsend(datname), 'hex') AS result FROM pg_database"
@@ -211,7 +211,8 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
         for _, folders, files, parent in os.fwalk(output):
             for name in (*folders, *files):
                 os.chown(name, *server.owner, dir_fd=parent, follow_symlinks=False)
-    options = ("--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
+    # Without fsync, a recovery that lost power could not be repeated safely.
+    options = ("--fsync=on", "--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
     with _reporting(report, f"replaying WAL up to {format_lsn(end)}"):
         prepared = server.query(None, _PREPARED, *options)
     text = (output / "pg_wal" / history_name(timeline + 1)).read_text()
@@ -309,7 +310,7 @@ class _Segments:
         for path in list(directory.glob("[0-9A-F]*")):
             path.unlink()
         shutil.rmtree(directory / "archive_status", ignore_errors=True)
-        marker.touch()
+        replace_file(marker, [])
 
     def add(self, chunk: WalChunk) -> None:
         self.history = chunk.history

@@ -43,6 +43,7 @@ from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Kind, Point, decode
 from primacy.replication.log.spans import gtids_of, spans_of
 from primacy.replication.log.transactions import Transaction, transactions
+from primacy.runtime.files import replace_file
 from primacy.runtime.temporary import large_files_directory
 from primacy.sqlwire.shards import PREPARED_TABLE
 from primacy.telemetry import ignore
@@ -86,16 +87,23 @@ class SqliteRestorer:
                 _scratch_log(info, output.parent) as log,
                 closing(Applier(output, self._settings)) as applier,
             ):
-                for batch in _batches(chunks, info.position.sequence, target):
-                    log.append_received(batch)
-                    reached = _apply(applier, log, batch) or reached
+                if applier.position.index >= info.position.sequence:
+                    for batch in _batches(chunks, info.position.sequence, target):
+                        log.append_received(batch)
+                        reached = _apply(applier, log, batch) or reached
+                stored = applier.position.position
         except (ApplyFailed, apsw.Error) as error:
             reason = error.what if isinstance(error, ApplyFailed) else error
             what = f"the log after {reached.position} cannot be replayed: {reason}"
             raise self._failure(what, error) from error
+        if stored != reached.position:
+            raise Corrupt(
+                f"the restored file is at {stored} instead of {reached.position}",
+                hint="Run the command again, which starts over, or try another --backup.",
+            )
         report("syncing the file")
         warnings = prepared_warnings(_prepared(output), "their changes are not included")
-        (output.parent / _FINISHING).touch()
+        replace_file(output.parent / _FINISHING, [])
         if not self._keeps_own_tables:
             self._finish(output)
         return replace(reached, warnings=warnings)
