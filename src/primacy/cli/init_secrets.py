@@ -83,7 +83,8 @@ class GivenFiles:
 
     def _add(self, source: Path, name: str, text: str) -> str:
         is_here = source.resolve().parent == self.directory.resolve()
-        if is_here and text == read_text(source):
+        is_hidden = source.resolve().name.startswith(".")  # No host would get it.
+        if is_here and not is_hidden and text == read_text(source):
             name = source.resolve().name
         elif (target := self.directory / name).exists() and read_text(target) != text:
             raise Rejected(f"{target} exists and is never overwritten", hint="Rename it.")

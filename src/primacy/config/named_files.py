@@ -4,14 +4,19 @@ Bundles and `primacy deploy` copy the files of this list.
 """
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from primacy.backup.credentials import key_files, read_credentials
+from primacy.config.loader import LOGINS_NAME
 from primacy.config.sections import Config
 from primacy.errors import Rejected
+
+_RESERVED = re.compile(r"(.*/)?\..*|ca/ca\.key.*|bundles/.*|tls/(admin|node-|user-).*", re.I | re.S)
+"""Hidden paths, and the places where primacy keeps private keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,12 +26,32 @@ class NamedFile:
     """The path as it is configured, which is usually relative to the configuration file."""
     is_replaceable: bool = False
     """Whether its content may change while the cluster runs, because the nodes read it again."""
+    is_reserved: bool = False
 
     @property
     def is_portable(self) -> bool:
-        """Whether it is inside the configuration's directory, so that it can be copied."""
+        """Whether it is inside the configuration's directory, and may be copied."""
         path = Path(os.path.normpath(self.name))
-        return not path.is_absolute() and ".." not in path.parts
+        return not (path.is_absolute() or ".." in path.parts or self.is_reserved)
+
+
+def is_reserved(config: Config, name: str, *, as_key_of: str = "") -> bool:
+    """Whether a file must never travel between the administrator's directory and a host.
+
+    The configuration may have come from a host, which must not choose such a file. With
+    `as_key_of`, the question is about the certificate or key of that node.
+    """
+
+    def relative(path: str) -> str:
+        return os.path.relpath(config.directory / path, config.directory)
+
+    name = relative(name)
+    others = [config.node_tls(node) for node in config.members if not as_key_of]
+    keys = [config.tls.admin_file, *(each.key_file or each.cert_file for each in others)]
+    if name in map(relative, [LOGINS_NAME, *keys]):
+        return True
+    is_own = bool(as_key_of) and str(Path(name).with_suffix("")) == f"tls/node-{as_key_of}"
+    return not (is_own or name.startswith("../")) and _RESERVED.fullmatch(name) is not None
 
 
 def named_files(config: Config) -> list[NamedFile]:
@@ -44,7 +69,7 @@ def named_files(config: Config) -> list[NamedFile]:
         NamedFile("notify.webhook_file", config.notify.webhook_file, is_replaceable=True),
         NamedFile("notify.heartbeat_file", config.notify.heartbeat_file, is_replaceable=True),
     ]
-    return [each for each in files if each.name]
+    return [replace(it, is_reserved=is_reserved(config, it.name)) for it in files if it.name]
 
 
 def _storage_keys(config: Config) -> Iterator[NamedFile]:

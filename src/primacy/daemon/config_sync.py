@@ -16,6 +16,7 @@ import threading
 import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import msgspec
@@ -28,6 +29,7 @@ from primacy.config.loader import syntax_problem
 from primacy.coordination.api import Put, Store, Txn
 from primacy.daemon.config_check.exchange import Checker
 from primacy.daemon.config_check.records import UNFIT, needs_check
+from primacy.engines.trust import check_loadable
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId, Revision
 from primacy.replication.records import (
@@ -232,10 +234,33 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
     problems = after[1]
     if before is not None and after[0] is not None:
         problems += refusals(before, after[0], allow_nodes=has_nodes)
+        problems += untrusted_code(before, after[0])
     if before is None or after[0] is None or problems or digest(record.text) != record.digest:
         return False, "; ".join(map(str, problems)) or "the text or the file cannot be read"
     replace_config(path, record.text)
     return True, ""
+
+
+def untrusted_code(before: Config, after: Config) -> list[Problem]:
+    """Refuse new SQL functions that root would load from a file that another user can change."""
+
+    def files(config: Config) -> set[tuple[str, str]]:
+        modules = {("functions", each) for each in config.sql_functions if each.endswith(".py")}
+        libraries = product(config.sql_extensions, ("", ".so"))  # SQLite tries both names.
+        return modules | {("extensions", name + suffix) for name, suffix in libraries}
+
+    problems = []
+    for key, name in sorted(files(after) - files(before)) if os.geteuid() == 0 else ():
+        try:
+            for node in before.members:
+                check_loadable(Path(name), before.state_dir(node), _owner_of(before.directory))
+        except (Rejected, OSError, ValueError) as error:
+            problems.append(Problem(f"sqlite.{key}", repr(name), str(error)))
+    return problems
+
+
+def _owner_of(directory: Path) -> int:
+    return directory.stat().st_uid if directory.exists() else 0
 
 
 def is_node_change(config: Config, record: ConfigRecord) -> bool:

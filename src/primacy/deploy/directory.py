@@ -10,7 +10,7 @@ from pathlib import Path
 
 from primacy.config import Config
 from primacy.config.loader import LOGINS_NAME
-from primacy.config.named_files import NamedFile, named_files
+from primacy.config.named_files import NamedFile, is_reserved, named_files
 from primacy.daemon.config_apply import validate
 from primacy.daemon.config_sync import PREVIOUS, parsed
 from primacy.deploy import remote, remote_files, ssh
@@ -69,14 +69,17 @@ async def fetch(path: Path, sources: Iterable[Login], show: Callable[[str], None
         for name, login in logins.items():
             try:
                 theirs = await hosts.open_node(name)
-                return await _Fetch(hosts[name], theirs, path).run(login)
+                return await _Fetch(hosts[name], theirs, path, show).run(login)
             except Unavailable as error:
                 failures.append(Obstacle(name, error.what, error.hint))
     raise Obstructed(failures, "The files could not be fetched")
 
 
 class _Fetch:
-    def __init__(self, session: ssh.Session, theirs: Path, ours: Path) -> None:
+    def __init__(
+        self, session: ssh.Session, theirs: Path, ours: Path, show: Callable[[str], None]
+    ) -> None:
+        self._show = show
         self._session, self._theirs, self._ours = session, theirs, ours
         self._written: list[str] = []
         self._replaced: list[str] = []
@@ -90,7 +93,9 @@ class _Fetch:
         except Rejected as error:
             raise Unavailable(error.what, hint="Name another host.") from error
         await self._check_cluster(config)
-        files = [NamedFile("tls.ca_file", config.tls.ca_file), *named_files(config)]
+        ca_file = config.tls.ca_file
+        files = [NamedFile("tls.ca_file", ca_file, is_reserved=is_reserved(config, ca_file))]
+        files += named_files(config)
         await self._copy(files)
         # The credentials, which are here now, may name a further file.
         await self._copy(each for each in named_files(config) if each not in files)
@@ -125,6 +130,7 @@ class _Fetch:
             raise Unavailable(
                 "its list of nodes is older than the one here", hint="Name another host."
             )
+        _check_key_paths(config, own)
 
     async def _note_logins(self, config: Config, login: Login, *, is_first: bool) -> None:
         """Note the login that worked. In a new directory, its user applies to all hosts."""
@@ -142,7 +148,9 @@ class _Fetch:
 
     async def _copy(self, files: Iterable[NamedFile]) -> None:
         for each in files:
-            if each.is_portable and (file := await self._read(each.name)):
+            if each.is_reserved:
+                self._show(f"warning: {each.key} names {each.name!r}, which is never copied")
+            elif each.is_portable and (file := await self._read(each.name)):
                 self._write(each.name, *file)
 
     async def _read(self, name: str) -> tuple[bytes, int, float] | None:
@@ -171,6 +179,28 @@ class _Fetch:
         write_file(path, content, mode=mode)
         os.utime(path, (modified_s, modified_s))  # A deployment sends only newer files.
         self._written.append(name)
+
+
+def _check_key_paths(theirs: Config, ours: Config | None) -> None:
+    """Later commands write keys to these paths, and send each node the files that are its own."""
+
+    def paths(config: Config) -> tuple[str, ...]:
+        return config.tls.cert_file, config.tls.key_file, config.tls.admin_file
+
+    if ours is not None:
+        is_safe = paths(theirs) == paths(ours)
+    else:
+        is_safe = not any(
+            name and is_reserved(theirs, name, as_key_of=node)
+            for node in theirs.members
+            for name in (theirs.node_tls(node).cert_file, theirs.node_tls(node).key_file)
+        )
+    if not is_safe:
+        raise Rejected(
+            "the host's configuration has unexpected paths in tls.cert_file, tls.key_file or"
+            f" tls.admin_file: {paths(theirs)}",
+            hint="Nothing was written. If they are right, copy its configuration file here first.",
+        )
 
 
 async def send_files(

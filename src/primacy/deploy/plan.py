@@ -254,7 +254,9 @@ def _plan_files(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Found:
             if file.key != "sqlite.extensions":  # SQLite adds a suffix to their names.
                 yield (
                     f"it lacks {file.name}, which {file.key} names",
-                    "Put the file beside the configuration here, and name it by a relative path.",
+                    "Hidden files and primacy's own keys are never copied. Use another name."
+                    if file.is_reserved
+                    else "Put the file beside the configuration here, and give its relative path.",
                 )
 
 

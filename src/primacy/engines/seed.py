@@ -6,11 +6,13 @@ in between loses nothing. The other nodes clone the primary. All functions block
 
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from primacy.errors import NotFound, Rejected
-from primacy.runtime.files import sync_directory, sync_file
+from primacy.runtime.files import new_file, sync_directory, sync_file
 
 Report = Callable[[str], None]
 """Receives progress messages."""
@@ -48,25 +50,83 @@ def copy_tree(
     owner: tuple[int, int] | None = None,
     report: Report | None = None,
 ) -> None:
-    """Copy a directory durably and privately. Links are followed and sockets are left out."""
+    """Copy a directory durably and privately, into an absent or empty one.
+
+    Sockets are left out, and links are followed. Under root, a link that another user could have
+    made must lead to that user's own files, or `Rejected` is raised.
+    """
     target.mkdir(mode=0o700, exist_ok=True)
-    for path in source.iterdir():
-        copy = target / path.name
-        if path.name == "lost+found":
+    if owner is not None:  # That user must not be able to put links there meanwhile.
+        os.chown(target, os.geteuid(), os.getegid())
+    with _pinned(source) as directory:
+        _copy_entries(_Entry(directory, source), target, owner, report)
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """A pinned file or directory of the source."""
+
+    path: Path
+    shown: Path
+    linkers: frozenset[int] = frozenset()
+    """The users other than root who control the links that have led here."""
+    parents: tuple[Path, ...] = ()
+
+
+@contextmanager
+def _pinned(path: Path, flags: int = 0) -> Iterator[Path]:
+    """Yield a path that keeps leading to the same file, even if `path` is replaced."""
+    fd = os.open(path, os.O_PATH | os.O_CLOEXEC | flags)
+    try:
+        yield Path(f"/proc/self/fd/{fd}")
+    finally:
+        os.close(fd)
+
+
+def _copy_entries(
+    folder: _Entry, target: Path, owner: tuple[int, int] | None, report: Report | None
+) -> None:
+    if any(map(folder.path.samefile, folder.parents)):
+        raise Rejected(f"{folder.shown} leads to a directory above it", hint="Remove the link.")
+    for entry in folder.path.iterdir():
+        if entry.name == "lost+found" or not (entry.is_dir() or entry.is_file()):
             continue
-        if path.is_dir():
-            copy_tree(path, copy, owner=owner, report=report)
-        elif path.is_file():
+        copy = target / entry.name
+        with _checked(folder, entry) as inner:
+            if inner.path.is_dir():
+                copy.mkdir(mode=0o700)
+                _copy_entries(inner, copy, owner, report)
+                continue
             if report is not None:
-                report(f"copying {path}")
-            shutil.copyfile(path, copy)
-            copy.chmod(0o600)
-            sync_file(copy)
-            if owner is not None:
-                os.chown(copy, *owner)
+                report(f"copying {inner.shown}")
+            os.close(new_file(copy))
+            shutil.copyfile(inner.path, copy)
+        sync_file(copy)
+        if owner is not None:
+            os.chown(copy, *owner)
     if owner is not None:
         os.chown(target, *owner)
     sync_directory(target)
+
+
+@contextmanager
+def _checked(folder: _Entry, entry: Path) -> Iterator[_Entry]:
+    """Pin an entry of `folder`, after following it if it is a link."""
+    shown, linkers = folder.shown / entry.name, folder.linkers
+    with _pinned(entry, os.O_NOFOLLOW) as itself, _pinned(entry) as path:
+        if os.geteuid() == 0 and not path.samefile(itself):
+            linkers |= {folder.path.stat().st_uid, itself.stat().st_uid} - {0}
+        if others := linkers - {path.stat().st_uid}:
+            raise Rejected(
+                f"{shown} is reached through a link of user {min(others)}, who does not own it",
+                hint="Remove the link, or replace it with a copy of what it leads to.",
+            )
+        try:
+            yield _Entry(path, shown, linkers, (*folder.parents, folder.path))
+        except OSError as error:
+            if str(error.filename) == str(path):
+                error.filename = str(shown)
+            raise
 
 
 def discard_seed(seed: Path) -> None:

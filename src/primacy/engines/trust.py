@@ -46,6 +46,11 @@ def check_trusted(programs: Iterable[Path], state_dir: Path, owner: Owner = None
         inspection.library(path)
 
 
+def check_loadable(file: Path, state_dir: Path, administrator: int) -> None:
+    """Raise `Rejected` if a user other than root, this one and `administrator` controls a file."""
+    _Inspection(state_dir.resolve(), administrator).library(file.absolute())
+
+
 def _linked(program: Path, owner: Owner) -> list[Path]:
     try:
         done = run_briefly([str(program), "--version"], owner=owner, environment=_TRACE)
@@ -65,9 +70,9 @@ def _loadable(prefix: Path) -> Iterator[Path]:
 class _Inspection:
     """Follows paths as the kernel does, and checks every directory and link on the way."""
 
-    def __init__(self, state_dir: Path) -> None:
+    def __init__(self, state_dir: Path, administrator: int = 0) -> None:
         self._state_dir = state_dir
-        self._administrators = {0, os.geteuid()}
+        self._administrators = {0, os.geteuid(), administrator}
         self._own_groups = {gid for gid in (0, os.getegid()) if self._has_no_other_member(gid)}
 
     def program(self, program: Path) -> Path:

@@ -9,7 +9,7 @@ import secrets
 from pathlib import Path
 
 from primacy.config import SECRET_BYTES, Config
-from primacy.config.named_files import named_files
+from primacy.config.named_files import is_reserved, named_files
 from primacy.errors import Rejected
 from primacy.net.tls import Identity, Kind, Tls
 from primacy.runtime.files import PRIVATE, replace_file
@@ -108,16 +108,19 @@ def write_bundle(
     """Write `bundles/NODE` with `text` as its configuration file, and return the directory.
 
     If the CA key is here, the certificates are issued anew, because the local copies may predate a
-    rotation. Files that the configuration names outside its own directory are left out.
+    rotation. Files that the configuration names outside its own directory are left out, and so are
+    reserved ones.
     """
     files = [config.api.token_file or TOKEN_FILE, *(each.name for each in named_files(config))]
+    files = [each for each in files if not is_reserved(config, each)]
     has_ca_key = current_authority(config) is not None
     for other in config.members:
         if config.node(other).host == config.node(node).host:
             tls = config.node_tls(other)
             if has_ca_key or (config.tls.mode != "off" and not Path(tls.cert_file).exists()):
                 issue_node(config, other, days=days)
-            files += [tls.ca_file, tls.cert_file, tls.key_file]
+            files += [tls.cert_file, tls.key_file]
+            files += [] if is_reserved(config, tls.ca_file) else [tls.ca_file]
     base = Path(os.path.normpath(config.directory))
     bundle = base / BUNDLES / node
     write_file(bundle / name, text.encode(), mode=PUBLIC)

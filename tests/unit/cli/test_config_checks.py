@@ -1,6 +1,7 @@
 """Each host checks the files and addresses that a new configuration names."""
 
 import asyncio
+import os
 import secrets
 import socket
 from contextlib import ExitStack, asynccontextmanager
@@ -16,7 +17,7 @@ from primacy.daemon.config_apply import ConfigChange, distribute
 from primacy.daemon.config_check.exchange import ask
 from primacy.daemon.config_check.host import check
 from primacy.daemon.config_check.records import UNFIT, Request, verdict
-from primacy.daemon.config_sync import ConfigSync, parsed
+from primacy.daemon.config_sync import ConfigRecord, ConfigSync, _take_over, parsed
 
 SQLITE = FILE.replace("mariadb", "sqlite")
 
@@ -126,3 +127,35 @@ def test_absent_node_checks_when_it_returns_after_two_changes(tmp_path, monkeypa
             await c_returns()
 
     run_syncing(hosts, scenario, A)
+
+
+@pytest.mark.servers
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
+@pytest.mark.parametrize("given_away", ["code", "code/own.py"])
+def test_root_loads_no_functions_that_another_user_can_change(tmp_path, given_away):
+    file, witness = tmp_path / "code/own.py", tmp_path / "loaded"
+    file.parent.mkdir()
+    file.write_text(f"open({str(witness)!r}, 'w').close()\ndef register(connection): pass")
+    addition = f'[sqlite]\nfunctions = ["{file}"]'
+    (path := tmp_path / "primacy.toml").write_text(SQLITE)
+    text = SQLITE + addition
+    record = ConfigRecord(version=1, text=text, digest=digest(text), base=digest(SQLITE))
+
+    os.chown(tmp_path / given_away, 65534, -1)
+    assert "belongs to user 65534" in problems(tmp_path, addition)
+    assert "belongs to user 65534" in _take_over(path, record)[1]
+    assert not witness.exists()
+    os.chown(tmp_path / given_away, 0, -1)
+    assert not problems(tmp_path, addition)
+    assert _take_over(path, record) == (True, "")
+    assert witness.exists()
+
+
+@pytest.mark.servers
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
+def test_extension_is_also_checked_under_the_suffix_that_sqlite_adds(tmp_path):
+    (tmp_path / "own.so").touch()
+    (tmp_path / "own.so").chmod(0o666)
+    assert "every user can write" in problems(
+        tmp_path, f'[sqlite]\nextensions = ["{tmp_path}/own"]'
+    )

@@ -22,7 +22,7 @@ from primacy.config.loader import read_config_text
 from primacy.daemon.adapter import adapter_for, server_setting_problems
 from primacy.daemon.backup.access import CHECK_RETRY_S, passphrase_of, reason_of, storage_of
 from primacy.daemon.config_check.records import ARCHIVE_KEYS, Answer, Request
-from primacy.daemon.config_sync import parsed
+from primacy.daemon.config_sync import parsed, untrusted_code
 from primacy.daemon.preflight import port_problem
 from primacy.daemon.services import SERVICES
 from primacy.errors import NotFound, PrimacyError
@@ -37,6 +37,8 @@ def check(before: Config, request: Request, node: NodeId, cleanup: ExitStack) ->
     """Check only what changes, so that an existing fault does not stand in the way of a repair."""
     after, problems = parsed(request.text, before.directory)
     if after is None or problems or (problems := refusals(before, after)):
+        return Answer(node=node, problems=tuple(problems))
+    if problems := untrusted_code(before, after):
         return Answer(node=node, problems=tuple(problems))
     keys = {each.key for each in changes(before, after)}
     secrets = {}
