@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 UNITS = "-c new/primacy.toml --node a --unit-dir units"
 WITHOUT_CLUSTER = [
-    "init --name shop -c new/primacy.toml --node a=127.0.0.1 --user app --from source.db",
+    "init --name shop --tls -c new/primacy.toml --node a=127.0.0.1 --user app --from source.db",
     "certs issue -c new/primacy.toml --user reader",
     "certs issue -c new/primacy.toml --node a",
     f"service install {UNITS}",

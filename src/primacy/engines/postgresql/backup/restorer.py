@@ -40,6 +40,7 @@ from primacy.engines.seed import Report
 from primacy.engines.unpacking import BaseReader, unpack_tar
 from primacy.errors import Corrupt, Rejected, Unavailable
 from primacy.runtime.files import replace_file, sync_tree
+from primacy.runtime.processes import arguments_of
 
 _DATABASES = (
     "SELECT encode(textsend(datname), 'hex') AS result FROM pg_database"
@@ -205,6 +206,7 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
     output = server.pgdata
     for name in ("standby.signal", "promote", "tablespace_map"):
         (output / name).unlink(missing_ok=True)
+    _remove_stale_lock(output / "postmaster.pid")
     (output / "recovery.signal").touch(mode=0o600)
     if server.owner:
         os.lchown(output, *server.owner)
@@ -224,6 +226,14 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
             hint=_OLDER_BACKUP,
         )
     return [bytes.fromhex(each).decode(errors="replace") for each in prepared]
+
+
+def _remove_stale_lock(path: Path) -> None:
+    """The server refuses a lock file that a power cut has emptied, or that names a zombie."""
+    with suppress(FileNotFoundError):
+        pid = re.match(rb"-?(\d+)", path.read_bytes())
+        if pid is None or "--single" not in arguments_of(int(pid[1])):
+            path.unlink()
 
 
 def _dissolve_tablespaces(server: ScratchServer, report: Report) -> tuple[str, ...]:
