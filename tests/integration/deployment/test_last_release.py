@@ -13,6 +13,8 @@ from tests.integration.deployment.machines import INIT
 from tests.integration.manual import wheels
 from tests.polling import until
 
+from primacy.runtime.features import NEWEST_LEVEL
+
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 EARLIER = "PYTHONPATH=/opt/earlier"
@@ -43,7 +45,9 @@ def successors(site):
 
 def upgraded_nodes(site):
     answer = json.loads(site.admin.sh("primacy node list --json 2>/dev/null || echo {}"))
-    return [each["name"] for each in answer.get("nodes", ()) if each["feature_level"] == 6]
+    return [
+        each["name"] for each in answer.get("nodes", ()) if each["feature_level"] == NEWEST_LEVEL
+    ]
 
 
 def maintain_mixed_cluster(site, upgraded):

@@ -78,6 +78,9 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
         steps = [f"`primacy reinit {node} --yes`" for node in others]
         if snapshot.primary is None or snapshot.primary.node != origin:
             steps.insert(0, f"`primacy switchover --to {origin}`")
+        keeping = f"To keep it, run {', then '.join(steps)}"
+        if origin in snapshot.nodes and snapshot.nodes[origin].mismatch:
+            keeping = "It cannot take over, since it has stopped, so copy any rows that you need"
         names = ", ".join(others)
         how = f"from which {names} may differ"
         if mark.is_vote:
@@ -86,7 +89,7 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
             "writers",
             "critical",
             f"clients have seen the data of {origin}, {how}: {mark.detail}",
-            f"To keep it, run {', then '.join(steps)}. To discard it, run `primacy reinit {origin}"
+            f"{keeping}. To discard it, run `primacy reinit {origin}"
             " --yes`. If the copies are equal, `primacy verify` clears this.",
             is_problem=True,
         )
