@@ -29,6 +29,7 @@ from primacy.cluster.actions import (
     Plan,
     Reseed,
     RestartAgent,
+    Rewind,
     Salvage,
     Start,
     Swap,
@@ -56,6 +57,7 @@ from primacy.errors import Compacted, PrimacyError
 from primacy.model import NodeId, Revision
 from primacy.replication.records import HANDOVER_KEY, PREFIX, PRIMARY_KEY, SWITCHOVER_KEY
 from primacy.replication.suspicion import REACHED_PREFIX
+from primacy.runtime.tasks import watched
 from primacy.telemetry import Event, Sink
 
 OBSERVE_EVERY_S = 0.2
@@ -70,10 +72,10 @@ It does not apply during an action, which the polls would only delay.
 FAST_POLLING_MAX_S = 10.0
 """How long fast polling lasts. After this, saving milliseconds no longer matters."""
 
-INTERRUPTIBLE = (Clone, Convert, Drain, Follow, Salvage)
+INTERRUPTIBLE = (Clone, Convert, Drain, Follow, Rewind, Salvage)
 """Long actions that become pointless when the primary changes.
 
-All others are short or must not be left half done.
+All others need no other node, have a time limit, or must not be left half done.
 """
 
 LOOK_AGAIN_MIN_S = 0.005
@@ -476,26 +478,15 @@ class Agent:
             await self._executor.perform(give_up, self._view())
 
     async def _act_while(self, holds: Callable[[], bool], action: AnyAction, view: View) -> bool:
-        """Perform `action` while `holds()` is true. Return False if it was cancelled.
+        """Perform `action` while `holds()` is true. Return False if it was cancelled."""
 
-        This avoids `TaskGroup`, where a failing child leaves a cancellation counted against this
-        task. Before Python 3.11.3, the next `asyncio.timeout` to expire would then end the task.
-        """
-        loop = asyncio.get_running_loop()
-        performing = loop.create_task(
-            self._executor.perform(action, view), name=type(action).__name__
-        )
-        watching = loop.create_task(self._cancel_unless(holds, performing))
-        try:
-            await asyncio.wait((performing,))
-        finally:
-            for task in (performing, watching):
-                task.cancel()
-            await asyncio.wait((performing, watching))
-        for task in (performing, watching):
-            if not task.cancelled() and (error := task.exception()) is not None:
-                raise error
-        return not performing.cancelled()
+        async def watch() -> None:
+            while holds():
+                await self._wake.wait()
+                self._wake.clear()
+            self._events(Event("action-cancelled", {"action": type(action).__name__}))
+
+        return await watched(self._executor.perform(action, view), watch())
 
     def _failed(self, action: Action, error: BaseException, spent_s: float) -> None:
         name = type(action).__name__
@@ -515,15 +506,6 @@ class Agent:
         if left_s <= 0:
             return step
         return wait(failing.explain(name, step.reason), left_s)
-
-    async def _cancel_unless(
-        self, holds: Callable[[], bool], performing: "asyncio.Task[None]"
-    ) -> None:
-        while holds():
-            await self._wake.wait()
-            self._wake.clear()
-        self._events(Event("action-cancelled", {"action": performing.get_name()}))
-        performing.cancel()
 
 
 def _premise(view: View) -> tuple[object, ...]:

@@ -1,9 +1,9 @@
 """The interface between the agent and a database engine.
 
 Every method is idempotent: after an agent crash or a cancellation, calling it again completes the
-remaining work. Long operations (`clone`, `start`, `drain`) can be cancelled and leave a state that
-`observe` describes. A method that needs a running server or a known node fails without changing
-anything if there is none.
+remaining work. Long operations (`clone`, `rewind`, `start`, `drain`) can be cancelled and leave a
+state that `observe` describes. They fail if their source stops serving them. A method that needs a
+running server or a known node fails without changing anything if there is none.
 
 `initialise` and `clone` take a node from ABSENT to STOPPED, and `start` to RUNNING. A running
 server that does not answer in time is HUNG.

@@ -27,6 +27,8 @@ READY_POLL_S = 0.01
 READY_POLL_MAX_S = 0.25
 START_SHOWN_AFTER_S = 10.0
 START_STUCK_AFTER_S = 60.0
+START_WORK_WITHIN_S = 5.0
+"""A server that only retries or refuses connections takes longer to do noticeable work."""
 
 RELEASE_NAME = "guard.release"
 STAMP_NAME = "program.stamp"
@@ -60,6 +62,7 @@ class ServerProcess:
         self._progress: ProgressWatch | None = None
         self._last_output: Callable[[], str] | None = None
         self._exit_error = ""
+        self._stuck_output = ""
         self.program_stamp = ""
         """Identifies the file that was started. Empty if an earlier release started it."""
 
@@ -94,7 +97,8 @@ class ServerProcess:
         """Return for how long a starting server has done no noticeable work."""
         if self._guarded is None:
             return 0.0
-        self._progress = self._progress or ProgressWatch(self._guarded.database.name.pid, now_s)
+        pid = self._guarded.database.name.pid
+        self._progress = self._progress or ProgressWatch(pid, now_s, within_s=START_WORK_WITHIN_S)
         return self._progress.idle_s(now_s)
 
     def start_findings(self, now_s: float) -> tuple[Finding, ...]:
@@ -109,9 +113,10 @@ class ServerProcess:
             f"its server has been starting for {spent_s // 10 * 10:.0f} s, and has read and written"
             f" {progress.done.io_bytes >> 20} MB"
         )
-        remedy = "Wait: recovery is not interrupted, however long it takes."
+        remedy = "Wait: recovery is not interrupted while it makes progress."
         if idle_s >= START_STUCK_AFTER_S:
-            message += f", but nothing for {idle_s // 60:.0f} min"
+            message += f", but almost nothing for {idle_s // 60:.0f} min"
+            message += f". Its log says: {self._stuck_output}" if self._stuck_output else ""
             pid = self._guarded.database.name.pid
             remedy = (
                 f"Check its disk and its log. To start it anew, kill process {pid} on its host."
@@ -206,7 +211,10 @@ class ServerProcess:
                 await probe()
             except (Unavailable, OutcomeUnknown) as error:
                 now_s = clock.now_s()
-                if min(self.idle_s(now_s), now_s - began_s) >= within_s:
+                idle_s = self.idle_s(now_s)
+                is_stuck = idle_s >= START_STUCK_AFTER_S
+                self._stuck_output = (self._stuck_output or last_output()) if is_stuck else ""
+                if min(idle_s, now_s - began_s) >= within_s:
                     raise Unavailable(
                         f"the starting server has made no progress for {within_s:.0f} s",
                         hint=f"It keeps running. Check its disk and its log, {log}.",

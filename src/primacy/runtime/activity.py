@@ -1,5 +1,6 @@
 """Measures the work of a process and its children, to tell a long operation from a stuck one."""
 
+import math
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -64,16 +65,21 @@ def is_overloaded(pid: int) -> bool:
 class ProgressWatch:
     """Remembers when a process tree last did a noticeable amount of work."""
 
-    def __init__(self, pid: int, now_s: float) -> None:
+    def __init__(self, pid: int, now_s: float, *, within_s: float = math.inf) -> None:
+        """Work that takes longer than `within_s` to become noticeable does not count."""
+        self._within_s = within_s
         self._pid = pid
-        self.began_s = self._advanced_s = self._measured_s = now_s
-        self.done = Activity()
+        self.began_s = self._advanced_s = self._measured_s = self._counted_s = now_s
+        self.done = self._counted = Activity()
 
     def idle_s(self, now_s: float) -> float:
         """Return the time since the last progress. It measures at most four times a second."""
         if now_s - self._measured_s >= 0.25:
             self._measured_s = now_s
-            if (current := activity(self._pid)).has_advanced(self.done):
-                self.done = current
-                self._advanced_s = now_s
+            if (current := activity(self._pid)).has_advanced(self._counted):
+                self.done = self._counted = current
+                self._advanced_s = self._counted_s = now_s
+            elif now_s - self._counted_s >= self._within_s:
+                self._counted = current
+                self._counted_s = now_s
         return now_s - self._advanced_s

@@ -44,6 +44,27 @@ def start_task(events: Sink, work: Work) -> asyncio.Task[None]:
     return task
 
 
+async def watched(work: Coroutine[object, None, object], watch: Work) -> bool:
+    """Run `work` until it or `watch` ends, and return whether it has finished.
+
+    An error of either is raised. This avoids `TaskGroup`, where a failing child leaves a
+    cancellation counted against this task. Before Python 3.11.3, the next `asyncio.timeout` to
+    expire would then end the task.
+    """
+    loop = asyncio.get_running_loop()
+    tasks = (loop.create_task(work), loop.create_task(watch))
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    errors = [task.exception() for task in tasks if not task.cancelled()]
+    if error := next(filter(None, errors), None):
+        raise error
+    return not tasks[0].cancelled()
+
+
 async def in_own_task(work: Work, name: str | None = None) -> None:
     """Run work that has a task group, for a caller that goes on after the work has failed.
 

@@ -24,6 +24,10 @@ STALE_AFTER_S = 15.0
 HELD = "keeps the old version, and takes no part in replication or failover"
 
 _FREE_SPACE = "Free space on its disk or enlarge it. The node recovers by itself."
+_KEEP_DATA = (
+    "Keep its data, which may hold the only copy of acknowledged writes, and bring the former"
+    " primary back."
+)
 _SEE_WHY = "If this lasts, `primacy why` shows what the node is waiting for."
 
 
@@ -90,7 +94,11 @@ def _of_data_node(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
         )
     if role(snapshot, node) is Role.PRIMARY:
         return _of_primary(snapshot, status)
-    return _of_replica(status, delay_in_force(snapshot, node))
+    problem = _of_replica(status, delay_in_force(snapshot, node))
+    is_broken = status.is_diverged or (status.error is not None and not status.is_disk_full)
+    if problem and is_broken and snapshot.primary is None:
+        return NodeProblem(problem.description, _KEEP_DATA)
+    return problem
 
 
 def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> NodeProblem:
@@ -112,7 +120,9 @@ def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> Nod
 def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
     node = mark.node
     has_intact = any(each not in snapshot.suspects for each in snapshot.nodes)
-    if not mark.is_wrong:
+    if not mark.is_wrong and snapshot.primary is None:
+        remedy = f"Start any data node that is down, so that a majority can decide. {_KEEP_DATA}"
+    elif not mark.is_wrong:
         remedy = (
             "Start any data node that is down, so that a majority can decide. Or decide yourself:"
             " `primacy reinit NODE --yes` replaces the data of the node that you name."
@@ -251,6 +261,7 @@ def _heartbeat_age_s(snapshot: ClusterStatus, primary: NodeStatus) -> float:
         if each.node != primary.node
         and each.is_healthy_replica
         and each.applied == primary.received
+        and each.heartbeat >= primary.heartbeat
     ]
     if ages and snapshot.last is not None:  # The time before its promotion does not count.
         ages.append(abs(primary.wall_s - snapshot.last.wall_s))

@@ -23,9 +23,9 @@ from primacy.cluster.actions import (
 from primacy.cluster.backoff import DOUBLINGS_MAX
 from primacy.cluster.planner.plan_task import is_to_be_copied
 from primacy.cluster.policy import Policy
-from primacy.cluster.upstreams import follows
+from primacy.cluster.upstreams import ack_nodes, follows
 from primacy.cluster.versions import is_newer
-from primacy.cluster.view import View, is_silent
+from primacy.cluster.view import View, has_pending_reinit, is_silent
 from primacy.engines.api import Diverged, ServerState
 from primacy.model import ORIGIN, NodeId
 from primacy.replication.records import DurabilityRecord, PrimaryRecord
@@ -41,11 +41,17 @@ rule 5(a), which matters if the elected node loses its disk before it completes 
 
 HOPELESS_STARTS = 10
 """Consecutive failed starts (about half a minute) after which the data is set aside and the node is
-cloned, unless it is in the durability record.
+cloned, if `may_be_replaced` allows it.
 """
 
 HOPELESS_EXITS = 5
 """The same for a server that exits soon after each start, whose attempts take longer."""
+
+DEFERRING_FAILURES_MAX = 120
+"""For how many failures (about ten minutes) a broken node lets another be copied first."""
+
+FAILURES_PER_DONOR = 3
+"""After this many failed copies, a node changes between a replica and the primary as its donor."""
 
 COPIES_WITHOUT_DELAY = 2
 COPY_DELAY_S = 30.0
@@ -76,11 +82,11 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
                 "before starting the server",
             )
         )
-    if is_to_be_copied(view):
+    if is_copy_requested(view, policy, record):
         return plan_clone(view, policy, record, "a new copy was requested")
     failed_starts = view.failures.get(Start.__name__, 0)
     keeps_failing = failed_starts >= HOPELESS_STARTS or view.progress.early_exits >= HOPELESS_EXITS
-    is_hopeless = keeps_failing and is_spare(view, record)
+    is_hopeless = keeps_failing and may_be_replaced(view, policy, record)
     if is_hopeless and not view.engine.is_copy_useless and copy_delay_s(view) <= 0:
         return plan_clone(view, policy, record, f"its server could not start {failed_starts} times")
     if found.count == 0 and found.is_certain:
@@ -131,6 +137,42 @@ def is_spare(view: View, record: PrimaryRecord) -> bool:
         and durability.epoch == record.epoch
         and not durability.names(view.node, view.incarnation)
     )
+
+
+def may_be_replaced(view: View, policy: Policy, record: PrimaryRecord) -> bool:
+    """Whether a node that cannot follow the primary may give up its data for a copy."""
+    return is_spare(view, record) or _is_needed(view, policy, record)
+
+
+def is_copy_requested(view: View, policy: Policy, record: PrimaryRecord) -> bool:
+    """Whether to carry out a `reinit` now. A working replica first leaves the sync set."""
+    is_broken = Start.__name__ in view.failures or view.engine.replication.error is not None
+    is_stranded = is_broken and has_pending_reinit(view, view.node)
+    return is_to_be_copied(view) or (is_stranded and _is_needed(view, policy, record))
+
+
+def _is_needed(view: View, policy: Policy, record: PrimaryRecord) -> bool:
+    """Whether the primary has every acknowledged write, but too few replicas to acknowledge more.
+
+    It can then record no sync set that would make this node spare. Its election shows that it has
+    those writes, unless its data is suspected. One node is copied at a time.
+    """
+    primary = view.store.nodes.get(record.node)
+    if primary is None or primary.applied.epoch != record.epoch or _is_doubted(view, record.node):
+        return False
+    candidates = ack_nodes(view, policy)
+    others = [
+        status
+        for node, status in view.store.nodes.items()
+        if node in candidates
+        and node not in (view.node, record.node)
+        and not is_silent(view, policy, node)
+    ]
+    is_patient = max(view.failures.values(), default=0) < DEFERRING_FAILURES_MAX
+    if is_patient and any(status.donor is not None for status in others):
+        return False
+    healthy = [status for status in others if _is_healthy(view, policy, record, status.node)]
+    return view.node in candidates and len(healthy) < policy.acks
 
 
 def is_settled(view: View, record: PrimaryRecord) -> bool:
@@ -215,7 +257,8 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
     mark = store.suspects.get(view.node)
     if mark is None or not mark.is_wrong or mark.incarnation != view.incarnation:
         return None
-    if not is_settled(view, record) or store.pause is not None or copy_delay_s(view) > 0:
+    is_safe = is_settled(view, record) or _is_needed(view, policy, record)
+    if not is_safe or store.pause is not None or copy_delay_s(view) > 0:
         return None
     if engine.state is ServerState.STOPPED:
         is_examined = record.epoch in view.diverged or SaveDiverged.__name__ in view.failures
@@ -280,6 +323,9 @@ def plan_clone(view: View, policy: Policy, record: PrimaryRecord, why: str) -> P
     if durability is None or durability.epoch != record.epoch:
         return act(Clone(donor=record.node, reason=f"{why}; the sync set is not recorded yet"))
     spare = _choose_donor(view, policy, record, durability)
+    if spare is not None and view.failures.get(Clone.__name__, 0) // FAILURES_PER_DONOR % 2:
+        reason = f"{why}; copying from the primary, as copies from a replica have failed"
+        return act(Clone(donor=record.node, reason=reason))
     if spare is None:
         return act(
             Clone(

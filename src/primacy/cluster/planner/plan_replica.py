@@ -36,8 +36,9 @@ from primacy.cluster.planner.plan_damage import (
 from primacy.cluster.planner.plan_rejoin import (
     CUT_NAMED_AFTER_TTLS,
     TORN,
+    is_copy_requested,
     is_settled,
-    is_spare,
+    may_be_replaced,
     plan_clone,
     plan_diverged,
     plan_errant,
@@ -45,7 +46,7 @@ from primacy.cluster.planner.plan_rejoin import (
     plan_repair_by_copy,
     plan_replacement,
 )
-from primacy.cluster.planner.plan_task import is_to_be_copied, plan_task
+from primacy.cluster.planner.plan_task import plan_task
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import upstream_of
 from primacy.cluster.versions import is_due, series
@@ -154,7 +155,7 @@ def _unless_paused(view: View, step: Plan) -> Plan:
 
 
 def _salvage(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
-    if view.is_salvage_hopeless and is_spare(view, record):
+    if view.is_salvage_hopeless and may_be_replaced(view, policy, record):
         return plan_clone(view, policy, record, "its relay log cannot be applied")
     return act(Salvage(reason="transactions in the relay log must be applied first"))
 
@@ -177,7 +178,8 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     is_elsewhere = replication.is_purged and replication.upstream != source.upstream
     is_diverged = replication.is_diverged and not view.is_salvage_hopeless
     is_broken = replication.error is not None and not is_diverged and not is_elsewhere
-    needs_copy = is_broken and not view.engine.is_copy_useless and not is_to_be_copied(view)
+    is_requested = is_copy_requested(view, policy, record)
+    needs_copy = is_broken and not view.engine.is_copy_useless and not is_requested
     if needs_copy and view.store.pause is None and _is_repair_due(view, policy, record):
         why = f"replication is broken: {replication.error}"
         return plan_repair_by_copy(view, policy, record, why)
@@ -195,7 +197,7 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
         if view.diverged.get(record.epoch) is None:
             return act(Kill(reason=f"diverged: {replication.error}; its logs are read first"))
         return plan_diverged(view, policy, record, replication.error)
-    if is_to_be_copied(view):
+    if is_requested:
         return plan_clone(view, policy, record, "a new copy was requested")
     is_cascaded = source.upstream != record.node
     wanted = _should_acknowledge(view, record, may_be_early=not is_cascaded)

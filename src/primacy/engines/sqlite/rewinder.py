@@ -22,8 +22,8 @@ from primacy.model import Epoch, NodeId, Position
 from primacy.replication.log.inspection import opened
 from primacy.replication.log.record import decode
 
-COMPARE_S = 120.0
-"""The time limit for replicating up to the position at which tables are compared."""
+STALLED_S = 120.0
+"""How long a rewound node waits for more of the log before the tables can be compared."""
 
 POLL_S = 0.05
 
@@ -112,7 +112,7 @@ class Rewinder:
         await self._actions.follow(primary, epoch)
 
     async def _reach(self, at: int) -> None:
-        deadline_s = self._clock.now_s() + COMPARE_S
+        reached, advanced_s = 0, self._clock.now_s()
         while True:
             shown = await self._actions.shown()
             upstream = shown.upstream
@@ -125,9 +125,12 @@ class Rewinder:
                 )
             if shown.trouble:
                 raise Conflict(f"after the rewind: {shown.trouble}", hint="Clone the node.")
-            if self._clock.now_s() >= deadline_s:
+            if shown.applied.index > reached:
+                reached, advanced_s = shown.applied.index, self._clock.now_s()
+            elif self._clock.now_s() - advanced_s >= STALLED_S:
+                reason = f": {upstream.reason}" if upstream and upstream.reason else ""
                 raise Unavailable(
-                    f"record {at} was not reached in {COMPARE_S:.0f} s: {shown.applied.position}",
+                    f"after the rewind, replication stopped at {shown.applied.position}{reason}",
                     hint="Clone the node.",
                 )
             await self._clock.sleep(POLL_S)

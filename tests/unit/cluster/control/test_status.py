@@ -340,3 +340,12 @@ def test_silent_node_that_answers_is_told_from_one_with_a_bad_link(leader, revis
     found = node_problem(well(nodes=nodes, stores={**well().stores, C: member}), C)
     assert ("receives nothing from the store's leader" in found.description) == is_cut_off
     assert ("MTU" in found.remedy) == is_cut_off
+
+
+@pytest.mark.parametrize("changes", [{"error": "1062"}, {"error": "1236", "is_diverged": True}])
+def test_a_new_copy_is_suggested_only_while_there_is_a_primary(changes):
+    snapshot = well(nodes={A: primary(), B: replica(B, **changes)})
+    assert "primacy reinit b" in node_problem(snapshot, B).remedy
+    remedy = node_problem(replace(snapshot, primary=None), B).remedy
+    assert "reinit" not in remedy
+    assert "Keep its data" in remedy

@@ -128,7 +128,10 @@ def stopped(node: NodeId, record_of: DurabilityRecord, *, failed_starts: int) ->
             epoch=E2,
             durability=record_of,
             branches={E2: BranchRecord(epoch=E2, node=B, first_sequence=11)},
-            nodes={B: status(B, applied=Position(E2, 11), received=Position(E2, 11)), C: status(C)},
+            nodes={
+                B: status(B, applied=Position(E2, 11), received=Position(E2, 11)),
+                C: status(C, applied=Position(E2, 11), following_epoch=E2, upstream=B),
+            },
         ),
         diverged={E2: Diverged()},
         failures={"Start": failed_starts},
