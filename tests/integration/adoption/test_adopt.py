@@ -22,11 +22,13 @@ from tests.integration.adoption.sources import (
     Postgres,
     eventually,
 )
+from tests.integration.postgresql.torn_wal import ENDINGS, crash_at
 
 from primacy.cli.commands.local import parse_setting
 from primacy.clock import SystemClock
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.local.cluster import Cluster
+from primacy.local.engines.postgresql import superuser
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import merged
 from primacy.local.setup import existing, is_local
@@ -243,3 +245,21 @@ def test_hosts_take_their_own_copies_with_tls(source):
         address = cluster.config.node("b").rw
         found = source.query("SELECT id FROM ledger", host=address.host, port=address.port)
         assert set(acknowledged) <= set(found)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("source", [Postgres], indirect=True)
+@pytest.mark.parametrize("ending", ["header-torn-at-segment-end", "segments-torn-at-segment-end"])
+def test_copies_follow_a_source_that_fails_over_within_a_record(source, ending):
+    begin(source)
+    config = cluster_of(source).config
+    with ExitStack() as stack:
+        copies = [stack.enter_context(superuser(config, node)) for node in config.nodes]
+        crash_at(ENDINGS[ending], source.connect(user="admin"), copies)
+    source.process.wait()
+    (source.data / "standby.signal").touch()
+    source.start()
+    source.admin("SELECT pg_promote()")
+    source.query("INSERT INTO ledger VALUES (1)")
+    primacy(source, "adopt", "--cutover")
+    check_nodes(source, [1])

@@ -40,7 +40,9 @@ from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED, STANDBY_MI
 from primacy.engines.postgresql.programs import VERSION_MIN, Programs, data_version, find_bin_dir
 from primacy.engines.postgresql.server import START_S, Server
 from primacy.engines.postgresql.settings import PostgresSettings
-from primacy.engines.postgresql.timelines import EPOCH_COMMENT
+from primacy.engines.postgresql.timelines import EPOCH_COMMENT, History
+from primacy.engines.postgresql.wal import Wal
+from primacy.engines.postgresql.wal_tail import WalTail
 from primacy.engines.seed import Report
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Incarnation, NodeId
@@ -299,11 +301,16 @@ class PostgresReplica(Replica):
         self._sql = self._server.sql
         self._layout = self._server.layout
         self._pgdata = self._layout.incoming / self._layout.pgdata.name
+        self._wal = Wal(self._settings, self._server.programs, self._pgdata)
 
     async def start(self) -> None:
         server = self._server
-        if not await server.process.attach():
+        tail = await self._torn_tail()
+        if not await server.process.attach() or tail is not None:
             await server.kill()
+            if tail is not None:
+                await to_its_end(tail.keep, server.erased_wal_folder(tail.fork))
+                await to_its_end(tail.erase, self._settings.owner)
             await to_its_end(self._write_files, await server.programs.control_data(self._pgdata))
             options = ["-D", str(self._pgdata), f"--config-file={self._layout.config_file}"]
             await server.process.start([server.programs.path("postgres"), *options])
@@ -314,6 +321,20 @@ class PostgresReplica(Replica):
             last_output=server.log.last_error,
             log=self._layout.log,
         )
+
+    async def _torn_tail(self) -> WalTail | None:
+        """Return the WAL that keeps the copy from following a failover of the source."""
+        wal = self._wal
+        if (path := max(wal.directory.glob("*.history"), default=None)) is None:
+            return None
+        try:
+            history = History.parse(int(path.stem, 16), path.read_text())
+        except ValueError:
+            return None  # The server's own error is reported.
+        fork = history.starts[-1][1]
+        tail = wal.tail(history.timeline_at(fork), history)
+        is_stuck = tail is not None and wal.hole(history, fork) and await wal.end() <= fork
+        return tail if is_stuck else None
 
     def _write_files(self, control: dict[str, str]) -> None:
         settings = self._settings

@@ -10,17 +10,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from primacy.engines.api import Branch, Diverged
+from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.config_file import Role
 from primacy.engines.postgresql.connection import SESSION, peer_pool
 from primacy.engines.postgresql.server import START_S, Server
-from primacy.engines.postgresql.standby import Standby, read_upstream
-from primacy.engines.postgresql.timelines import History, format_lsn, segment_name
+from primacy.engines.postgresql.server_log import is_removed_wal
+from primacy.engines.postgresql.settings import AGENT_ROLE
+from primacy.engines.postgresql.standby import Standby
+from primacy.engines.postgresql.timelines import History, format_lsn, parse_lsn, segment_name
+from primacy.engines.postgresql.upstream import SOURCE_SILENT_S, read_upstream
 from primacy.errors import Conflict, Corrupt, Unavailable
 from primacy.model import Epoch, Finding, NodeId
 from primacy.runtime.files import sync_directory, sync_file
+from primacy.runtime.tasks import watched
 from primacy.runtime.threads import to_its_end
 
 RELATIONS_MAX = 1000
+WATCH_EVERY_S = 1.0
 LISTING_NAME = "records.txt"
 REWIND_READS_TIMELINE_VERSION = 16
 """Earlier versions of pg_rewind take a server's timeline from its last checkpoint only."""
@@ -83,6 +89,9 @@ async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
     ident = f"{server.settings.node}-{epoch}-{digest}"
     listing = server.layout.diverged / ident / LISTING_NAME
     tally, is_complete = await _save(server, ours, range(fork, end), state.segment_bytes, listing)
+    obstacle = "" if is_complete else "the WAL at the point of divergence has been recycled"
+    if state.has_removed(fork):
+        obstacle = f"{newest.node} no longer has the WAL at {format_lsn(fork)}"
     return Diverged(
         ident=ident,
         epoch=epoch,
@@ -95,7 +104,7 @@ async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
         path=str(listing),
         is_certain=is_complete,
         parts_at=fork + 1,
-        obstacle="" if is_complete else "the WAL at the point of divergence has been recycled",
+        obstacle=obstacle,
     )
 
 
@@ -201,6 +210,44 @@ async def _shut_down(server: Server) -> None:
         raise
 
 
+async def _recover(server: Server, standby: Standby, primary: NodeId) -> int:
+    """Make rewound data consistent with the primary's WAL, and return the end of that WAL."""
+    control = await server.programs.control_data(server.layout.pgdata)
+    consistent_at = parse_lsn(control["Minimum recovery ending location"])
+    with peer_pool(server.settings, primary) as sql:
+        await sql.value(catalog.MARKER)  # A closed primary might not flush its WAL that far.
+    await watched(
+        server.start(Role(upstream=primary, is_repairing=True)),
+        _watch_recovery(server, standby, consistent_at),
+    )
+    if server.lacks_sql:
+        await _shut_down(server)
+        await server.start()
+    return await standby.detach()
+
+
+async def _watch_recovery(server: Server, standby: Standby, consistent_at: int) -> None:
+    """Raise `Unavailable` once the primary fails to supply the WAL that recovery waits for.
+
+    A receiver starts only when the local WAL is used up, so its error means that recovery waits.
+    """
+    clock = server.clock
+    served_s = clock.now_s()
+    while True:
+        await clock.sleep(WATCH_EVERY_S)
+        if not server.process.is_alive():
+            continue
+        if server.wal_end >= consistent_at:  # It has had a whole round to accept connections.
+            server.lacks_sql = True
+        before = server.stream
+        await standby.ask_upstream(AGENT_ROLE)
+        error = server.log.receiver_error()
+        if not error or server.stream not in (None, before):
+            served_s = clock.now_s()
+        if is_removed_wal(error) or clock.now_s() - served_s >= SOURCE_SILENT_S:
+            raise Unavailable(f"recovery gets no WAL: {error}", hint="The node will be copied.")
+
+
 async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch) -> None:
     """Rewind a running standby to the primary's history, and leave it running and detached."""
     seals = server.seals
@@ -230,8 +277,7 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
     if "no rewind required" in output:
         raise Conflict("pg_rewind did not find the diverged WAL", hint="The node will be copied.")
     try:
-        await server.start(Role(upstream=primary, is_repairing=True))
-        end = await standby.detach()
+        end = await _recover(server, standby, primary)
     except BaseException:
         await server.kill()
         raise

@@ -235,7 +235,7 @@ class PostgresEngine(ReleasedNames):
         if self.server.role.is_primary:
             await self.demote()
             await self.start(as_primary=True)
-        is_new = epoch != self.server.role.epoch or self.server.role.upstream is None
+        is_new = self._standby.target is None or self._standby.target.epoch != epoch
         if is_new and self.server.wal.later_files(await self._standby.detach()):
             await self.server.kill()  # It targets a timeline that may have been abandoned.
             await self.start(as_primary=True)

@@ -29,6 +29,14 @@ SEGMENT_BYTES_MIN = 16 << 20
 ATTACH_FAILURES_SHOWN = 4
 DISK_STALL_MIN_S = 3.0
 
+NO_READS = Finding(
+    "database",
+    "warning",
+    "it replicates, but has refused connections since its start",
+    "On the primary, finish the open or prepared transactions that have more than 64"
+    " subtransactions or that lock a system catalog.",
+)
+
 
 class Observer:
     """Observes one node, and remembers what is needed to tell progress from a stall."""
@@ -108,8 +116,12 @@ class Observer:
         applied = sample.replayed if sample.in_recovery else sample.flushed
         is_still = sample.in_recovery and (server.is_detached or sample.role.is_primary)
         received = max(applied, server.wal_end, 0 if is_still else sample.flushed)
+        if sample.in_recovery and not sample.role.is_primary:
+            received = min(received, server.wal.hole(history, applied) or received)
         # A standby that has replayed past the LSN of the primary's last heartbeat has the newest.
         heartbeat = applied if sample.in_recovery else max(self._primary.heartbeat, server.wal_end)
+        if server.lacks_sql:
+            heartbeat = 0  # No client could read it, so the routers must not send any here.
         return replace(
             self.from_files(ServerState.RUNNING, ""),
             is_read_only=not sample.role.is_open and (sample.in_recovery or sample.role.is_primary),
@@ -135,6 +147,8 @@ class Observer:
         if sample.startup.wait == "RecoveryPause":  # A paused standby does not reconnect either.
             remedy = f"On {self._server.settings.node}, run: SELECT pg_wal_replay_resume()"
             yield Finding("database", "warning", "its replay is paused", remedy, is_problem=True)
+        if self._server.lacks_sql and sample.is_streaming and not self._server.is_locked_out:
+            yield NO_READS
         if target is None or sample.is_streaming:
             return
         if target.obstacle and target.failures >= ATTACH_FAILURES_SHOWN:
@@ -167,9 +181,8 @@ class Observer:
         if target is None:
             return seen
         # A delayed standby reconnects only after it has replayed the WAL that it already has.
-        is_deferred = (
-            sample.role.upstream is not None and sample.startup.wait == "RecoveryApplyDelay"
-        )
+        is_accepted = sample.role.upstream is not None or self._server.may_await_tail
+        is_deferred = is_accepted and sample.startup.wait == "RecoveryApplyDelay"
         return replace(
             seen,
             upstream=target.upstream,

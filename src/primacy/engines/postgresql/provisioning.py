@@ -19,11 +19,12 @@ from primacy.engines.postgresql.settings import ARCHIVE_RECORD, FIRST_TIMELINE
 from primacy.engines.postgresql.single_user import restore_access
 from primacy.engines.postgresql.standby import Standby
 from primacy.engines.postgresql.timelines import EPOCH_COMMENT
+from primacy.engines.postgresql.upstream import SOURCE_SILENT_S
 from primacy.engines.seed import copy_tree, discard_seed, move_seed, require_seed
 from primacy.errors import Conflict, Corrupt, Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, NodeId
 from primacy.runtime.files import replace_file
-from primacy.runtime.tasks import background
+from primacy.runtime.tasks import watched
 from primacy.runtime.threads import to_its_end
 
 Fill = Callable[[Path], Awaitable[object]]
@@ -114,7 +115,10 @@ class Provisioner:
             self._directory.check_is(ServerState.STOPPED)
         loop = asyncio.get_running_loop()
 
+        step = Progress("", 0, 0)
+
         def report(line: str) -> None:
+            nonlocal step
             if found := re.match(r"\s*(\d+)/(\d+) kB", line):
                 step = Progress(f"copying from {donor}", int(found[1]) << 10, int(found[2]) << 10)
                 loop.call_soon_threadsafe(progress, step)
@@ -130,25 +134,43 @@ class Provisioner:
                 await self._standby.detach()  # The copy takes over this node's slot.
         held = slots.CopySlots(settings, donor)
         options.append(f"--slot={held.name}" if await held.create() else "--no-slot")
-
-        async def advance() -> None:
-            while True:
-                await server.clock.sleep(slots.ADVANCE_EVERY_S)
-                await held.advance()
-
-        async with background(server.events, advance()):
-            await Programs(settings, server.donor_version).run(
-                "pg_basebackup",
-                "-D",
-                pgdata,
-                *options,
-                server=("--dbname", donor),
-                login={"options": "-c wal_sender_timeout=10min"},  # A busy disk delays its replies.
-                on_line=report,
-            )
+        copying = Programs(settings, server.donor_version).run(
+            "pg_basebackup",
+            "-D",
+            pgdata,
+            *options,
+            server=("--dbname", donor),
+            login={"options": "-c wal_sender_timeout=10min"},  # A busy disk delays its replies.
+            on_line=report,
+        )
+        await watched(copying, self._watch_donor(donor, held, lambda: step))
         await server.kill()
         await to_its_end(self._adopt)
         await to_its_end(server.seals.reset_to, server.wal.position(await server.wal.end()))
+
+    async def _watch_donor(
+        self, donor: NodeId, held: slots.CopySlots, progress: Callable[[], Progress]
+    ) -> None:
+        """Advance the slots, and raise `Unavailable` once the donor neither answers nor sends.
+
+        pg_basebackup would wait for ever for a frozen server whose host keeps the connection open.
+        """
+        clock = self._server.clock
+        served_s = clock.now_s()
+        while True:
+            before = progress()
+            await clock.sleep(slots.ADVANCE_EVERY_S)
+            try:
+                await held.advance()
+                served_s = clock.now_s()
+            except Unavailable as error:
+                if progress() != before:
+                    served_s = clock.now_s()
+                elif clock.now_s() - served_s >= SOURCE_SILENT_S:
+                    raise Unavailable(
+                        f"{donor} has stopped sending its data: {error.what}",
+                        hint="The copy is tried again.",
+                    ) from error
 
     def _forget_epochs(self, pgdata: Path) -> None:
         """The epochs of the cluster that the data came from mean nothing in this one."""

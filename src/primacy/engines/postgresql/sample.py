@@ -44,6 +44,11 @@ class Startup(msgspec.Struct, frozen=True):
     is_blocked: bool = False
     """Replay waits for a query to finish."""
 
+    @property
+    def is_out_of_wal(self) -> bool:
+        """Whether it has found no more WAL, and sleeps before it looks at the files again."""
+        return self.wait == "RecoveryRetrieveRetryInterval"
+
 
 class Receiver(msgspec.Struct, frozen=True):
     pid: int
@@ -57,6 +62,14 @@ class Sender(msgspec.Struct, frozen=True):
     user: str = ""
     name: str = ""
     is_caught_up: bool = False
+
+
+class Stream(msgspec.Struct, frozen=True):
+    """A standby's application name and positions, as it has reported them to its upstream."""
+
+    name: str
+    flushed: int
+    replayed: int
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):

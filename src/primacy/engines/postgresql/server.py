@@ -11,6 +11,7 @@ import shutil
 import signal
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
@@ -31,10 +32,12 @@ from primacy.engines.postgresql.connection import QUERY_S, LockedOut, local_pool
 from primacy.engines.postgresql.notices import Notices, listed
 from primacy.engines.postgresql.parameters import DEFAULTS, FIXED, STANDBY_MINIMUMS
 from primacy.engines.postgresql.programs import Programs
-from primacy.engines.postgresql.sample import QUERY, Sample
+from primacy.engines.postgresql.sample import QUERY, Receiver, Sample, Stream
 from primacy.engines.postgresql.server_log import ServerLog, is_about_data
 from primacy.engines.postgresql.settings import DATABASES, PostgresSettings
+from primacy.engines.postgresql.timelines import History, format_lsn
 from primacy.engines.postgresql.wal import Wal
+from primacy.engines.postgresql.wal_tail import WalTail, holds_wal, keep_segments
 from primacy.engines.process import ServerProcess
 from primacy.engines.seals import NO_EPOCH, Seals
 from primacy.errors import Conflict, Rejected, Unavailable
@@ -42,7 +45,7 @@ from primacy.runtime.activity import ProgressWatch
 from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.threads import to_its_end
 from primacy.runtime.wait import wait_until
-from primacy.telemetry import Sink, ignore
+from primacy.telemetry import Event, Sink, ignore
 
 PROMOTING_NAME = "promoting"
 START_S = 3600.0
@@ -50,10 +53,12 @@ STOP_S = 60.0
 """These limit the time without progress, not the whole start or stop."""
 POLL_FIRST_S = 0.002
 POLL_MAX_S = 0.05
-DROPPED_SETTINGS_SHOWN_S = 86_400.0
+SET_ASIDE_SHOWN_S = 86_400.0
 NO_SQL_QUERY_S = 0.5
 NO_SQL_AFTER_S = 3.0
 """How long recovery must stand still before a server that refuses SQL counts as started."""
+REPLAY_STUCK_S = 5.0
+"""How long recovery may find no more WAL before the end that the files seemed to have."""
 
 _RELOAD_ERRORS = """
 SELECT string_agg(problem, '; ') FROM (
@@ -68,6 +73,11 @@ SELECT string_agg(problem, '; ') FROM (
 
 class Server:
     """The server process of one node, with its files and the agent's connections to it."""
+
+    stream: Stream | None = None
+    """While it `lacks_sql`: what its upstream knows about it."""
+    may_await_tail = False
+    """Recovery may not have noticed yet that the WAL beyond a fork was erased."""
 
     def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink = ignore) -> None:
         self.settings = settings
@@ -114,6 +124,8 @@ class Server:
         self.unwanted_slots: list[str] = []
         """The replication slots whose files the next start removes."""
         self._recovery: ProgressWatch | None = None
+        self._out_of_wal: tuple[int, float] | None = None
+        """The position at which recovery has run out of WAL, and since when."""
         self._writing = asyncio.Lock()
 
     @property
@@ -202,7 +214,7 @@ class Server:
             f"its server could not start ({reason}), and runs without ALTER SYSTEM's values for"
             f" {listed(names)}",
             f"They are in {kept}. Put those that you need in primacy.toml.",
-            for_s=DROPPED_SETTINGS_SHOWN_S,
+            for_s=SET_ASIDE_SHOWN_S,
         )
         return True
 
@@ -235,14 +247,40 @@ class Server:
         }
         retention_mb = await asyncio.to_thread(slots.retention_mb, self.settings)
         self.role = msgspec.structs.replace(role, minimums=minimums, retention_mb=retention_mb)
+        if self.wal_end:
+            await self._remove_later_timelines()
         await to_its_end(self._prepare_files)
         self.is_detached = role.upstream is None
-        self._recovery = None
+        self._recovery = self._out_of_wal = None
         argv = [self.programs.path("postgres"), "-D", str(pgdata)]
         argv.append(f"--config-file={self.layout.config_file}")
         # The command line takes precedence over ALTER SYSTEM.
         argv += [f"--{name}={value}" for name, value in (minimums | FIXED).items()]
         await self.process.start(argv, has_death_pipe=True)
+
+    async def _remove_later_timelines(self) -> None:
+        """Set aside the timelines that recovery cannot reach, which may have been abandoned."""
+        wal, folder = self.wal, self.erased_wal_folder(self.wal_end)
+        paths = wal.later_files(self.wal_end)
+        size = wal.segment_bytes
+        if segments := [path for path in paths if await asyncio.to_thread(holds_wal, path, size)]:
+            await to_its_end(keep_segments, segments, folder)
+            self._note_erased(self.wal_end, folder)
+            if wal.hole(wal.history(), self.wal_end) is not None:
+                self.notices.add(
+                    f"it could not replay the WAL beyond a hole at {format_lsn(self.wal_end)}",
+                    f"That WAL is kept in {folder}. If the primary that wrote it has failed since,"
+                    " look there for lost commits with pg_waldump.",
+                    for_s=SET_ASIDE_SHOWN_S,
+                )
+        for path in paths:
+            await to_its_end(path.unlink, missing_ok=True)
+
+    def erased_wal_folder(self, lsn: int) -> Path:
+        return self.layout.diverged / f"wal-{lsn:016X}-{self.seals.notes.starts}"
+
+    def _note_erased(self, lsn: int, folder: Path) -> None:
+        self.events(Event("postgresql-wal-erased", {"lsn": format_lsn(lsn), "copy": str(folder)}))
 
     def _prepare_files(self) -> None:
         layout = self.layout
@@ -250,7 +288,7 @@ class Server:
         # Every process of the previous server is gone, but its PID may be a zombie's or reused.
         stale = [layout.pgdata / "postmaster.pid", layout.pgdata / "promote"]
         stale += [layout.run / PROMOTING_NAME, *layout.sockets.glob(".s.PGSQL.*")]
-        for path in stale + (self.wal.later_files(self.wal_end) if self.wal_end else []):
+        for path in stale:
             path.unlink(missing_ok=True)
         while self.unwanted_slots:
             slot = layout.pgdata / "pg_replslot" / self.unwanted_slots.pop()
@@ -272,6 +310,8 @@ class Server:
                 raise Unavailable("the server is starting", hint="Wait for recovery to finish.")
             sample = await self.sample(NO_SQL_AFTER_S)
         except Unavailable:
+            if self.lacks_sql:
+                return
             if not self.is_detached or self._recovery_idle_s() < NO_SQL_AFTER_S:
                 raise
             self.lacks_sql = True
@@ -281,10 +321,33 @@ class Server:
             "RecoveryApplyDelay",
         )
         if is_replaying and sample.replayed < self.wal_end:
+            await self.check_replay(sample)
             raise Unavailable("the server is replaying WAL", hint="Wait for recovery to finish.")
 
+    async def check_replay(self, sample: Sample) -> None:
+        """If a detached server will never reach `wal_end`, stop it and raise `Rejected`."""
+        if not sample.startup.is_out_of_wal:
+            return
+        self.signal(signal.SIGHUP, child=sample.startup.pid)  # It looks at the files again.
+        if self._out_of_wal_s(sample.replayed) >= REPLAY_STUCK_S:
+            reason = self.log.end_of_wal() or "a segment is missing"
+            await self.kill()
+            raise Rejected(
+                f"recovery stops at {format_lsn(sample.replayed)}, but the WAL ends at"
+                f" {format_lsn(self.wal_end)}: {reason}",
+                hint="If this lasts, the node is copied again.",
+            )
+
+    def _out_of_wal_s(self, lsn: int) -> float:
+        now_s = self.clock.now_s()
+        if self._out_of_wal is None or self._out_of_wal[0] != lsn:
+            self._out_of_wal = lsn, now_s
+        return now_s - self._out_of_wal[1]
+
     def _recovery_idle_s(self) -> float:
-        """Return for how long the startup process has been sleeping instead of replaying."""
+        """Return for how long the startup process has had nothing to replay."""
+        if self.log.end_of_wal():  # It reads a torn record again and again, which looks like work.
+            return self._out_of_wal_s(self.wal_end)
         now_s = self.clock.now_s()
         pid = backends.startup_process(self.pid)
         if self._recovery is None or not backends.is_sleeping(pid):
@@ -304,6 +367,8 @@ class Server:
         self.prefer_database(DATABASES[0])
         self.role = Role()
         self.is_detached = self.lacks_sql = self.is_locked_out = self.has_handed_over = False
+        self.stream = None
+        self.may_await_tail = False
         self.notices.conditions.clear()
 
     def signal(self, number: int, *, child: int | None = None) -> None:
@@ -322,17 +387,27 @@ class Server:
             role = msgspec.structs.replace(self.role, **changes, generation=generation)
             if role.upstream is not None or role.is_primary:
                 self.is_detached = False
+                self._out_of_wal = None
             try:
                 await to_its_end(self._write_role, role)
             finally:
                 self.signal(signal.SIGHUP)
         return await self.until(lambda s: s.role.generation >= generation, "reload its settings")
 
-    async def add_history(self, name: str, text: str) -> None:
-        """Store the history file of a new timeline, and have recovery choose that timeline."""
+    async def choose_timeline(self, history: History, text: str, tail: WalTail | None) -> None:
+        """Point a detached server's recovery at a later timeline, and erase the `tail` of its own.
+
+        The history file is stored before the erasure. The server still believes that it has
+        received the tail, and the file makes the agent restart it before it takes any other role.
+        """
         async with self._writing:
-            path = self.wal.directory / name
-            await to_its_end(replace_file, path, [text.encode()], owner=self.settings.owner)
+            await to_its_end(self.wal.add_history, history, text)
+            if tail is not None:
+                folder = self.erased_wal_folder(tail.fork)
+                await to_its_end(tail.keep, folder)
+                self.may_await_tail = True
+                self._note_erased(tail.fork, folder)
+                await to_its_end(tail.erase, self.settings.owner)
             self.signal(signal.SIGHUP, child=backends.startup_process(self.pid))
 
     def _write_role(self, role: Role) -> None:
@@ -358,10 +433,19 @@ class Server:
         except Unavailable as error:
             self.is_locked_out = isinstance(error, LockedOut)
             if self.lacks_sql:
-                return Sample(role=self.role, replayed=self.wal_end)
+                return self._sample_without_sql()
             raise
         self.lacks_sql = self.is_locked_out = False
         return sample
+
+    def _sample_without_sql(self) -> Sample:
+        if (stream := self.stream) is None:
+            return Sample(role=self.role, replayed=self.wal_end)
+        pid = backends.child_titled(self.pid, b"walreceiver")
+        receiver = Receiver(pid, "streaming", conninfo=stream.name) if pid else None
+        return Sample(
+            role=self.role, replayed=self.wal_end, flushed=stream.flushed, receiver=receiver
+        )
 
     async def _read_sample(self, within_s: float) -> Sample:
         within_s = min(within_s, NO_SQL_QUERY_S) if self.lacks_sql else within_s

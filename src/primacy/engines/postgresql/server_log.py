@@ -24,6 +24,21 @@ _NOT_IN_DATA = re.compile(
     r"No space left|out of memory|Too many open files|insufficient parameter|incompatible with"
     r'|directory "/.*" does not exist|wal_level|configuration file'
 )
+_RECEIVER_ERROR = re.compile(
+    "could not (connect to the primary|start WAL streaming|receive data from WAL stream"
+    '|load library|access file "(\\$libdir/)?libpqwalreceiver)|.*libpqwalreceiver'
+    "|streaming replication receiver .* could not connect|terminating walreceiver"
+)
+_RECOVERY_BEGINS = "entering standby mode"
+_UNREADABLE_WAL = re.compile(
+    r'(?:LOG:  |,LOG,\w{5},"|"message":")((?:invalid (?:record|magic|contrecord|resource|info)'
+    r"|unexpected pageaddr|incorrect resource manager|record with incorrect|there is no contrecord"
+    r'|out-of-sequence timeline)[^"\n]*)'
+)
+
+
+def is_removed_wal(error: str) -> bool:
+    return "has already been removed" in error
 
 
 def is_about_data(error: str) -> bool:
@@ -53,13 +68,24 @@ class ServerLog:
 
     def errors(self) -> list[str]:
         """Return the recent fatal errors with their details, oldest first."""
-        texts = [_tail(self._layout.log, self._start), *map(_tail, self._collected())]
-        found = ["".join(groups) for text in texts for groups in _ERRORS.findall(text)]
+        found = ["".join(groups) for text in self._texts() for groups in _ERRORS.findall(text)]
         return [each for each in found if not each.startswith("the database system is")]
 
     def last_error(self) -> str:
         lines = self.errors() or _tail(self._layout.log, self._start).splitlines()
         return " ".join(dict.fromkeys(lines[-3:]))
+
+    def receiver_error(self) -> str:
+        """Return the error with which a WAL receiver last ended, if any."""
+        return next(filter(_RECEIVER_ERROR.match, reversed(self.errors())), "")
+
+    def end_of_wal(self) -> str:
+        """Return the message with which recovery last met WAL that it cannot read, if any."""
+        recent = "".join(self._texts()).rpartition(_RECOVERY_BEGINS)[2]
+        return "".join(_UNREADABLE_WAL.findall(recent)[-1:])
+
+    def _texts(self) -> list[str]:
+        return [_tail(self._layout.log, self._start), *map(_tail, self._collected())]
 
     def _collected(self) -> list[Path]:
         with suppress(OSError):

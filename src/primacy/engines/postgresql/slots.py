@@ -166,7 +166,7 @@ class CopySlots:
 
     async def advance(self) -> None:
         """Move the other slots to the donor's, which follows the end of the copy's WAL."""
-        with suppress(Unavailable), peer_pool(self._settings, self._donor) as sql:
+        with peer_pool(self._settings, self._donor) as sql:
             if (slot := (await read_slots(sql)).get(self.name)) and slot.restart:
                 await self._on_others(slot.restart)
 

@@ -10,14 +10,14 @@ import signal
 from contextlib import suppress
 from dataclasses import dataclass
 
-import msgspec
-
 from primacy.engines.postgresql import catalog, slots
-from primacy.engines.postgresql.connection import Pool, peer_pool
+from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import POLL_FIRST_S, Server
+from primacy.engines.postgresql.server_log import is_removed_wal
 from primacy.engines.postgresql.settings import node_role
-from primacy.engines.postgresql.timelines import History, format_lsn, segment_name
+from primacy.engines.postgresql.timelines import format_lsn
+from primacy.engines.postgresql.upstream import UpstreamState, read_stream, read_upstream
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId
 
@@ -25,44 +25,11 @@ ATTACH_S = 2.0
 """How long `follow` waits for streaming to begin. After that, `repair` keeps trying."""
 BUSY_REPLAY_S = 0.2
 """How long a standby that is still replaying must be without a receiver to count as detached."""
+REFUSALS_MAX = 20
+"""How often `repair` may find streaming failed at one position before that counts as an error."""
 
-_RECEIVER_ERROR = re.compile(
-    "could not (connect to the primary|start WAL streaming|receive data from WAL stream"
-    '|load library|access file "(\\$libdir/)?libpqwalreceiver)|.*libpqwalreceiver'
-)
-_UPSTREAM = """
-WITH newest AS (
-  SELECT coalesce(max(name COLLATE "C"), '00000001.history') AS name FROM pg_ls_waldir()
-  WHERE name ~ '^[0-9A-F]{8}.history$' AND size > 0)
-SELECT json_build_object(
-  'system', (SELECT system_identifier::text FROM pg_control_system()),
-  'segment_bytes', (SELECT bytes_per_wal_segment FROM pg_control_init()),
-  'in_recovery', pg_is_in_recovery(),
-  'history_name', newest.name,
-  'history_text', coalesce(pg_read_file('pg_wal/' || newest.name, 0, 16777216, true), ''),
-  'oldest', (SELECT min(substr(name, 9) COLLATE "C") FROM pg_ls_dir('pg_wal') name
-             WHERE name ~ '^[0-9A-F]{24}$'))::text
-FROM newest
-"""
-
-
-class UpstreamState(msgspec.Struct, frozen=True):
-    system: str
-    segment_bytes: int
-    in_recovery: bool
-    history_name: str
-    history_text: str
-    oldest: str
-    """The name of its oldest segment, without the timeline."""
-
-    @property
-    def history(self) -> History:
-        return History.parse(int(self.history_name[:8], 16), self.history_text)
-
-
-async def read_upstream(sql: Pool) -> UpstreamState:
-    text = await sql.value(_UPSTREAM)
-    return msgspec.json.decode(text, type=UpstreamState)
+_REFUSED_POSITION = re.compile("requested (starting point|WAL segment|timeline)")
+_ENDED_BY_RECOVERY = "terminating walreceiver process"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -79,6 +46,9 @@ class Target:
     obstacle: str = ""
     """Why the last attempt to attach failed, if the cause is not in the data."""
     failures: int = 0
+    refusals: int = 0
+    """The failures that were caused by the WAL, since replay reached `replayed`."""
+    replayed: int = 0
 
     @property
     def lacks_receiver(self) -> bool:
@@ -138,7 +108,7 @@ class Standby:
             if sample.receiver is not None or sample.startup.wait == "RecoveryWalStream":
                 quiet_since_s = server.clock.now_s()
                 return False
-            is_idle = sample.startup.wait == "RecoveryRetrieveRetryInterval"
+            is_idle = sample.startup.is_out_of_wal
             return is_idle or server.clock.now_s() - quiet_since_s > BUSY_REPLAY_S
 
         await server.until(has_stopped, "stop its WAL receiver")
@@ -152,14 +122,14 @@ class Standby:
     async def drain(self) -> None:
         server = self._server
         end = await self.detach()
-        if (await server.sample()).replayed < end:
-            server.signal(signal.SIGHUP)  # This ends the pause between attempts to read WAL.
-            await server.until(
-                lambda now: now.replayed >= end,
-                "replay its WAL",
-                None,
-                otherwise=self._unblock,
-            )
+
+        async def hasten(sample: Sample) -> None:
+            await server.check_replay(sample)
+            await self._unblock(sample)
+
+        await server.until(
+            lambda now: now.replayed >= end, "replay its WAL", None, otherwise=hasten
+        )
 
     async def _unblock(self, sample: Sample) -> None:
         """Resume replay, and end the transactions that hold it up whatever the delay settings."""
@@ -208,33 +178,76 @@ class Standby:
 
     async def repair(self) -> None:
         """Find out why a standby is not streaming, and attach it if that has become possible."""
-        target = self.target
+        server, target = self._server, self.target
         if target is None or target.is_diverged or self._is_following:
             return
-        if (sample := await self._server.sample()).is_streaming:
-            target.error = None
-            target.is_purged = False
-            target.obstacle = ""
-            target.failures = 0
-            if self._server.role.is_attaching:
-                await self._server.configure(is_attaching=False)
+        if server.lacks_sql:
+            await self.ask_upstream(node_role(server.settings.node))
+        history = server.wal.history()
+        sample = await server.sample()
+        if self.target is target and server.wal.hole(history, sample.replayed) is not None:
+            await self._restart("it has skipped the segment in which a timeline begins")
+        if sample.replayed != target.replayed:
+            target.replayed = sample.replayed
+            target.refusals = 0
+        if sample.is_streaming:
+            if target.refusals < REFUSALS_MAX:  # A receiver also streams just before it is refused.
+                target.error = None
+                target.is_purged = False
+                target.obstacle = ""
+                target.failures = 0
+            if server.role.is_attaching:
+                await server.configure(is_attaching=False)
             return
         target.failures += 1
         await self._speed_up_replay(sample)
         try:
             await self._attach(target)
-        except Unavailable as error:
-            target.obstacle = error.what
+        except (Unavailable, OSError) as error:
+            target.obstacle = error.what if isinstance(error, Unavailable) else str(error)
+            target.refusals = 0
             raise
-        errors = [each for each in self._server.log.errors() if _RECEIVER_ERROR.match(each)]
-        target.obstacle = errors[-1] if errors else ""
+        self._note_failure(target, sample)
+
+    def _note_failure(self, target: Target, sample: Sample) -> None:
+        """Take the reason from the server's log, and count it if a new copy would remove it."""
+        server = self._server
+        is_waiting = sample.startup.is_out_of_wal or server.lacks_sql
+        error = server.log.receiver_error() if server.role.upstream is not None else ""
+        if error.startswith(_ENDED_BY_RECOVERY):
+            if not is_waiting:
+                return
+            error = server.log.end_of_wal()
+            is_refusal = bool(error) and sample.replayed < sample.flushed
+        else:
+            is_refusal = bool(_REFUSED_POSITION.search(error))
+        target.obstacle = error
+        if not is_refusal or target.is_cascaded:  # A cascading replica tries another upstream.
+            target.refusals = 0
+        elif is_waiting:
+            target.refusals += 1
+
+    async def ask_upstream(self, role: str) -> None:
+        """Learn the positions of a server that refuses SQL from the node that it streams from."""
+        server, stream = self._server, None
+        pid, upstream = server.pid, server.role.upstream
+        if upstream is not None:
+            with suppress(Unavailable), peer_pool(server.settings, upstream) as sql:
+                stream = await read_stream(sql, server.settings.node, role)
+        if (pid, upstream) == (server.pid, server.role.upstream):
+            server.stream = stream
+            server.wal_end = max(server.wal_end, stream.replayed if stream else 0)
+
+    async def _restart(self, why: str) -> None:
+        await self._server.kill()
+        raise Unavailable(f"the server was stopped because {why}", hint="It is started again.")
 
     async def _until_streaming(self, target: Target) -> None:
         has_woken = False
 
         def is_streaming(sample: Sample) -> bool:
             nonlocal has_woken
-            if sample.startup.wait == "RecoveryRetrieveRetryInterval" and not has_woken:
+            if sample.startup.is_out_of_wal and not has_woken:
                 has_woken = True
                 self._server.signal(signal.SIGHUP, child=sample.startup.pid)
             return sample.is_streaming and sample.is_acknowledging == target.acknowledges
@@ -259,11 +272,8 @@ class Standby:
             has_slot = await slots.claim(sql, node_role(server.settings.node))
         # Nothing is awaited between a check of the target and the server's queue of changes, so a
         # later `detach` always takes effect after the change.
-        is_next = state.history.timeline == server.wal.history().timeline + 1
-        if self.target is target and server.role.upstream is None and is_next:
-            # Otherwise the receiver would first fetch the old timeline's last segment again.
-            server.is_detached = False
-            await server.add_history(state.history_name, state.history_text)
+        if self.target is not target or not await self._prepare_fork(target, state):
+            return
         version = server.settings.password_version(target.upstream)
         written = (server.role.has_slot, server.role.password_version)
         is_due = server.role.upstream is None or written != (has_slot, version)
@@ -279,19 +289,53 @@ class Standby:
                 password_version=version,
             )
 
+    async def _prepare_fork(self, target: Target, state: UpstreamState) -> bool:
+        """Return whether the server would ask for the upstream's timeline from its fork."""
+        server = self._server
+        timeline = server.wal.history().timeline
+        tail = server.wal.tail(timeline, state.history)
+        if server.role.upstream is not None:
+            if tail is not None:
+                await self._restart("it was attached with WAL beyond the fork")
+            return True
+        if state.history.timeline > timeline:
+            # This also keeps the receiver from fetching the old timeline's last segment again.
+            server.is_detached = False
+            await server.choose_timeline(state.history, state.history_text, tail)
+        if not server.may_await_tail or self.target is not target:
+            return True
+        if server.lacks_sql:
+            await self._restart("nothing else proves that it has given up a torn record")
+
+        def has_come_to_rest(sample: Sample) -> bool:
+            is_held = sample.startup.wait == "RecoveryApplyDelay"
+            return sample.startup.is_out_of_wal or is_held or self.target is not target
+
+        sample = await server.until(
+            has_come_to_rest, "replay its WAL", None, otherwise=self._speed_up_replay
+        )
+        if sample.startup.is_out_of_wal and self.target is target:
+            server.may_await_tail = False  # It reads the files before it next starts a receiver.
+        return not server.may_await_tail
+
     async def _compare(self, target: Target, state: UpstreamState) -> None:
         server, name = self._server, target.upstream
         sample = await server.sample()
         end = max(server.wal_end, sample.replayed)
-        needed = segment_name(0, max(end, sample.flushed), state.segment_bytes)[8:]
+        ours = server.wal.history()
+        needed = max(end, sample.flushed)
+        needed = min(needed, state.history.end_of(ours.timeline) or needed)
         target.error = None
         target.is_purged = False
         if state.system != server.wal.system_identifier:
             target.error = f"{name} holds a different database system"
             target.is_diverged = True
-        elif (fork := server.wal.history().fork_from(state.history, end)) is not None:
+        elif (fork := ours.fork_from(state.history, end)) is not None:
             target.error = f"the WAL after {format_lsn(fork)} is not in the history of {name}"
             target.is_diverged = True
-        elif needed < state.oldest:
+        elif state.has_removed(needed):
             target.error = f"{name} no longer has the WAL at {format_lsn(end)}"
             target.is_purged = True
+        elif target.refusals >= REFUSALS_MAX:
+            target.error = f"it cannot get past {format_lsn(end)}: {target.obstacle}"
+            target.is_purged = is_removed_wal(target.obstacle)

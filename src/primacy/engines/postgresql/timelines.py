@@ -16,6 +16,7 @@ from primacy.model import ORIGIN, Epoch, Position
 EPOCH_COMMENT = re.compile(r"^# primacy: timeline (\d+) is epoch (\d+)\n", re.MULTILINE)
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 TIMELINE_CYCLE = 256
+PAGE_BYTES = 8192
 
 
 def epoch_comment(timeline: int, epoch: int) -> str:
@@ -107,6 +108,11 @@ class History:
     def timeline_at(self, end: int) -> int:
         """Return the timeline of the last record in a log that ends at `end`."""
         return max((each for each, start in self.starts if start < end), default=self.starts[0][0])
+
+    def end_of(self, timeline: int) -> int | None:
+        """Return the LSN at which this history leaves `timeline`, if that is an ancestor."""
+        ends = {parent: start for (parent, _), (_, start) in pairwise(self.starts)}
+        return ends.get(timeline)
 
     def segment(self, lsn: int, segment_bytes: int) -> str:
         """Return the name of the file that holds `lsn`. A timeline that begins within a segment

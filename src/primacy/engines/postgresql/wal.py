@@ -20,6 +20,7 @@ from primacy.engines.postgresql.timelines import (
     parse_lsn,
     segment_name,
 )
+from primacy.engines.postgresql.wal_tail import WalTail
 from primacy.errors import Corrupt, Unavailable
 from primacy.model import Epoch, Position
 from primacy.runtime.files import replace_file, sync_file
@@ -40,10 +41,12 @@ _END_OF_WAL = ("error in WAL record at", "could not find a valid record after")
 class Wal:
     """The `pg_wal` directory of one node."""
 
-    def __init__(self, settings: PostgresSettings, programs: Programs) -> None:
+    def __init__(
+        self, settings: PostgresSettings, programs: Programs, pgdata: Path | None = None
+    ) -> None:
         self._settings = settings
         self._programs = programs
-        self._pgdata = settings.layout.pgdata
+        self._pgdata = pgdata or settings.layout.pgdata
         self.directory = self._pgdata / "pg_wal"
 
     @property
@@ -91,6 +94,35 @@ class Wal:
 
     def position(self, end: int) -> Position:
         return self.history().position(end)
+
+    def hole(self, history: History, replayed: int) -> int | None:
+        """Return the first fork that recovery has yet to pass and whose segment was skipped.
+
+        A receiver writes consecutive WAL from the beginning of a segment, so this is the only place
+        at which it can leave a hole.
+        """
+        for _, fork in history.starts[1:]:
+            if fork >= replayed:
+                size = self.segment_bytes
+                own = segment_name(history.timeline_at(fork + 1), fork, size)
+                names = (own, history.segment(fork, size))
+                if not any((self.directory / name).exists() for name in names):
+                    return fork
+        return None
+
+    def tail(self, timeline: int, elected: History) -> WalTail | None:
+        """Return what must be erased from `timeline` before the server can follow `elected`."""
+        if (fork := elected.end_of(timeline)) is None:
+            return None
+        tail = WalTail(self.directory, self.segment_bytes, timeline, fork)
+        return tail if tail.is_in_the_way() else None
+
+    def add_history(self, history: History, text: str) -> None:
+        """Store the file of a later timeline, which recovery finds once no lower ID is missing."""
+        for timeline in range(history.timeline, self.history().timeline, -1):
+            content = text if timeline == history.timeline else history.file_text(timeline)
+            if not (path := self.directory / history_name(timeline)).exists():
+                replace_file(path, [content.encode()], owner=self._settings.owner)
 
     def prepare_timeline(self, epoch: Epoch) -> None:
         """Make the next promotion begin the timeline of `epoch`."""

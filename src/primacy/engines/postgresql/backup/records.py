@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from primacy.engines.postgresql.timelines import PAGE_BYTES as PAGE_BYTES
 from primacy.engines.postgresql.timelines import format_lsn
 from primacy.errors import Corrupt
 
-PAGE_BYTES = 8192
 XLOG, TRANSACTION, DATABASE, STANDBY, HEAP2, HEAP, SEQUENCE = 0, 1, 4, 8, 9, 10, 15
 """Resource manager IDs."""
 COMMITS, ABORTS = (0x00, 0x30), (0x20, 0x40)
