@@ -117,6 +117,11 @@ FOUND_AT: dict[str, int] = {
     "stuck-in-an-action": 4_000_024,
     "connected-means-receiving": 4_000_003,
     "heartbeat-error-ignored": 4_000_000,
+    "torn-record-kept": 4_500_001,
+    "removed-log-awaited": 4_500_002,
+    "rewind-not-interrupted": 4_500_005,
+    "reported-beyond-a-hole": 4_500_006,
+    "cloned-only-when-spare": 4_500_013,
     "load-taken-for-a-stall": 4_000_001,
     "early-exits-uncounted": 4_000_002,
 }

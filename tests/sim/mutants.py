@@ -23,6 +23,7 @@ from typing import Any  # The parts that a planted bug replaces, by name.
 import msgspec
 from tests.sim import planted_cluster as cluster
 from tests.sim import planted_damage as damage
+from tests.sim import planted_forks as forks
 from tests.sim import planted_late as late
 from tests.sim import planted_membership as membership
 from tests.sim import planted_partial as partial
@@ -101,6 +102,15 @@ PARTIAL: dict[str, Assembly] = {
     "early-exits-uncounted": with_parts(agent=partial.RestartsForEver),
 }
 """Mutants that only the seeds with partial failures detect."""
+
+FORKS: dict[str, Assembly] = {
+    "reported-beyond-a-hole": with_parts(engine=forks.ReportsBeyondTheHole, level=Level.V6),
+    "torn-record-kept": with_parts(engine=forks.KeepsTheTornRecord, level=Level.V6),
+    "rewind-not-interrupted": with_parts(agent=forks.FinishesItsRewind, level=Level.V6),
+    "removed-log-awaited": with_parts(engine=forks.WaitsForRemovedLog, level=Level.V6),
+    "cloned-only-when-spare": with_parts(agent=forks.ClonesOnlyWhenSpare, level=Level.V6),
+}
+"""Mutants that only the seeds with torn records and rewinds detect."""
 
 SURROUNDINGS: dict[str, dict[str, Any]] = {"sent-swap-given-up": {"client": cluster.DelaysSwaps}}
 """Parts without a bug that bring a mutant's to light. The run without the mutant has them too."""
@@ -203,6 +213,7 @@ MUTANTS: dict[str, Assembly] = {
     **SQLITE,
     **DAMAGE,
     **PARTIAL,
+    **FORKS,
 }
 
 

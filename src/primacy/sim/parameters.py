@@ -49,6 +49,8 @@ class Setup:
     upgrades: bool = False
     stops_for_handover: bool = False
     """Whether a primary shuts down before it hands over, as on PostgreSQL."""
+    has_forks: bool = False
+    """Whether a log can end within a record, and a rewind needs the primary, as on PostgreSQL."""
 
     def __str__(self) -> str:
         policy = self.policy

@@ -36,6 +36,7 @@ from primacy.sim.core.trace import Trace
 from primacy.sim.core.world import NodeClock, Process, World
 from primacy.sim.drains import report_drains
 from primacy.sim.engines.engine_model import ModelEngine
+from primacy.sim.engines.forking_model import ForkingModel
 from primacy.sim.engines.sqlite_model import SqliteModel
 from primacy.sim.engines.stopping_model import StoppingModel
 from primacy.sim.engines.upgrading_model import UpgradingModel
@@ -97,6 +98,8 @@ def genuine(setup: Setup) -> Parts:
 def _model(setup: Setup) -> type[ModelEngine]:
     if setup.upgrades:
         return UpgradingModel
+    if setup.has_forks:
+        return ForkingModel
     return StoppingModel if setup.stops_for_handover else ENGINES[setup.engine]
 
 

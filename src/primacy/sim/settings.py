@@ -21,6 +21,7 @@ from primacy.sim.core.disk import DiskRates
 from primacy.sim.core.network import NetworkRates
 from primacy.sim.core.world import CLOCK_SKEW_MAX
 from primacy.sim.faults.damage import DAMAGE_FAULTS
+from primacy.sim.faults.forks import FORK_FAULTS
 from primacy.sim.faults.injector import FAULTS, STORE_FAULTS
 from primacy.sim.faults.membership import MEMBERSHIP_FAULTS
 from primacy.sim.faults.partial import PARTIAL_FAULTS
@@ -120,6 +121,9 @@ DAMAGE_SEEDS = range(5_000_000, 6_000_000)
 PARTIAL_SEEDS = range(4_000_000, 4_500_000)
 """These seeds give one of three data nodes a partial failure or a heavy load at a time."""
 
+FORK_SEEDS = range(4_500_000, 5_000_000)
+"""On the MariaDB model, these seeds add PostgreSQL's torn records and rewinds to failovers."""
+
 APPLIED_SHARE = 0.3
 """The fraction of seeds that use `ack_on = applied`, on engines that support it."""
 
@@ -137,7 +141,7 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
     """Derive a setup. Engine features use separate streams, so the rest is the same for all."""
     if seed in DAMAGE_SEEDS and consensus == "raft":
         return _of_damage(seed, engine)
-    if seed in PARTIAL_SEEDS:
+    if seed in PARTIAL_SEEDS or (seed in FORK_SEEDS and engine == "mariadb"):
         return replace(_of_partial_failures(seed, engine), consensus=consensus)
     setup = _drawn(seed)
     if engine != "mariadb":
@@ -193,7 +197,9 @@ def _of_partial_failures(seed: int, engine: EngineName) -> Setup:
     setup = _of_damage(seed, engine)
     policy = Policy(data_nodes=setup.nodes, position_unit="bytes" if seed % 2 else "transactions")
     timing = Timing.for_lease(policy.lease_ttl_s)
-    return replace(setup, policy=policy, timing=timing, faults=tuple(PARTIAL_FAULTS.items()))
+    has_forks = seed in FORK_SEEDS
+    faults = tuple((FORK_FAULTS if has_forks else PARTIAL_FAULTS).items())
+    return replace(setup, policy=policy, timing=timing, faults=faults, has_forks=has_forks)
 
 
 def _with_operations(setup: Setup, engine: EngineName) -> Setup:

@@ -16,6 +16,7 @@ from primacy.sim.faults.data_loss import DataLossFaults
 from primacy.sim.faults.delays import DelayedRequests
 from primacy.sim.faults.disks import DiskFaults
 from primacy.sim.faults.elections import ElectionFaults
+from primacy.sim.faults.forks import ForkFaults
 from primacy.sim.faults.membership import MembershipFaults
 from primacy.sim.faults.operator import OperatorRequests
 from primacy.sim.faults.outages import Outages
@@ -145,6 +146,7 @@ class FaultInjector:
             **self.upgrades.kinds,
             **self.damaged_disks.kinds,
             **self.partial.kinds,
+            **ForkFaults(context).kinds,
         }
         self._check_replayed()
 

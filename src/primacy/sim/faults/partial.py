@@ -31,6 +31,19 @@ QUIET_S = 3.0
 CRASH_EVERY_S = 0.7
 
 
+def expect_writes(context: FaultContext, within_s: float, what: str) -> None:
+    """Check `writes-resume` at the end of `within_s`. `what` names the failure."""
+
+    def check(before: int) -> None:
+        if context.ledger.commits_count == before:
+            raise InvariantBroken("writes-resume", f"{what} still stops all writes")
+
+    def count() -> None:
+        context.after(LAST_WRITE_S, check, context.ledger.commits_count)
+
+    context.after(within_s - LAST_WRITE_S, count)
+
+
 class PartialFaults:
     """The faults of `PARTIAL_FAULTS`, by name."""
 
@@ -72,23 +85,13 @@ class PartialFaults:
             engine = context.nodes[primary].engine
             context.after(RESUME_WITHIN_S + QUIET_S, self._check_epoch, engine, engine.epoch, what)
         if not is_load:
-            context.after(RESUME_WITHIN_S - LAST_WRITE_S, self._expect_write, what)
+            expect_writes(context, RESUME_WITHIN_S, what)
         begin(context.nodes[name].engine)
         context.after(RESUME_WITHIN_S, self._repair)
 
     def _check_epoch(self, primary: ModelEngine, epoch: int, what: str) -> None:
         if primary.epoch != epoch:
             raise InvariantBroken("healthy-primary-stays", f"{what} ended epoch {epoch}")
-
-    def _expect_write(self, what: str) -> None:
-        ledger = self._context.ledger
-        before = ledger.commits_count
-
-        def check() -> None:
-            if ledger.commits_count == before:
-                raise InvariantBroken("writes-resume", f"{what} still stops all writes")
-
-        self._context.after(LAST_WRITE_S, check)
 
     def _repair(self) -> None:
         for node in self._context.nodes.values():
