@@ -142,6 +142,9 @@ class Observation:
     """Whether the replica has errant transactions, which `received` and `applied` leave out."""
     needs_salvage: bool = False
     """Whether some received data is only in a relay log. If so, call `salvage` first."""
+    lost_table: str = ""
+    """A table that an incomplete transaction has dropped here. The node is then promoted only if an
+    operator accepts the loss."""
     heartbeat: int = 0
     """The number of the newest heartbeat row applied here."""
     heartbeat_age_s: float = 0.0

@@ -31,6 +31,10 @@ class TableName(NamedTuple):
     def __str__(self) -> str:
         return f"{self.schema}.{self.name}" if self.schema else self.name
 
+    @property
+    def quoted(self) -> str:
+        return ".".join(f"`{part.replace('`', '``')}`" for part in self if part)
+
     def within(self, schema: str) -> "TableName":
         return TableName(self.schema or schema, self.name)
 

@@ -7,13 +7,15 @@ import subprocess
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 from unittest.mock import patch
 
 import pytest
+from tests import servers
 from tests.ports import free_addresses
 
 from primacy.clock import SystemClock
@@ -211,13 +213,14 @@ class Trio:
 
     async def up(self, *, acks: int = 1) -> None:
         """Make a the primary of epoch 1 with replicas b and c, and create a table."""
-        await self.start()
-        await self.lead(A, 1, B, C, acks=acks)
+        replicas = [node for node in (B, C) if node in self.nodes]
+        await self.start(A, *replicas)
+        await self.lead(A, 1, *replicas, acks=acks)
         await self[A].sql("CREATE USER app@'%' IDENTIFIED BY 'app'")
         await self[A].sql("CREATE DATABASE shop")
         await self[A].sql("GRANT SELECT, INSERT, UPDATE, DELETE, LOCK TABLES ON shop.* TO app@'%'")
         await self[A].sql("CREATE TABLE shop.t (id BIGINT PRIMARY KEY, v INT) ENGINE=InnoDB")
-        await self.caught_up(A, B, C)
+        await self.caught_up(A, *replicas)
 
     async def caught_up(self, source: NodeId, *replicas: NodeId) -> None:
         end = (await self[source].engine.observe()).received
@@ -271,3 +274,30 @@ def template() -> Iterator[Path]:
 def trio(template: Path) -> Iterator[Trio]:
     with folder_for_all() as root, patient_with_guards():
         yield Trio(root, template, further=STEADY)
+
+
+@pytest.fixture(
+    scope="session", params=["mariadb", pytest.param("mariadb-newest", marks=pytest.mark.soak)]
+)
+def make_trio(request, template):
+    """Like `Trio` without its template, for each tested version of the server."""
+    if request.param == "mariadb":
+        yield partial(Trio, template=template)
+        return
+
+    def make_settings(**fields):
+        settings = MariaDbSettings(**fields)
+        programs = settings.programs_in(str(servers.directory(request.param) / "usr/bin"))
+        return replace(settings, programs=programs)
+
+    with folder_for_all() as root:
+        with patient_with_guards():
+            run(make_template(Trio(root, root, make_settings=make_settings)[A]))
+        yield partial(Trio, template=root / A / "data", make_settings=make_settings)
+
+
+@pytest.fixture
+def pair(make_trio) -> Iterator[Trio]:
+    """The nodes a and b, whose relay logs rotate as often as the server allows."""
+    with folder_for_all() as root, patient_with_guards():
+        yield make_trio(root, names=(A, B), further={**STEADY, "max_relay_log_size": "4096"})

@@ -87,6 +87,32 @@ async def test_few_row_changes_are_rewound_and_node_follows_again(trio: Trio) ->
 
 
 @pytest.mark.soak
+async def test_statements_of_many_events_in_several_files_are_rewound_exactly(trio: Trio) -> None:
+    async with trio, trio[B].engine.serve():
+        found = await parted(
+            trio,
+            "UPDATE shop.t SET id = id + 1 WHERE id >= 1000 ORDER BY id DESC",
+            "FLUSH LOCAL BINARY LOGS",
+            "REPLACE INTO shop.t SELECT seq, -1 FROM shop.seq_3000_to_6000",
+            "FLUSH LOCAL BINARY LOGS",
+            "DELETE FROM shop.t WHERE id % 3",
+            LOST[-1],
+            shared="INSERT INTO shop.t SELECT seq, seq FROM shop.seq_1000_to_5000",
+        )
+        await trio[A].engine.rewind(found, B, Epoch(2))
+        assert await trio[A].sql(TABLE) == await trio[B].sql(TABLE)
+
+
+@pytest.mark.soak
+async def test_compressed_rows_prevent_rewind(trio: Trio) -> None:
+    async with trio:
+        insert = "INSERT INTO shop.t SELECT seq, seq FROM shop.seq_1000_to_2000"
+        compress = "SET GLOBAL log_bin_compress = 1, GLOBAL log_bin_compress_min_len = 10"
+        found = await parted(trio, compress, insert, LOST[-1])
+        assert "compressed" in found.obstacle
+
+
+@pytest.mark.soak
 async def test_ddl_prevents_rewind(trio: Trio) -> None:
     async with trio:
         found = await parted(trio, "ALTER TABLE shop.t ADD COLUMN w INT", LOST[-1])

@@ -188,7 +188,7 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
     if own.is_broken:
         return _broken(view, epoch)
     accepted = view.store.failover.accept_loss if view.store.failover else ()
-    verdict = _judge(view, policy, own, accepted)
+    verdict = _unless_table_is_lost(view, _judge(view, policy, own, accepted), accepted)
     if not verdict.is_allowed:
         reason = f"{verdict.reason}{_advice(view, policy, verdict)}"
         return wait(f"sealed for epoch {epoch}: {reason}", look_again_s=policy.tie_wait_s)
@@ -233,6 +233,20 @@ def _broken(view: View, epoch: Epoch) -> Plan:
         f"sealed for epoch {epoch}: its applier stopped at {view.engine.applied} of "
         f"{view.engine.received}: {view.engine.replication.error}. It cannot become "
         "primary"
+    )
+
+
+def _unless_table_is_lost(view: View, verdict: Verdict, accepted: tuple[NodeId, ...]) -> Verdict:
+    """The former primary has the rest of the transaction that has dropped the table."""
+    table, record = view.engine.lost_table, view.store.durability
+    if not table or record is None or record.primary.node in accepted:
+        return verdict
+    former = record.primary.node
+    return Verdict(
+        is_allowed=False,
+        reason=f"an incomplete transaction of {former} has dropped the table {table} here. Bring"
+        f" {former} back, or go on without that table with `primacy failover --accept-loss"
+        f" {former}`",
     )
 
 

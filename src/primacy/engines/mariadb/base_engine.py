@@ -91,7 +91,7 @@ class BinlogEngine(ReleasedNames, ABC):
             launcher=settings.launcher,
             unix_user=self._directory.unix_user,
         )
-        self._receiver = make.receiver(settings, self._server, self._process, events)
+        self._receiver = make.receiver(settings, self._server, self._process, events, self._restart)
         self._overruling = Overruling(settings, self._server, self._receiver, self._seals)
         self._upkeep.is_overruling = lambda: notes.notes.overruled_epoch > 0
         self._stalled = StalledReceiver(settings.node, self._process, clock, events)
@@ -156,8 +156,8 @@ class BinlogEngine(ReleasedNames, ABC):
         findings = [*seen.findings, *self._notices.current()]
         if failure and seen.state is ServerState.STOPPED:
             remedy = (
-                "Remove the cause; the agent keeps trying. If it is in the data, run"
-                f" `primacy reinit {self._settings.node}`."
+                "Remove the cause; the agent keeps trying. If it is in the data and another node"
+                f" is primary, run `primacy reinit {self._settings.node}`."
             )
             findings.insert(0, Finding("database", "critical", failure, remedy, is_problem=True))
             seen = replace(seen, is_copy_useless=True)
@@ -183,10 +183,8 @@ class BinlogEngine(ReleasedNames, ABC):
             if not may_repair or not await self._upkeep.accounts.repair_now(error.what):
                 raise
             status, is_undecided = await self._health()
-        if self._directory.is_clone_pending:
-            return self._silent(ServerState.STOPPED, "the cloned server is still starting")
-        if self._lifecycle.is_recreating_tables:
-            return self._silent(ServerState.STOPPED, "its grant tables are being recreated")
+        if reason := await self._why_unready(status):
+            return self._silent(ServerState.STOPPED, reason)
         is_settled = not (is_undecided or self._lifecycle.is_starting)
         if is_settled and not await self._continuity.check(status):
             raise Unavailable("the server's position cannot be trusted", hint="See the findings.")
@@ -206,6 +204,18 @@ class BinlogEngine(ReleasedNames, ABC):
             seen = without_verdict(seen)
         self._remember(status, seen)
         return seen
+
+    async def _why_unready(self, status: Status) -> str:
+        """Return why a server that answers still counts as stopped, or an empty string."""
+        if self._directory.is_clone_pending:
+            return "the cloned server is still starting"
+        if self._lifecycle.is_recreating_tables:
+            return "its grant tables are being recreated"
+        if await self._lifecycle.has_false_entries(status):
+            if not (self._lifecycle.is_starting or self._server.changing.locked()):
+                await self.kill()
+            return "it must restart, because a schema change was interrupted"
+        return ""
 
     async def _health(self) -> tuple[Status, bool]:
         """Run a health check. Also return whether a replica's own writes are being examined."""
@@ -243,8 +253,7 @@ class BinlogEngine(ReleasedNames, ABC):
         if not was_alive:
             if mark := self._directory.mark():
                 await self.upgrader.check_start(mark.incarnation)
-            self._salvage_failure = None
-            self._receiver.forget_stuck()
+            self._forget_salvage()
             self._upkeep.reset()
         with self.damage.starting():
             await self._lifecycle.start(as_primary=as_primary)
@@ -264,6 +273,10 @@ class BinlogEngine(ReleasedNames, ABC):
         self._upkeep.reset()
         self._emit("database-killed")
 
+    async def _restart(self) -> None:
+        await self.kill()
+        await self.start(as_primary=True)
+
     async def forget_old_data(self) -> None:
         await to_its_end(self._directory.forget_old)
 
@@ -281,15 +294,18 @@ class BinlogEngine(ReleasedNames, ABC):
         except Unavailable as error:
             self._salvage_failure = f"the relay log cannot be replayed: {error.what}"
             raise
+        self._forget_salvage()
+        self._emit("relay-log-salvaged")
+
+    def _forget_salvage(self) -> None:
         self._salvage_failure = None
         self._needs_salvage = False
-        self._emit("relay-log-salvaged")
+        self._receiver.forget_stuck()
 
     async def overrule(self, epoch: Epoch) -> None:
         async with self._upkeep.waiting_for_no_client(), self._server.changing:
             await self._overruling.begin(epoch)
-        self._salvage_failure = None
-        self._needs_salvage = False
+        self._forget_salvage()
 
     async def seal(self, epoch: Epoch) -> Observation:
         self._seals.seal(epoch)
@@ -320,7 +336,7 @@ class BinlogEngine(ReleasedNames, ABC):
             attached = await self._follower.attach(
                 primary, epoch, acknowledge=acknowledge, via=upstream
             )
-        self._needs_salvage = False
+        self._forget_salvage()
         published = self._seals.still_published(attached.own)
         self._seals.forget_primary_epoch(published=attached.still_published(published))
         self._emit("following", primary=primary, epoch=epoch, acknowledges=acknowledge)
@@ -332,6 +348,7 @@ class BinlogEngine(ReleasedNames, ABC):
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
         if self._process.is_alive():
             raise Conflict("the server is running", hint="Stop it before reading its logs.")
+        await self._lifecycle.correct_log()
         notes = self._seals.notes
         known = Remembered(
             base=self._directory.base, row=notes.row, is_written_on=notes.is_written_on
@@ -472,11 +489,11 @@ class BinlogEngine(ReleasedNames, ABC):
         if self._directory.is_clone_pending:
             await self.start(as_primary=True)
         await self._server.wait_for_receiver_start()
-        # An agent crash or a cancelled start may have skipped this check.
-        self._needs_salvage = await self._receiver.has_unapplied_relay_log()
-        if self._needs_salvage and not (await self._server.status()).errant:
-            await self._try_salvage()  # Nothing can be applied after an errant transaction.
         await self._receiver.stop_receiving()
+        await self._receiver.prepare_salvage()
+        self._needs_salvage = await self._receiver.has_unapplied_relay_log()
+        if self._needs_salvage:
+            await self._try_salvage()
         return self._observation(await self._receiver.sealed_status())
 
     async def _try_salvage(self) -> None:

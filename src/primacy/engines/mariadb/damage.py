@@ -15,6 +15,7 @@ from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.engines.damage import NodeDamage, damaged_copy
+from primacy.engines.mariadb.definition_files import lost_definition
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.process import program_path
 from primacy.engines.programs import run_collecting
@@ -72,7 +73,17 @@ class InnoDbDamage(NodeDamage):
             self._named.update(_TABLESPACE.findall(line))
             self.request_check("the server has logged a damaged page")
 
+    async def check_definitions(self) -> str:
+        """Describe a lost definition. A file that the server is just writing is empty too."""
+        data = self._settings.layout.data
+        if not await asyncio.to_thread(lost_definition, data):
+            return ""
+        await self._clock.sleep(CONFIRM_AFTER_S)
+        return await asyncio.to_thread(lost_definition, data)
+
     async def _check_data(self) -> str:
+        if lost := await self.check_definitions():
+            return lost
         data = self._settings.layout.data
         named, self._named = self._named, set()
         files = await asyncio.to_thread(_tablespaces, data)

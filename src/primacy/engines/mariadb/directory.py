@@ -22,6 +22,7 @@ from primacy.engines.mariadb.accounts import (
     write_secrets,
 )
 from primacy.engines.mariadb.config_file import server_config
+from primacy.engines.mariadb.definition_files import remove_placeholders
 from primacy.engines.mariadb.option_names import is_one_of
 from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -146,6 +147,7 @@ class Directory(DataDirectory[ServerMark]):
 
     def adopt_incoming(self, *, pending_gtid: str = "") -> None:
         """Make `incoming` the data directory with a new incarnation, setting the old one aside."""
+        remove_placeholders(self._files.incoming)
         mark = ServerMark(
             engine=self.engine,
             cluster=self._settings.cluster,

@@ -1,20 +1,26 @@
 """The MariaDB engine: `BinlogEngine` with MariaDB's cloning, rewinding and version check."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 
 from primacy.clock import Clock
 from primacy.coordination.api import Store
 from primacy.engines.api import (
     Branch,
     Diverged,
+    Observation,
     ProgressSink,
 )
 from primacy.engines.capabilities import MARIADB
 from primacy.engines.mariadb.base_engine import BinlogEngine
+from primacy.engines.mariadb.binlog.files import has_crashed
+from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.clone import fetch
-from primacy.engines.mariadb.diverged import Remembered, log_end, save_diverged
+from primacy.engines.mariadb.definition_files import keep_synced
+from primacy.engines.mariadb.diverged import Remembered, save_diverged
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid
 from primacy.engines.mariadb.installation import parse_version, version_problem
 from primacy.engines.mariadb.observe import Status
@@ -22,8 +28,10 @@ from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity
+from primacy.engines.mariadb.unfinished_table import Creation, UnfinishedTable
 from primacy.engines.mariadb.xa_recovery import XaRecovery
-from primacy.model import Epoch, NodeId
+from primacy.errors import Corrupt
+from primacy.model import Epoch, Finding, NodeId
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Sink
 
@@ -39,15 +47,85 @@ class MariaDbEngine(BinlogEngine):
         super().__init__(settings, clock, events, store)
         self._rewinder = Rewinder(settings, self._server, self._receiver, self._follower)
         self._schema_lock = SchemaLock(settings, self._notices)
-        self._xa = XaRecovery(settings, self._receiver.client)
+        self._xa = XaRecovery(settings, self._receiver.client, self.damage.report)
+        self._unfinished = UnfinishedTable(settings)
         self._repairing = asyncio.Lock()
         self._other_domains: set[Gtid] | None = None
 
+    async def attach(self) -> bool:
+        is_found = await super().attach()
+        self.damage.report(await self.damage.check_definitions())
+        return is_found
+
+    def _background(self) -> list[Coroutine[None, None, None]]:
+        syncing = keep_synced(self._settings.layout.data, self._server.clock, self._events)
+        return [*super()._background(), syncing]
+
+    async def observe(self) -> Observation:
+        return self._with_loss(await super().observe())
+
+    async def seal(self, epoch: Epoch) -> Observation:
+        return self._with_loss(await super().seal(epoch))
+
+    def _with_loss(self, seen: Observation) -> Observation:
+        if (loss := self._loss()) is None:
+            return seen
+        finding = Finding(
+            "database",
+            "critical",
+            f"it lacks the table {loss.table}, because it has received only a part of a"
+            " CREATE OR REPLACE TABLE ... SELECT",
+            "It gets the table from the primary. If there is none, bring the former one back.",
+            is_problem=True,
+        )
+        return replace(seen, lost_table=str(loss.table), findings=(finding, *seen.findings))
+
+    def _loss(self) -> Creation | None:
+        with suppress(Corrupt, OSError), self.damage.reading_own_files():
+            return self._unfinished.loss
+        return None
+
+    async def _settle_loss(self, status: Status) -> None:
+        """A lost table returns with its transaction. If the primary lacks that, it takes a copy."""
+        if (loss := self._loss()) is None or status.errant or self._seals.notes.led_epoch:
+            return
+        if loss.is_in(status):
+            await to_its_end(self._unfinished.forget_loss)
+        elif loss.is_passed_by(status):
+            self._seals.note(is_torn=True)
+
+    async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        if self._loss() is not None:
+            await self._settle_loss(await self._server.status())
+            self._seals.refuse_torn()
+        sequence = await super().begin_epoch(epoch, primary)
+        if (loss := self._loss()) is not None:
+            await self._unfinished.log_loss(loss)
+            self._notices.add_event(
+                "table-lost",
+                f"it became the primary without the table {loss.table}",
+                remedy="Repeat the statement that was replacing it, or take it from a backup.",
+            )
+        return sequence
+
     async def start(self, *, as_primary: bool) -> None:
-        if not self._process.is_alive():
+        data = self._settings.layout.data
+        is_recovering = not self._process.is_alive() and await asyncio.to_thread(has_crashed, data)
+        if is_recovering:
             await to_its_end(self._xa.note_crash)
         await super().start(as_primary=as_primary)
+        self.damage.report(await self.damage.check_definitions())
+        if is_recovering and self._needs_salvage:
+            await self._check_repeatable()
         await self._repair_data()
+
+    async def _check_repeatable(self) -> None:
+        """A partition may have been exchanged but not logged, and would then be exchanged back."""
+        first = await self._receiver.next_transaction()
+        if first is None or first.statement is None or not first.is_standalone:
+            return
+        if ("EXCHANGE", "PARTITION") in pairwise(each.keyword for each in first.statement.head()):
+            self.damage.report("its server crashed during an EXCHANGE PARTITION")
 
     async def _repair_data(self) -> None:
         async with self._repairing:
@@ -65,7 +143,7 @@ class MariaDbEngine(BinlogEngine):
         self._seals.mark_rewinding(epoch)
         await self._rewinder.reverse(rewind)
         await to_its_end(self._directory.note_base, rewind.current_position)
-        self._needs_salvage = False
+        self._forget_salvage()
         self._seals.reset_to(rewind.current_position)
         await self._rewinder.compare(rewind, primary)
         self._seals.mark_repaired()
@@ -78,6 +156,7 @@ class MariaDbEngine(BinlogEngine):
             what, _, remedy = problem.partition(". ")
             self._notices.add_event("server-version-unsupported", what, remedy=f"{remedy}.")
         self._report_other_domains(status)
+        await self._settle_loss(status)
         return status, is_undecided
 
     def _report_other_domains(self, status: Status) -> None:
@@ -102,5 +181,5 @@ class MariaDbEngine(BinlogEngine):
         return await fetch(self._settings, self._directory, donor, progress)
 
     async def _log_end(self) -> tuple[int, str]:
-        end = await log_end(self._settings)
-        return end.last_sequence, str(end.transactions[-1]) if end.changes else ""
+        last = await asyncio.to_thread(last_logged, self._settings.layout.data)
+        return (last.sequence, str(last)) if last else (0, "")

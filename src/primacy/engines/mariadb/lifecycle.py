@@ -5,6 +5,7 @@ and `MASTER` keeps them. Only a former primary that is to become a replica start
 replica starts as MASTER, because everything in its log came from a primary.
 """
 
+import asyncio
 import re
 from contextlib import suppress
 from dataclasses import replace
@@ -18,9 +19,11 @@ from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import is_about_the_account
 from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.log_correction import correct_log, find_correction
 from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.salvage import forget_salvage
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity, write_identity
@@ -31,6 +34,7 @@ from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, PrimacyError, Rejected
 from primacy.model import Epoch
 from primacy.runtime.threads import to_its_end
+from primacy.telemetry import Event
 
 _LACKS_GRANT_TABLES = re.compile(r"privilege (system|tables)|Table 'mysql\.\w+' doesn't exist")
 _NOT_IN_THE_DATA = re.compile(
@@ -95,6 +99,9 @@ class Lifecycle:
                 await self._ready()
             else:
                 await self._launch_or_fall_back(as_primary=as_primary)
+            if await self.has_false_entries():
+                await self.kill()
+                await self._launch_or_fall_back(as_primary=as_primary)
             await self._complete_upgrade()
             await self._take_clone_position()
             await self._take_site_position()
@@ -106,6 +113,22 @@ class Lifecycle:
             self.outside_failure = ""
         finally:
             self.is_starting = False
+
+    async def correct_log(self) -> None:
+        """The server must be stopped."""
+        data, owner = self._settings.layout.data, self._settings.owner
+        if self._is_mariadb_replica and await to_its_end(correct_log, data, owner):
+            self._notices.events(Event("log-corrected", {"node": self._settings.node}))
+
+    async def has_false_entries(self, status: Status | None = None) -> bool:
+        """Whether the server must start again, so that `correct_log` can do its work."""
+        if not self._is_mariadb_replica or (status and not status.may_end_falsely):
+            return False
+        return await asyncio.to_thread(find_correction, self._settings.layout.data) is not None
+
+    @property
+    def _is_mariadb_replica(self) -> bool:
+        return self._settings.dialect.engine == "mariadb" and not self._notes.notes.led_epoch
 
     @property
     def has_exited_for_outside_cause(self) -> bool:
@@ -180,6 +203,8 @@ class Lifecycle:
             msgspec.structs.replace(notes, is_cut=is_cut, starts=starts, following_epoch=Epoch(0))
         )
         await to_its_end(self._directory.prepare, settings)
+        await to_its_end(forget_salvage, settings)
+        await self.correct_log()
         argv = [
             settings.installed.server,
             f"--defaults-file={settings.layout.config_file}",

@@ -84,6 +84,9 @@ class Upstream:
     delay_s: int = 0
     filters: frozenset[str] = frozenset()
     """The names in all replication filters."""
+    relay_file: str = ""
+    relay_offset: int = 0
+    """The place in the relay log after the last applied transaction."""
 
     @property
     def is_io_stopped(self) -> bool:
@@ -154,6 +157,12 @@ class Status:
             return ()
         found = errant(self.written, self.author, newest.node, newest.sequence)
         return tuple(sorted(found, key=lambda each: each.sequence))
+
+    @property
+    def may_end_falsely(self) -> bool:
+        """Whether a stopped applier has not recorded the log's end. See `log_correction.py`."""
+        is_stopped = bool(self.errant) if self.upstream is None else self.upstream.is_sql_stopped
+        return is_stopped and self.log_end > sequence_of(self.replicated_text)
 
     @property
     def errant_text(self) -> str:
@@ -363,6 +372,8 @@ def upstream_of(row: Row) -> Upstream:
         sql_error_code=_number(row, "Last_SQL_Errno"),
         sql_error=str(row["Last_SQL_Error"] or ""),
         delay_s=_number(row, "SQL_Delay"),
+        relay_file=str(row["Relay_Log_File"] or ""),
+        relay_offset=_number(row, "Relay_Log_Pos"),
         filters=frozenset(
             name
             for column, names in row.items()

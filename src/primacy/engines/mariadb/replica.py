@@ -3,26 +3,30 @@
 An acknowledged write may exist only in the relay log. The server discards that log when it is
 pointed elsewhere, or when a thread starts while both are stopped. So the receiver is stopped while
 the applier runs, and nothing is reconfigured before the log is applied. If both threads are down,
-`salvage` replays the log from its files.
+`salvage` has a second applier work on a copy of the log.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from primacy.engines.mariadb.accounts import MAINTENANCE, client_file, login
-from primacy.engines.mariadb.binlog.files import relay_logs
-from primacy.engines.mariadb.binlog.reader import Reading, read_logs, replay
+from primacy.engines.mariadb.backlog import Backlog, BacklogReader
+from primacy.engines.mariadb.binlog.transactions import Transaction
 from primacy.engines.mariadb.connection import Connection, integer, rows
-from primacy.engines.mariadb.gtid import before, sequence_of
-from primacy.engines.mariadb.observe import Status, Upstream, read_upstream
+from primacy.engines.mariadb.gtid import DOMAIN, Gtid, sequence_of
+from primacy.engines.mariadb.log_correction import find_correction, log_as_applied
+from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, read_upstream
+from primacy.engines.mariadb.salvage import AlreadyChanged, Salvage
 from primacy.engines.mariadb.server import LocalServer, maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.unfinished_table import Creation, UnfinishedTable, creation_in
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, OutcomeUnknown, Unavailable
 from primacy.model import Address
 from primacy.runtime.files import replace_file
+from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
 
 STOP_TIMEOUT_S = 0.01
@@ -57,13 +61,24 @@ class Receiver:
     """The replication threads of this node's server."""
 
     def __init__(
-        self, settings: MariaDbSettings, server: LocalServer, process: ServerProcess, events: Sink
+        self,
+        settings: MariaDbSettings,
+        server: LocalServer,
+        process: ServerProcess,
+        events: Sink,
+        restart: Callable[[], Awaitable[None]],
     ) -> None:
+        """`restart` kills the server and starts it again."""
+        self._restart = restart
         self._settings = settings
         self._server = server
         self._process = process
         self._events = events
-        self._stuck: Reading | None = None
+        self._backlog = BacklogReader(settings)
+        self._salvage = Salvage(settings, server)
+        self._unfinished = UnfinishedTable(settings)
+        self._stuck: tuple[str, tuple[EpochRow, ...]] | None = None
+        """The end and the epoch rows of a relay log that could not be applied."""
 
     @property
     def is_stuck(self) -> bool:
@@ -77,7 +92,8 @@ class Receiver:
         """Add what a failed salvage read to the received position, which the server has lost."""
         if self._stuck is None or not are_threads_down(status.upstream):
             return status
-        return _with_epochs(_with_received(status, self._stuck), self._stuck)
+        end_text, epochs = self._stuck
+        return _with_epochs(_with_received(status, end_text), epochs)
 
     async def stop_receiving(self) -> None:
         """Stop the IO thread. The SQL thread keeps running, which preserves the relay log."""
@@ -116,20 +132,45 @@ class Receiver:
         except Conflict:
             return  # The thread has ended meanwhile.
 
+    async def prepare_salvage(self) -> None:
+        """Stop the applier too if the log ends within a transaction that creates a table.
+
+        Call `stop_receiving` first. A salvage then applies only the complete transactions.
+        """
+        status = await self._server.status()
+        if status.upstream is not None and not status.upstream.is_sql_stopped:
+            creation = creation_in((await self._due_backlog(status)).incomplete)
+            if creation is None:
+                return
+            if creation.replaces:  # A rollback would send a false entry to cascading replicas.
+                await self._restart()
+            else:
+                await self._server.execute("STOP SLAVE")
+        await self._true_status()
+
+    async def _true_status(self) -> Status:
+        """Return the status, after a restart if the log has false entries."""
+        status, data = await self._server.status(), self._settings.layout.data
+        if not status.may_end_falsely or not await asyncio.to_thread(find_correction, data):
+            return status
+        await self._restart()
+        return await self._server.status()
+
     async def sealed_status(self) -> Status:
         """Return the status, including unapplied epoch rows. Call `stop_receiving` first."""
         status = await self._server.status()
-        if status.received_sequence == status.applied_sequence and not status.errant:
+        if status.received_sequence == status.applied_sequence:
             return status
         await self._wait_applied(status, within_s=SEAL_DRAIN_S)
         status = await self._server.status()
-        if status.received_sequence == status.applied_sequence and not status.errant:
+        if status.received_sequence == status.applied_sequence:
             return status
-        reading = await self.read_unapplied(status)
-        # The server has lost its received position.
-        if status.errant and are_threads_down(status.upstream):
-            status = _with_received(status, reading)
-        return _with_epochs(status, reading)
+        epochs = await self._unapplied_epochs(status)
+        # The applier may have deleted a file meanwhile, whose epoch rows are now in the table.
+        return _with_epochs(await self._server.status(), epochs)
+
+    async def _unapplied_epochs(self, status: Status) -> tuple[EpochRow, ...]:
+        return await self._backlog.epochs(await self._backlog.read(status))
 
     async def drain(self, *, within_s: float) -> None:
         """Apply everything received. Raises `Unavailable` on a timeout or an applier error."""
@@ -151,61 +192,76 @@ class Receiver:
             await self._wait_applied(status, within_s=min(left_s, WAIT_STEP_S))
 
     async def has_unapplied_relay_log(self) -> bool:
-        """Return whether both threads are stopped and the relay log has unapplied transactions."""
+        """Return whether both threads are stopped, and `salvage` has work to do."""
         status = await self._server.status()
-        is_down = are_threads_down(status.upstream) or self._has_lost_upstream(status.upstream)
-        if self._settings.delay_s or not is_down:
+        if not (are_threads_down(status.upstream) or self._has_lost_upstream(status.upstream)):
             return False
-        if not relay_logs(self._settings.layout.data):
-            return False
-        reading = await self.read_unapplied(status)
-        return reading.last_sequence > status.applied_sequence
+        backlog = await self._due_backlog(status)
+        if backlog.last or self._salvage.has_begun:
+            return True
+        creation = creation_in(backlog.incomplete)
+        return creation is not None and await self._unfinished.has_begun(creation)
 
     def _has_lost_upstream(self, upstream: Upstream | None) -> bool:
         """Whether the server was a replica, but could not read that fact when it started."""
         return upstream is None and (self._settings.layout.data / "master.info").exists()
 
-    async def read_unapplied(self, status: Status) -> Reading:
-        """Read the relay log from the applied position on."""
-        files = relay_logs(self._settings.layout.data)
-        reading = await read_logs(
-            self._settings.installed.binlog, files, start=_applied_text(status)
-        )
-        if not reading.is_whole and not reading.transactions:
-            reading = await read_logs(
-                self._settings.installed.binlog, files
-            )  # The relay log begins after the applied position.
-        return reading
+    async def next_transaction(self) -> Transaction | None:
+        """Return the first unapplied transaction. The receiver must be stopped."""
+        return (await self._backlog.read(await self._server.status(), count_max=1)).first
+
+    async def _due_backlog(self, status: Status) -> Backlog:
+        """A delayed replica applies nothing early, but may have begun its next transaction."""
+        if self._settings.delay_s:
+            return replace(await self._backlog.read(status, count_max=1), last={})
+        return await self._backlog.read(status)
 
     async def salvage(self) -> None:
-        """Replay the relay log from its files, then update `gtid_slave_pos` to match."""
-        status = await self._server.status()
+        """Apply the relay log's complete transactions, and undo an incomplete one."""
+        status = await self._true_status()
         if not are_threads_down(status.upstream) and status.upstream is not None:
             raise Conflict(
                 "a replication thread runs, so the relay log is in use",
                 hint="Wait for the applier instead.",
             )
-        files = relay_logs(self._settings.layout.data)
-        reading = await self.read_unapplied(status)
-        if reading.last_sequence > status.applied_sequence:
-            try:
-                async with self.client() as client:
-                    await replay(
-                        self._settings.installed.binlog,
-                        files,
-                        start=_applied_text(status),
-                        into=client,
-                    )
-            except Unavailable:
-                if not await self._holds(reading.last_sequence):
-                    self._stuck = reading if reading.is_whole and status.upstream else None
-                    raise  # Otherwise only the last event was torn, and it was never acknowledged.
+        backlog = await self._due_backlog(status)
+        try:
+            if backlog.first is not None and backlog.last:
+                _check_continues(status, backlog.first.gtid)
+                await self._apply(backlog.first, backlog.end_text)
+        except Unavailable:
+            epochs = await self._backlog.epochs(backlog)
+            self._stuck = (backlog.end_text, epochs) if status.upstream else None
+            raise
         self._stuck = None
+        await self._salvage.end()
         await self.adopt_own_log()
+        if creation := creation_in(backlog.incomplete):
+            await self._undo(creation)
 
-    async def _holds(self, sequence: int) -> bool:
-        """Return whether everything up to `sequence` is applied."""
-        return (await self._server.status()).applied_sequence >= sequence
+    async def _apply(self, first: Transaction, end_text: str) -> None:
+        """A crash may have interrupted the applier within `first`."""
+        creation = creation_in(first)
+        if creation and not creation.replaces and not self._salvage.has_begun:
+            await self._undo(creation)  # Otherwise the applier would have to replace it.
+        try:
+            await self._salvage.apply(self._backlog, end_text)
+        except AlreadyChanged:
+            if not first.is_standalone or await self.next_transaction() != first:
+                raise
+            await self._process.kill()
+            await to_its_end(
+                log_as_applied, self._settings.layout.data, first, self._settings.owner
+            )
+            self._events(Event("log-corrected", {"node": self._settings.node}))
+            await self._restart()
+            await self.salvage()
+
+    async def _undo(self, creation: Creation) -> None:
+        if await self._unfinished.has_begun(creation):
+            await self._unfinished.remove(creation)
+            names: dict[str, Value] = {"node": self._settings.node, "table": str(creation.table)}
+            self._events(Event("unfinished-table-dropped", names))
 
     async def adopt_own_log(self) -> None:
         """Advance `gtid_slave_pos` to the end of the binary log, unless that is errant.
@@ -230,11 +286,12 @@ class Receiver:
         """Stop receiving and apply the rest, so that the relay log can be discarded."""
         if self._settings.delay_s:  # The rest is not due yet, and the next upstream sends it again.
             await self._server.execute(f"STOP {self._settings.dialect.replica}")
-            return
+        await self.stop_receiving()
+        await self.prepare_salvage()
         if await self.has_unapplied_relay_log():
             await self.salvage()
-        await self.stop_receiving()
-        await self.drain(within_s=self._settings.timing.drain_s)
+        if not self._settings.delay_s:
+            await self.drain(within_s=self._settings.timing.drain_s)
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[list[str]]:
@@ -278,7 +335,7 @@ class Receiver:
         if upstream.sql_error_code:
             raise Unavailable(
                 f"the applier stopped: {upstream.sql_error_code}: {upstream.sql_error}",
-                hint="This node cannot apply what it received. Clone the node.",
+                hint="Remove the cause. The relay log is kept.",
             )
         if upstream.is_io_stopped:
             await self.salvage()
@@ -302,29 +359,30 @@ def are_threads_down(upstream: Upstream | None) -> bool:
     return upstream is not None and upstream.is_io_stopped and upstream.is_sql_stopped
 
 
-def _applied_text(status: Status) -> str:
+def _check_continues(status: Status, first: Gtid) -> None:
+    """Raise `Unavailable` unless the backlog begins where the server's own log ends."""
     if status.errant:
-        return before(status.applied_sequence + 1)
-    is_own_ahead = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
-    return status.logged_text if is_own_ahead else status.replicated_text
+        raise Unavailable(status.errant_message, hint="The node will be rewound or cloned.")
+    if first.domain == DOMAIN and first.sequence > status.applied_sequence + 1:
+        raise Unavailable(
+            f"it lacks transaction {status.applied_sequence + 1}",
+            hint="The node will be cloned once the cluster has a primary.",
+        )
 
 
-def _with_epochs(status: Status, reading: Reading) -> Status:
+def _with_epochs(status: Status, epochs: tuple[EpochRow, ...]) -> Status:
     known = {row.epoch for row in status.epochs}
     new = tuple(  # The older rows in a relay log come from a dump.
-        row
-        for row in reading.epochs
-        if row.epoch not in known and row.sequence > status.applied_sequence
+        row for row in epochs if row.epoch not in known and row.sequence > status.applied_sequence
     )
     return replace(status, epochs=status.epochs + new)
 
 
-def _with_received(status: Status, reading: Reading) -> Status:
+def _with_received(status: Status, end_text: str) -> Status:
     """Advance the received position to the end of the relay log."""
-    if status.upstream is None or reading.last_sequence <= status.received_sequence:
+    if status.upstream is None or sequence_of(end_text) <= status.received_sequence:
         return status
-    received = str(max(reading.transactions, key=lambda each: each.sequence))
-    return replace(status, upstream=replace(status.upstream, received_text=received))
+    return replace(status, upstream=replace(status.upstream, received_text=end_text))
 
 
 async def _ends(answer: "asyncio.Future[None]", *, within_s: float) -> bool:

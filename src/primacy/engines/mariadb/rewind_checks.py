@@ -13,7 +13,8 @@ from primacy.errors import Conflict
 
 TRANSACTIONS_MAX = 1000
 ROWS_MAX = 20_000
-"""Above these limits, a clone is as fast and safer."""
+TEXT_BYTES_MAX = 256 << 20
+"""Above these limits, a clone is as fast and safer. `mariadb-binlog` keeps all rows in memory."""
 
 TABLES_MAX = 50
 
@@ -49,6 +50,8 @@ def obstacle(lost: Sequence[Change], reading: Reading) -> str:
     row_count = sum(each.rows for each in lost)
     if row_count > ROWS_MAX:
         return f"{row_count} rows, at most {ROWS_MAX} are reversed"
+    if reading.text_bytes > TEXT_BYTES_MAX:
+        return f"their text is longer than {TEXT_BYTES_MAX >> 20} MB"
     for each in lost:
         if each.obstacle:
             return f"{each.gtid} is {each.obstacle}"
@@ -92,7 +95,8 @@ def parts_of(table: str) -> tuple[str, str]:
 
 
 def reset_to(connection: Connection, gtid: str) -> None:
-    """Empty the binary log and set the position to `gtid`, the last shared transaction."""
+    """Empty both logs and set the position to `gtid`, the last shared transaction."""
+    rows(connection, "RESET SLAVE ALL")
     rows(connection, "RESET MASTER")
     rows(connection, f"SET GLOBAL gtid_binlog_state = '{gtid}'")
     rows(connection, f"SET GLOBAL gtid_slave_pos = '{gtid}'")

@@ -177,11 +177,10 @@ def _read_cursor(path: Path) -> Cursor | None:
 
 
 async def _may_have_rows(settings: MariaDbSettings, table: TableName) -> bool:
-    name = ".".join(f"`{part.replace('`', '``')}`" for part in table)
     try:
         return bool(
             await run_as_maintenance(
-                settings, lambda sql: rows(sql, f"SELECT 1 FROM {name} LIMIT 1")
+                settings, lambda sql: rows(sql, f"SELECT 1 FROM {table.quoted} LIMIT 1")
             )
         )
     except PrimacyError:  # It may have been renamed since.

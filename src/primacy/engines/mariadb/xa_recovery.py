@@ -15,18 +15,9 @@ from typing import NamedTuple
 
 import pymysql
 
-from primacy.engines.mariadb.binlog.events import (
-    FILE_IN_USE,
-    FLAGS_OFFSET,
-    HEADER,
-    MAGIC,
-    MARIADB_GTID,
-    MARIADB_GTID_FLAGS_OFFSET,
-    QUERY,
-    XA_PREPARE,
-)
 from primacy.engines.mariadb.binlog.files import binary_logs, log_number
 from primacy.engines.mariadb.binlog.reader import NO_BINARY_LOG, lines_of
+from primacy.engines.mariadb.binlog.transactions import Transaction, transactions
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.errors import code_of
 from primacy.engines.mariadb.server import run_as_maintenance
@@ -35,24 +26,23 @@ from primacy.engines.node_state import replace_durably
 from primacy.engines.programs import running
 from primacy.runtime.threads import to_its_end
 
-_FIRST_EVENT = len(MAGIC)
+REPLAY_BYTES_MAX = 256 << 20
+"""The rows of a statement are sent in base64, and must fit into one packet."""
+
 # Flags of a GTID event.
 _HAS_COMMIT_ID = 2
 _PREPARES = 64
 _COMPLETES = 128
 _CHANGED_NOTHING = 1402
-_BODY_BYTES_MAX = 4096
 _XA_STATEMENT = re.compile(rb"XA (?:END|COMMIT|ROLLBACK) X'")
 _NOT_REPLAYED = (b"/*M!100001 SET @@session.gtid_", b"/*!100001 SET @@session.gtid_")
 
 
 class Logged(NamedTuple):
-    """The latest statement of one XA transaction, and the place of its event group."""
+    """The latest statement of one XA transaction, with its events."""
 
     verb: str
-    path: Path
-    start: int
-    end: int
+    transaction: Transaction
 
 
 class XaRecovery:
@@ -60,9 +50,11 @@ class XaRecovery:
         self,
         settings: MariaDbSettings,
         client: Callable[[], AbstractAsyncContextManager[list[str]]],
+        report_damage: Callable[[str], None],
     ) -> None:
         self._settings = settings
         self._client = client
+        self._report_damage = report_damage
         self._marker = settings.layout.data / "primacy-xa-recovery"
 
     @property
@@ -70,10 +62,9 @@ class XaRecovery:
         return self._marker.exists()
 
     def note_crash(self) -> None:
-        """Call it before the server starts, which removes the signs of a crash. Blocks."""
+        """Call it after a crash, before the server starts. Blocks."""
         recent = binary_logs(self._settings.layout.data)[-2:]
-        has_crashed = any(map(_is_in_use, recent))
-        if has_crashed and not self.is_pending and any(map(_mentions_xa, recent)):
+        if not self.is_pending and any(map(_mentions_xa, recent)):
             replace_durably(self._marker, recent[0].name.encode())
 
     async def repair(self) -> int:
@@ -87,15 +78,26 @@ class XaRecovery:
         missing = await to_its_end(unfinished, files, prepared)
         for xid, logged in missing.items():
             if logged.verb == "PREPARE":
-                await self._replay(logged)
+                await self._prepare_again(xid, logged.transaction)
             else:
                 await run_as_maintenance(self._settings, partial(_run, f"XA {logged.verb} {xid}"))
         self._marker.unlink()
         return len(missing)
 
-    async def _replay(self, logged: Logged) -> None:
-        span = f"--start-position={logged.start}", f"--stop-position={logged.end}"
-        read = [self._settings.installed.binlog, "--no-defaults", *span, str(logged.path)]
+    async def _prepare_again(self, xid: str, transaction: Transaction) -> None:
+        """The applier cannot be used, because it would log the transaction a second time.
+
+        A client's replay is exact only for row events within one file.
+        """
+        if transaction.statement is None and transaction.size_bytes <= REPLAY_BYTES_MAX:
+            await self._replay(transaction)
+        else:
+            self._report_damage(f"a crash has undone the prepared XA transaction {xid}")
+
+    async def _replay(self, transaction: Transaction) -> None:
+        path, start = transaction.place
+        span = f"--start-position={start}", f"--stop-position={transaction.pieces[-1].end}"
+        read = [self._settings.installed.binlog, "--no-defaults", *span, str(path)]
         async with (
             self._client() as client,
             running(read, has_output=True, owner=self._settings.owner) as source,
@@ -121,44 +123,16 @@ def unfinished(files: list[Path], prepared: set[str]) -> dict[str, Logged]:
 
 
 def _xa_statements(path: Path) -> Iterator[tuple[str, Logged]]:
-    xid = ""
-    start = 0
-    is_completion = False
-    for kind, offset, end, body in _events(path):
-        if kind == MARIADB_GTID:
-            xid = ""
-            start = offset
-            flags = body[MARIADB_GTID_FLAGS_OFFSET]
-            is_completion = bool(flags & _COMPLETES)
-            if flags & (_PREPARES | _COMPLETES):
-                at = 21 if flags & _HAS_COMMIT_ID else 13
-                number, first, second = struct.unpack_from("<iBB", body, at)
-                xid = _xid(number, first, body[at + 6 : at + 6 + first + second])
-        elif xid and kind == XA_PREPARE:
-            yield xid, Logged("PREPARE", path, start, end)
-        elif xid and is_completion:
-            yield xid, Logged("COMMIT" if b"XA COMMIT X'" in body else "ROLLBACK", path, start, end)
-
-
-def _events(path: Path) -> Iterator[tuple[int, int, int, bytes]]:
-    """The type, start, end and first bytes of each complete event that can belong to XA."""
-    offset = _FIRST_EVENT
-    file_bytes = path.stat().st_size
-    with path.open("rb") as file:
-        while file.seek(offset) + HEADER.size <= file_bytes:
-            _, kind, _, size, _, _ = HEADER.unpack(file.read(HEADER.size))
-            if size < HEADER.size or offset + size > file_bytes:
-                return
-            if kind in (QUERY, XA_PREPARE, MARIADB_GTID):
-                body = file.read(min(size - HEADER.size, _BODY_BYTES_MAX))
-                yield kind, offset, offset + size, body
-            offset += size
-
-
-def _is_in_use(path: Path) -> bool:
-    with path.open("rb") as file:
-        header = file.read(_FIRST_EVENT + HEADER.size)[_FIRST_EVENT:]
-    return len(header) < HEADER.size or bool(header[FLAGS_OFFSET] & FILE_IN_USE)
+    for each in transactions([path]):
+        if not (each.is_complete and each.flags & (_PREPARES | _COMPLETES)):
+            continue
+        at = 21 if each.flags & _HAS_COMMIT_ID else 13
+        number, first, second = struct.unpack_from("<iBB", each.gtid_body, at)
+        xid = _xid(number, first, each.gtid_body[at + 6 : at + 6 + first + second])
+        verb = "PREPARE"
+        if each.flags & _COMPLETES and each.statement is not None:
+            verb = "COMMIT" if each.statement.text.startswith(b"XA COMMIT") else "ROLLBACK"
+        yield xid, Logged(verb, each)
 
 
 def _mentions_xa(path: Path) -> bool:

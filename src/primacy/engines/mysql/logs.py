@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from primacy.engines.mariadb.binlog.files import binary_logs
-from primacy.engines.mariadb.binlog.orphans import DELIMITER, ends_group
-from primacy.engines.mariadb.binlog.parser import IDLE, ROWS_OF, Scan
+from primacy.engines.mariadb.binlog.parser import DELIMITER, IDLE, ROWS_OF, Scan, ends_group
 from primacy.engines.mariadb.binlog.reader import lines_of
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import GtidNotes, parse_set

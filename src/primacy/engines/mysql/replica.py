@@ -9,12 +9,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from primacy.engines.mariadb.binlog.files import relay_logs
-from primacy.engines.mariadb.binlog.reader import Reading
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.errors import server_code
 from primacy.engines.mariadb.follower import Follower, History, unlocking
-from primacy.engines.mariadb.observe import Status, Upstream, available_epochs
+from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
@@ -63,18 +62,23 @@ class MySqlReceiver(Receiver):
         is_behind = status.received_sequence > status.applied_sequence
         return is_behind and are_threads_down(status.upstream) and not self._settings.delay_s
 
-    async def read_unapplied(self, status: Status) -> Reading:
+    async def prepare_salvage(self) -> None:
+        """MySQL rolls the creation of a table back with its rows."""
+
+    async def _unapplied_epochs(self, status: Status) -> tuple[EpochRow, ...]:
         """Find the epoch rows in the relay log. The applier may delete files meanwhile."""
         epochs = []
         skipped = f"--exclude-gtids={status.logged_text}"
         for path in relay_logs(self._settings.layout.data):
             epochs += (await read_log(self._settings, [path], "--verbose", skipped)).epochs
-        return Reading(epochs=(*epochs, *(await self._server.status()).epochs))
+        return tuple(epochs)
 
     async def salvage(self) -> None:
         upstream = await self._server.run(read_upstream)
         if upstream is not None and not upstream.is_io_stopped:
             raise Conflict("the receiver is running", hint="Wait for the applier instead.")
+        if (status := await self._server.status()).errant:
+            raise Unavailable(status.errant_message, hint="The node will be cloned.")
         try:
             await self.drain(within_s=self._settings.timing.drain_s)
         except Unavailable:

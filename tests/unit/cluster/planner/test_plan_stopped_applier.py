@@ -21,7 +21,7 @@ from primacy.cluster.planner.plan import plan
 from primacy.cluster.transactions import seal_note
 from primacy.engines.api import Replication
 from primacy.model import Member, Position, Revision
-from primacy.replication.records import DurabilityRecord, SealNote
+from primacy.replication.records import DurabilityRecord, FailoverRequest, SealNote
 
 AHEAD = Position(E1, 12)
 BROKEN = seen(B, received=AHEAD, applied=AT, replication=Replication(error="1030: stopped"))
@@ -60,6 +60,21 @@ def test_node_with_resumed_applier_reseals_and_may_claim() -> None:
     assert isinstance(
         plan(replace(vacant(B, **sound), engine=mark_repaired), POLICY).action, do.Claim
     )
+
+
+def test_node_that_has_lost_a_table_claims_only_once_the_loss_is_accepted() -> None:
+    def step(node, lost_table, **fields):
+        view = vacant(node, **BOTH_SEALED, **fields)
+        view = replace(view, store=replace(view.store, vacant_for_s=60.0))
+        return plan(replace(view, engine=replace(view.engine, lost_table=lost_table)), POLICY)
+
+    waiting = step(B, "shop.totals")
+    assert waiting.action is None
+    assert "shop.totals" in waiting.reason
+    assert "primacy failover --accept-loss a" in waiting.reason
+    assert isinstance(step(C, "").action, do.Claim)
+    request = FailoverRequest(request_id="r", accept_loss=(A,), wall_s=0.0)
+    assert step(B, "shop.totals", failover=request).action.accepted_loss == (A,)
 
 
 def test_broken_node_is_skipped_when_loss_is_allowed() -> None:

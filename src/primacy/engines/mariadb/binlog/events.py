@@ -1,6 +1,7 @@
 """The binary format of log events: their header, their types and a few fields of their bodies."""
 
 import struct
+import zlib
 
 MAGIC = b"\xfebin"
 """The first bytes of a log file. The first event follows them."""
@@ -13,6 +14,7 @@ FILE_IN_USE = 0x01
 
 # The event types of both servers.
 QUERY = 2
+STOP = 3
 ROTATE = 4
 FORMAT_DESCRIPTION = 15
 XID = 16
@@ -30,20 +32,36 @@ MYSQL_TAGGED_GTID = 42
 
 # MariaDB's own event types.
 MARIADB_ROWS_QUERY = 160
+CHECKPOINT = 161
 MARIADB_GTID = 162
+GTID_LIST = 163
 COMPRESSED_QUERY = 165
 
 MARIADB_GTID_BODY = struct.Struct("<QI")
 """The sequence and domain at the start of the body of MariaDB's GTID event."""
 MARIADB_GTID_FLAGS_OFFSET = 12
+STANDALONE = 0x01
+"""A flag of MariaDB's GTID event: the transaction is one statement, without a closing event."""
 
 QUERY_BYTES_MAX = 1 << 16
 """How much of a statement's event is read."""
 
 
+def as_closed(description: bytes) -> bytes:
+    """Return a format description event as it is once the server has closed its file."""
+    closed = bytearray(description)
+    closed[FLAGS_OFFSET] &= ~FILE_IN_USE
+    return bytes(closed)
+
+
 def checksum_bytes(description: bytes) -> int:
     """Return the size of the checksum of the events that follow a format description event."""
     return 4 if description[-5] else 0  # This byte names the checksum algorithm.
+
+
+def with_checksum(event: bytes, description: bytes) -> bytes:
+    """Append the checksum, if the format has one. The size in the header must include it."""
+    return event + zlib.crc32(event).to_bytes(4, "little")[: checksum_bytes(description)]
 
 
 def query_text(body: bytes) -> bytes:

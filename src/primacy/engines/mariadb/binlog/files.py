@@ -4,6 +4,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from primacy.engines.mariadb.binlog.events import FILE_IN_USE, FLAGS_OFFSET, HEADER, MAGIC
+
 
 def binary_logs(data: Path) -> list[Path]:
     """Return the binary log files, oldest first."""
@@ -25,6 +27,16 @@ def sync_relay_logs(data: Path) -> None:
     for path in relay_logs(data):
         with suppress(FileNotFoundError), path.open("rb") as file:  # Removed once it is applied.
             os.fdatasync(file.fileno())
+
+
+def has_crashed(data: Path) -> bool:
+    """Return whether a stopped server has left its binary log open. Blocks."""
+    for path in binary_logs(data)[-2:]:
+        with path.open("rb") as file:
+            header = file.read(len(MAGIC) + HEADER.size)[len(MAGIC) :]
+        if len(header) < HEADER.size or header[FLAGS_OFFSET] & FILE_IN_USE:
+            return True
+    return False
 
 
 def _numbered_files(data: Path, stem: str) -> list[Path]:

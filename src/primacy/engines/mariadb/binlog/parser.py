@@ -7,7 +7,6 @@ that prevents a rewind. A transaction whose end is missing is not reported.
 import re
 from dataclasses import dataclass, field, replace
 
-from primacy.engines.mariadb.binlog.orphans import EVENT_LINE, GROUP_BEGINS, STATEMENTS, ends_group
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse
 from primacy.engines.mariadb.observe import EpochRow
 from primacy.errors import Corrupt
@@ -25,13 +24,38 @@ _EPOCH_TABLE = b"`primacy`.`epochs`"
 
 UNDOABLE = frozenset(
     """
-    Annotate_rows Binlog Delete_compressed_rows Delete_compressed_rows_v Delete_rows Delete_rows_v
-    GTID Gtid Rotate Start Stop Table_map Update_compressed_rows Update_compressed_rows_v
-    Update_rows Update_rows_v Write_compressed_rows Write_compressed_rows_v Write_rows Write_rows_v
-    Xid
+    Annotate_rows Binlog Delete_rows Delete_rows_v GTID Gtid Rotate Start Stop Table_map
+    Update_rows Update_rows_v Write_rows Write_rows_v Xid
     """.split()  # noqa: SIM905 - a list of words is easier to read than twenty quoted lines.
 )
-"""Row events and the events that frame them. DDL, statements and XA cannot be reversed."""
+"""Row events and the events that frame them. DDL, statements, XA and compressed rows cannot be
+reversed."""
+
+EVENT_LINE = re.compile(rb"^#\d{6} .*\bend_log_pos \d+.*\t([A-Z][A-Za-z_]+)")
+DELIMITER = b"/*!*/;"
+GROUP_BEGINS = (b"START TRANSACTION", b"XA START")
+STATEMENTS = frozenset({b"Query", b"Query_compressed"})
+"""The event types of statements. With `log_bin_compress`, long ones are compressed."""
+_GROUP_ENDS = (b"COMMIT", b"ROLLBACK", b"XA PREPARE")
+_ROLLBACK_TO_SAVEPOINT = b"ROLLBACK TO "
+"""A rollback to a savepoint, which does not end the transaction."""
+_ADDED = b"/* added by"
+"""Marks the rollback that `mariadb-binlog` adds if the last file ends within a transaction."""
+
+
+def ends_group(line: bytes, line_before: bytes) -> bool:
+    """Return whether the line ends a transaction and comes from the log itself.
+
+    It must begin a statement: a line within a string literal can start with the same words.
+    """
+    if (
+        not line.startswith(_GROUP_ENDS)
+        or line.startswith(_ROLLBACK_TO_SAVEPOINT)
+        or _ADDED in line
+    ):
+        return False
+    is_first = line_before.endswith(DELIMITER) or EVENT_LINE.match(line_before) is not None
+    return is_first or line.endswith(DELIMITER) or line.startswith(b"XA PREPARE X'")
 
 
 @dataclass(frozen=True, slots=True)

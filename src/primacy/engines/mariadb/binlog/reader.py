@@ -1,5 +1,6 @@
-"""Reads, replays and reverses binary and relay log files with `mariadb-binlog`.
+"""Reads and reverses binary log files with `mariadb-binlog`.
 
+Never pass it a relay log: the program silently drops rows of a statement that spans two files.
 Incomplete transactions are not reported. The agent must be able to read the server's files, as root
 or as the server's user.
 """
@@ -13,7 +14,6 @@ from typing import BinaryIO
 
 from primacy.engines.lending import owner_of
 from primacy.engines.mariadb.binlog.files import binary_logs
-from primacy.engines.mariadb.binlog.orphans import Orphans
 from primacy.engines.mariadb.binlog.parser import Change, Scan
 from primacy.engines.mariadb.binlog.text import BinlogText
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse
@@ -25,7 +25,6 @@ CHUNK_BYTES = 64 * 1024
 """The read size, which is about a millisecond of work for the event loop."""
 WITH_ROWS = ["--verbose"]
 WITHOUT_ROWS = ["--base64-output=decode-rows", "--skip-annotate-row-events"]
-FOR_A_CLIENT: list[str] = []
 _GTID = re.compile(rb"\d+-\d+-\d+")
 NO_BINARY_LOG = b"SET SESSION sql_log_bin = 0;\n"
 
@@ -43,6 +42,8 @@ class Reading:
     """The error output of `mariadb-binlog`."""
     columns: Mapping[str, int] = field(default_factory=dict)
     """The number of columns in each table's row images, or 0 if they are partial or differ."""
+    text_bytes: int = 0
+    """The size of the program's output."""
 
     @property
     def transactions(self) -> tuple[Gtid, ...]:
@@ -122,40 +123,20 @@ async def _read(
 ) -> Reading:
     scan = Scan()
     text = BinlogText()
+    size = 0
     async with running(argv, has_output=True, owner=owner) as source:
         async for line in lines_of(source):
             scan.feed(line)
+            size += len(line)
             if raw is not None:
                 raw.write(line + b"\n")
             if plain is not None:
                 plain.writelines(text.feed(line))
         code = await source.exit_code()
         error_output = source.error_output
-    return Reading(tuple(scan.changes), tuple(scan.epochs), code == 0, error_output, scan.columns)
-
-
-async def replay(program: str, files: list[Path], *, start: str, into: list[str]) -> None:
-    """Pipe the logs from `start` (exclusive) into a client program, preserving their GTIDs.
-
-    Fragments of a transaction before `start` are dropped. Raises `Unavailable` if either program
-    fails; what was applied until then stays applied.
-    """
-    orphans = Orphans()
-    reading = _binlog(program, files, start, FOR_A_CLIENT)
-    async with (
-        running(reading, has_output=True, owner=_owner(files)) as source,
-        running(into, has_input=True, owner=_owner(files)) as sink,
-    ):
-        buffered = bytearray()
-        async for line in lines_of(source):
-            for passed in orphans.passes(line):
-                buffered += passed + b"\n"
-            if len(buffered) >= CHUNK_BYTES:
-                await sink.write(bytes(buffered))
-                buffered.clear()
-        await sink.write(bytes(buffered))
-        await sink.succeeded()  # First, so that complete transactions apply even if reading failed.
-        await source.succeeded()
+    return Reading(
+        tuple(scan.changes), tuple(scan.epochs), code == 0, error_output, scan.columns, size
+    )
 
 
 async def undo(program: str, files: list[Path], *, start: str, into: list[str]) -> None:

@@ -20,8 +20,6 @@ from primacy.errors import Corrupt
 
 _GTIDS = (events.MARIADB_GTID, events.MYSQL_GTID, events.MYSQL_TAGGED_GTID)
 _ENDINGS = (events.XID, events.INCIDENT, events.XA_PREPARE, events.COMPRESSED_TRANSACTION)
-_STANDALONE = 0x01
-"""A flag of MariaDB's GTID event: the transaction is one statement, without a closing event."""
 
 
 class Span(NamedTuple):
@@ -42,9 +40,7 @@ class BinlogFile:
         self._file = file
         if self._read(len(MAGIC)) != MAGIC:
             raise Corrupt(f"{file.name} is not a binary log", hint="Turn log encryption off.")
-        description = bytearray(self._event())
-        description[events.FLAGS_OFFSET] &= ~events.FILE_IN_USE
-        self.description = bytes(description)
+        self.description = events.as_closed(self._event())
         self._checksum_bytes = checksum_bytes(self.description)
         self.previous = self._event()[HEADER.size :]
         """The body of the event that lists the GTIDs of earlier files."""
@@ -71,7 +67,7 @@ class BinlogFile:
                 opened = Span(start, 0, kind, time_s, self._read(body_size))
                 is_group = (
                     kind == events.MARIADB_GTID
-                    and not opened.gtid[events.MARIADB_GTID_FLAGS_OFFSET] & _STANDALONE
+                    and not opened.gtid[events.MARIADB_GTID_FLAGS_OFFSET] & events.STANDALONE
                 )
             elif kind in (events.QUERY, events.COMPRESSED_QUERY):
                 text = query_text(self._read(min(body_size, QUERY_BYTES_MAX)))

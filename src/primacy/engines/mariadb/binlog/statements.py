@@ -6,12 +6,13 @@ import zlib
 from dataclasses import dataclass
 
 from primacy.engines.mariadb.binlog import events
-from primacy.sqlwire.lexer import Syntax, first_word, syntax
+from primacy.sqlwire.lexer import Syntax, Token, first_word, syntax, tokens
 from primacy.sqlwire.volatile_defaults import TableName, tables_with_volatile_defaults
 
 QUERIES = (events.QUERY, events.COMPRESSED_QUERY)
 EVENT_BYTES_MAX = 16 << 20
 """A longer event is not examined."""
+HEAD_BYTES = 16 << 10
 
 _STATUS = re.compile(rb".{13}\x00.{4}\x01(.{8})(?:\x06\x03std)?(?:\x03.{4})?(?:\x04(..))?", re.S)
 """The start of a query event, with the SQL mode and the collation of the client."""
@@ -35,6 +36,11 @@ class LoggedStatement:
     syntax: Syntax
     schema: str
     """The session's default database."""
+
+    def head(self) -> list[Token]:
+        """Return the first tokens without comments, read as UTF-8."""
+        sql = self.text[:HEAD_BYTES].decode(errors="replace")
+        return [each for each in tokens(sql, self.syntax) if not each.is_blank]
 
     def volatile_tables(self) -> list[TableName]:
         """Return the tables in which each server that runs the statement gets different values."""

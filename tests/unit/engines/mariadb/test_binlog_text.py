@@ -1,6 +1,5 @@
-"""Which parts of a relay log are replayed when it was cut in the middle of a transaction."""
+"""Which transactions count as complete in the output of `mariadb-binlog`."""
 
-from primacy.engines.mariadb.binlog.orphans import Orphans
 from primacy.engines.mariadb.binlog.parser import Scan
 
 HEAD = """\
@@ -67,41 +66,11 @@ ROLLBACK /* added by mysqlbinlog */;
 """
 
 
-def passed(*parts: str) -> str:
-    orphans = Orphans()
-    return "".join(
-        kept.decode() + "\n"
-        for line in "".join(parts).splitlines()
-        for kept in orphans.passes(line.encode())
-    )
-
-
 def sequences(*parts: str) -> list[int]:
     scan = Scan()
     for line in "".join(parts).splitlines():
         scan.feed(line.encode())
     return [each.gtid.sequence for each in scan.changes]
-
-
-def test_remainder_of_skipped_transaction_is_skipped() -> None:
-    """Replaying the remainder would duplicate a row and log it under a new GTID."""
-    assert passed(HEAD, REST, END) == HEAD + END
-
-
-def test_whole_transactions_pass_as_they_are() -> None:
-    whole = HEAD + BEGINNING + REST + DDL + BEGINNING + REST + END
-    assert passed(whole) == whole
-
-
-def test_transaction_spanning_files_is_kept_intact() -> None:
-    both = HEAD + BEGINNING + STOP + HEAD + REST + END
-    assert passed(both) == both
-
-
-def test_remainder_after_standalone_statement_is_skipped() -> None:
-    assert passed(HEAD, DDL, STOP, HEAD, REST, BEGINNING, REST, END) == (
-        HEAD + DDL + STOP + HEAD + BEGINNING + REST + END
-    )
 
 
 def test_unfinished_last_transaction_is_ignored() -> None:
@@ -113,7 +82,7 @@ def test_unfinished_last_transaction_is_ignored() -> None:
 
 def test_a_rollback_to_a_savepoint_ends_no_transaction() -> None:
     whole = HEAD + BEGINNING + BACK + REST + END
-    assert passed(whole) == whole
+    assert sequences(whole) == [8]
     assert sequences(HEAD, BEGINNING, BACK, STOP, HEAD, END) == []
 
 
@@ -121,6 +90,5 @@ def test_text_inside_a_statement_does_not_end_the_transaction() -> None:
     for word in ("COMMITTEE", "COMMIT;", "COMMIT", "ROLLBACK plan"):
         insert = BACK.replace("ROLLBACK TO `s`", f"INSERT INTO t VALUES('notes\n{word}\n')")
         whole = HEAD + BEGINNING + insert + REST + END
-        assert passed(whole) == whole
         assert sequences(whole) == [8]
         assert sequences(HEAD, BEGINNING, insert, END) == []

@@ -1,0 +1,104 @@
+"""Reads from the relay log's files what a MariaDB replica has received and not applied."""
+
+import asyncio
+import io
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+
+from primacy.engines.mariadb.binlog.events import MAGIC
+from primacy.engines.mariadb.binlog.files import relay_logs
+from primacy.engines.mariadb.binlog.reader import read_logs
+from primacy.engines.mariadb.binlog.transactions import Place, Transaction, transactions
+from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse_list
+from primacy.engines.mariadb.observe import EpochRow, Status
+from primacy.engines.mariadb.settings import MariaDbSettings
+
+EPOCH_ROW_BYTES_MAX = 1 << 16
+"""A larger transaction that writes to the table of epochs does not come from an agent."""
+
+
+@dataclass(slots=True)
+class Backlog:
+    first: Transaction | None = None
+    incomplete: Transaction | None = None
+    last: dict[int, Gtid] = field(default_factory=dict)
+    """The last complete transaction of each GTID domain that has one."""
+    epoch_events: io.BytesIO = field(default_factory=io.BytesIO)
+    """The transactions that write epoch rows."""
+
+    @property
+    def end_text(self) -> str:
+        """The GTID position after the complete transactions, or empty if there is none."""
+        return ",".join(map(str, self.last.values()))
+
+
+class BacklogReader:
+    """Call it only while the receiver is stopped."""
+
+    def __init__(self, settings: MariaDbSettings) -> None:
+        self._settings = settings
+        self._known_start: tuple[object, Place] | None = None
+        """The state of the files, and a place up to which they were applied in that state."""
+
+    async def read(self, status: Status, count_max: int | None = None) -> Backlog:
+        return await asyncio.to_thread(_summarise, islice(self.unapplied(status), count_max))
+
+    async def epochs(self, backlog: Backlog) -> tuple[EpochRow, ...]:
+        if not (content := backlog.epoch_events.getvalue()):
+            return ()
+        with tempfile.NamedTemporaryFile(dir=self._settings.layout.temporary) as file:
+            file.write(MAGIC + content)
+            file.flush()
+            if owner := self._settings.owner:
+                os.fchown(file.fileno(), *owner)
+            return (await read_logs(self._settings.installed.binlog, [Path(file.name)])).epochs
+
+    def unapplied(self, status: Status) -> Iterator[Transaction]:
+        """Blocks."""
+        data, upstream = self._settings.layout.data, status.upstream
+        files, applied = relay_logs(data), _applied(status)
+        if not files:
+            return
+        if upstream is not None and not upstream.is_sql_stopped:
+            # Only a running applier's place is reliable, and domains are applied out of order.
+            is_in_order = len(applied) == 1 and not status.errant
+            start = Place(data / upstream.relay_file, upstream.relay_offset)
+            yield from transactions(files, after=applied, start=start if is_in_order else None)
+            return
+        newest = files[-1].stat()
+        state = files, newest.st_size, newest.st_mtime_ns
+        known_state, known = self._known_start or (None, None)
+        remaining = transactions(
+            files, after=applied, start=known if known_state == state else None
+        )
+        first = next(remaining, None)
+        self._known_start = state, first.place if first else Place(files[-1], newest.st_size)
+        if first is not None:
+            yield first
+            yield from remaining
+
+
+def _summarise(unapplied: Iterator[Transaction]) -> Backlog:
+    backlog = Backlog()
+    for each in unapplied:
+        backlog.first = backlog.first or each
+        if not each.is_complete:
+            backlog.incomplete = each
+            break
+        backlog.last[each.gtid.domain] = each.gtid
+        if each.has_epoch_row and each.size_bytes <= EPOCH_ROW_BYTES_MAX:
+            with suppress(FileNotFoundError):  # The row has been applied meanwhile.
+                backlog.epoch_events.write(each.description + each.read())
+    return backlog
+
+
+def _applied(status: Status) -> dict[int, int]:
+    """Return the last applied sequence of each GTID domain."""
+    gtids = parse_list(f"{status.logged_text},{status.replicated_text}")
+    applied = {each.domain: each.sequence for each in sorted(gtids, key=lambda it: it.sequence)}
+    return applied | {DOMAIN: status.applied_sequence}

@@ -1,0 +1,218 @@
+"""Finds the transactions in a series of MariaDB's log files. All functions block.
+
+In a relay log, a transaction can continue in the next file, because the server rotates at a fixed
+size and whenever its receiver reconnects. Rows are never decoded here.
+"""
+
+import os
+import zlib
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
+from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.engines.mariadb.binlog.statements import QUERIES, LoggedStatement, logged_statement
+from primacy.engines.mariadb.gtid import DOMAIN, Gtid
+from primacy.errors import Unavailable
+
+COPY_BYTES = 1 << 20
+
+_FRAMING = frozenset(
+    {events.FORMAT_DESCRIPTION, events.ROTATE, events.STOP, events.CHECKPOINT, events.GTID_LIST}
+)
+"""The events that describe the log itself. They can interrupt a transaction."""
+_ENDINGS = frozenset({events.XID, events.XA_PREPARE})
+_EXAMINED = frozenset({events.TABLE_MAP, *QUERIES, *_ENDINGS})
+_EPOCH_TABLE = b"\x07primacy\0\x06epochs\0"
+_TABLE_NAME_OFFSET = 8
+_TRANSACTION_CONTROL = (b"XA END ", b"SAVEPOINT ", b"ROLLBACK TO ")
+
+
+class Place(NamedTuple):
+    """Where an event begins."""
+
+    path: Path
+    offset: int
+
+
+@dataclass(slots=True)
+class Piece:
+    """Adjacent events in one file."""
+
+    path: Path
+    start: int
+    end: int
+
+    def chunks(self) -> Iterator[bytes]:
+        with self.path.open("rb", buffering=0) as file:
+            for offset in range(self.start, self.end, COPY_BYTES):
+                size = min(COPY_BYTES, self.end - offset)
+                if len(chunk := os.pread(file.fileno(), size, offset)) != size:
+                    raise Unavailable(f"{self.path} has become shorter", hint="Try again.")
+                yield chunk
+
+
+@dataclass(slots=True)
+class Transaction:
+    gtid: Gtid
+    gtid_body: bytes
+    description: bytes
+    """The format description event that applies to it."""
+    pieces: list[Piece] = field(default_factory=list)
+    statement: LoggedStatement | None = None
+    """Its first statement that does more than control the transaction."""
+    has_epoch_row: bool = False
+    is_complete: bool = False
+    is_rolled_back: bool = False
+
+    @property
+    def flags(self) -> int:
+        return self.gtid_body[events.MARIADB_GTID_FLAGS_OFFSET]
+
+    @property
+    def is_standalone(self) -> bool:
+        return bool(self.flags & events.STANDALONE)
+
+    @property
+    def place(self) -> Place:
+        return Place(self.pieces[0].path, self.pieces[0].start)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(each.end - each.start for each in self.pieces)
+
+    def chunks(self) -> Iterator[bytes]:
+        for piece in self.pieces:
+            yield from piece.chunks()
+
+    def read(self) -> bytes:
+        return b"".join(self.chunks())
+
+
+def transactions(
+    files: Sequence[Path], *, after: Mapping[int, int] | None = None, start: Place | None = None
+) -> Iterator[Transaction]:
+    """Yield the transactions beyond the sequences that `after` gives for each GTID domain.
+
+    Events may be missing after a torn one, and after a file that does not close with a rotation.
+    The log then continues only if a later file has the very next transaction. Only the last
+    transaction can be incomplete. `start` saves the reading of what precedes it, and must not lie
+    within a transaction that is wanted.
+    """
+    scanner = _Scanner(after or {})
+    if start is not None and start.path in files:
+        files = files[files.index(start.path) :]
+    for path in files:
+        try:
+            file = path.open("rb")
+        except FileNotFoundError:  # A running applier has finished with it.
+            scanner.current = None
+            continue
+        with file:
+            yield from scanner.scan(path, file, start.offset if start and start.path == path else 0)
+        if not scanner.has_rotated:
+            scanner.note_gap()
+    if incomplete := scanner.current or scanner.before_gap:
+        yield incomplete
+
+
+def last_logged(data: Path) -> Gtid | None:
+    """Return the last complete transaction of the cluster's domain in the binary log."""
+    for path in reversed(binary_logs(data)):
+        gtids = (each.gtid for each in transactions([path]) if each.is_complete)
+        if last := deque((each for each in gtids if each.domain == DOMAIN), maxlen=1):
+            return last[0]
+    return None
+
+
+class _Scanner:
+    def __init__(self, after: Mapping[int, int]) -> None:
+        self._after = dict(after)
+        self._description = b""
+        self.current: Transaction | None = None
+        self.has_rotated = False
+        self._is_after_gap = False
+        self.before_gap: Transaction | None = None
+        """A transaction that cannot continue, but may be sent again from its beginning."""
+
+    def note_gap(self) -> None:
+        self._is_after_gap = True
+        self.before_gap, self.current = self.current or self.before_gap, None
+
+    def scan(self, path: Path, file: IO[bytes], skip_to: int) -> Iterator[Transaction]:
+        """Yield the transactions that end in this file."""
+        self.has_rotated = False
+        file_size = os.fstat(file.fileno()).st_size
+        end, kind = len(MAGIC), 0
+        while (start := file.seek(end)) + HEADER.size <= file_size:
+            header = file.read(HEADER.size)
+            _, kind, server_id, size, _, _ = HEADER.unpack(header)
+            end = start + size
+            if size < HEADER.size or end > file_size:
+                return
+            if kind == events.FORMAT_DESCRIPTION:
+                self._description = events.as_closed(header + file.read(size - HEADER.size))
+            if kind in _FRAMING:
+                continue
+            if start < skip_to:
+                end = skip_to
+                continue
+            is_examined = kind == events.MARIADB_GTID or (self.current and kind in _EXAMINED)
+            body = self._intact_body(header, file.read(size - HEADER.size)) if is_examined else b""
+            if body is None:
+                return
+            if kind == events.MARIADB_GTID and not self._begin(server_id, body):
+                return
+            if (current := self.current) is not None:
+                _add_event(current, Piece(path, start, end), kind, body)
+                if current.is_complete:
+                    self.current = None
+                    self._after[current.gtid.domain] = current.gtid.sequence
+                    yield current
+        self.has_rotated = kind == events.ROTATE and end == file_size
+
+    def _intact_body(self, header: bytes, rest: bytes) -> bytes | None:
+        """After a power failure, an event can have its full size without its contents."""
+        if not self._description:
+            return None
+        if not (size := events.checksum_bytes(self._description)):
+            return rest
+        body, checksum = rest[:-size], int.from_bytes(rest[-size:], "little")
+        return body if zlib.crc32(body, zlib.crc32(header)) == checksum else None
+
+    def _begin(self, server_id: int, body: bytes) -> bool:
+        """Return False if a transaction before this one may be missing or incomplete."""
+        sequence, domain = events.MARIADB_GTID_BODY.unpack_from(body)
+        if self.current is not None:
+            self.note_gap()
+        previous = self._after.get(domain, 0)
+        if sequence <= previous:
+            return True
+        if self._is_after_gap and sequence != previous + 1:
+            return False
+        self._is_after_gap, self.before_gap = False, None
+        self.current = Transaction(Gtid(domain, server_id, sequence), body, self._description)
+        return True
+
+
+def _add_event(transaction: Transaction, piece: Piece, kind: int, body: bytes) -> None:
+    pieces = transaction.pieces
+    if pieces and pieces[-1].path is piece.path and pieces[-1].end == piece.start:
+        pieces[-1].end = piece.end
+    else:
+        pieces.append(piece)
+    if kind in _ENDINGS:
+        transaction.is_complete = True
+    elif kind == events.TABLE_MAP:
+        transaction.has_epoch_row |= body.startswith(_EPOCH_TABLE, _TABLE_NAME_OFFSET)
+    elif kind in QUERIES:
+        statement = logged_statement(kind, body, "mariadb")
+        transaction.is_rolled_back = statement.text == b"ROLLBACK"
+        is_ending = transaction.is_rolled_back or statement.text == b"COMMIT"
+        transaction.is_complete = is_ending or transaction.is_standalone
+        if not is_ending and not statement.text.startswith(_TRANSACTION_CONTROL):
+            transaction.statement = transaction.statement or statement

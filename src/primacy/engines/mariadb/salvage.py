@@ -1,0 +1,158 @@
+"""Has the server's own applier apply a relay log that it would otherwise discard.
+
+The complete, unapplied transactions are copied into the relay log of a second replication
+connection, which has no receiver and does not use GTIDs to find its place. That applier never sees
+a torn event or a part of a transaction. The original files stay as they are, so an interrupted
+salvage can always begin again.
+"""
+
+import os
+from collections.abc import Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import IO
+
+from primacy.engines.mariadb.accounts import replication_account
+from primacy.engines.mariadb.backlog import BacklogReader
+from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
+from primacy.engines.mariadb.binlog.transactions import Transaction
+from primacy.engines.mariadb.config_file import RELAY_LOG_BYTES_MAX
+from primacy.engines.mariadb.connection import Connection, integer, rows
+from primacy.engines.mariadb.errors import ALREADY_CHANGED
+from primacy.engines.mariadb.observe import Upstream, upstream_of
+from primacy.engines.mariadb.server import LocalServer
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.errors import Unavailable
+from primacy.runtime.files import new_file, replace_file
+from primacy.runtime.threads import to_its_end
+
+CHANNEL = "primacy_salvage"
+WAIT_STEP_S = 0.2
+
+_ARTIFICIAL = 0x20
+"""The flag of an event that is in no binary log."""
+_STEM = f"relay-{CHANNEL}"
+_LIST_OF_CHANNELS = "multi-master.info"
+
+
+class AlreadyChanged(Unavailable):
+    """The applier has stopped at a schema change whose effect is already there."""
+
+
+class Salvage:
+    def __init__(self, settings: MariaDbSettings, server: LocalServer) -> None:
+        self._settings = settings
+        self._server = server
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(_files(self._settings.layout.data))
+
+    async def apply(self, backlog: BacklogReader, end_text: str) -> None:
+        """Return at the GTID position `end_text`. Raises `Unavailable` if the applier stops.
+
+        Cancelling the call does not stop the applier, and the next call waits for it again.
+        """
+        applier = await self._server.run(_read_applier)
+        if applier is None or applier.is_sql_stopped:
+            await self.end()
+            await self._begin(backlog.unapplied(await self._server.status()))
+
+        def has_arrived(connection: Connection) -> bool:
+            wait = "SELECT MASTER_GTID_WAIT(%s, %s)"
+            return integer(connection, wait, end_text, WAIT_STEP_S) == 0
+
+        while not await self._server.run(has_arrived):
+            applier = await self._server.run(_read_applier)
+            if applier is None or applier.is_sql_stopped:
+                await self.end()
+                raise _failure(applier)
+
+    async def end(self) -> None:
+        """Remove the second connection and its files, if there are any."""
+        if not self.has_begun:
+            return
+        if await self._server.run(_read_applier) is not None:
+            await self._server.execute(f"STOP SLAVE '{CHANNEL}'", f"RESET SLAVE '{CHANNEL}' ALL")
+        await to_its_end(_remove_files, self._settings.layout.data)
+
+    async def _begin(self, unapplied: Iterable[Transaction]) -> None:
+        try:
+            await to_its_end(self._write_relay_log, unapplied)
+        except OSError as error:
+            await self.end()
+            raise Unavailable(
+                f"the relay log cannot be copied: {error}",
+                hint="Check the disk and its free space.",
+            ) from error
+        await self._server.execute(
+            f"CHANGE MASTER '{CHANNEL}' TO MASTER_HOST = 'unused.invalid', MASTER_USE_GTID = no,"
+            f" MASTER_USER = '{replication_account(self._settings.node)}',"
+            f" RELAY_LOG_FILE = '{_STEM}.000001', RELAY_LOG_POS = {len(MAGIC)}",
+            "SET GLOBAL relay_log_purge = ON",  # Naming a relay log has switched it off.
+            f"START SLAVE '{CHANNEL}' SQL_THREAD",
+        )
+
+    def _write_relay_log(self, unapplied: Iterable[Transaction]) -> None:
+        """The server deletes each file that it has applied, which makes room for its own log."""
+        with self._create("index") as index, ExitStack() as stack:
+            file, description, count = None, b"", 0
+            for each in unapplied:
+                if not each.is_complete:
+                    break
+                is_full = file is not None and file.tell() >= RELAY_LOG_BYTES_MAX
+                if file is None or is_full or each.description != description:
+                    stack.close()
+                    description, count = each.description, count + 1
+                    file = stack.enter_context(self._create(f"{count:06}"))
+                    file.write(MAGIC + description + _rotation(each))
+                    index.write(f"./{_STEM}.{count:06}\n".encode())
+                file.writelines(each.chunks())
+
+    def _create(self, suffix: str) -> IO[bytes]:
+        descriptor = new_file(self._settings.layout.data / f"{_STEM}.{suffix}")
+        if owner := self._settings.owner:
+            os.fchown(descriptor, *owner)
+        return os.fdopen(descriptor, "wb")
+
+
+def forget_salvage(settings: MariaDbSettings) -> None:
+    """Remove an interrupted salvage from a stopped server, since its files were never synced."""
+    channels = settings.layout.data / _LIST_OF_CHANNELS
+    lines = channels.read_bytes().splitlines(keepends=True) if channels.exists() else []
+    others = [line for line in lines if line.strip() != CHANNEL.encode()]
+    if others != lines:
+        replace_file(channels, others, owner=settings.owner)
+    _remove_files(settings.layout.data)
+
+
+def _failure(applier: Upstream | None) -> Unavailable:
+    hint = "Remove the cause. The relay log is kept."
+    if applier is None or not applier.sql_error_code:
+        return Unavailable("the applier was stopped", hint=hint)
+    kind = AlreadyChanged if applier.sql_error_code in ALREADY_CHANGED else Unavailable
+    error = f"ERROR {applier.sql_error_code} ({applier.sql_error})"
+    return kind(f"the applier stopped: {error}", hint=hint)
+
+
+def _rotation(first: Transaction) -> bytes:
+    """Return an event that names the primary's log. A parallel applier crashes without one."""
+    body = len(MAGIC).to_bytes(8, "little") + b"binlog.000001"
+    size = HEADER.size + len(body) + events.checksum_bytes(first.description)
+    header = HEADER.pack(0, events.ROTATE, first.gtid.server_id, size, 0, _ARTIFICIAL)
+    return events.with_checksum(header + body, first.description)
+
+
+def _files(data: Path) -> list[Path]:
+    return list(data.glob(f"*-{CHANNEL}.*"))
+
+
+def _remove_files(data: Path) -> None:
+    for path in _files(data):
+        path.unlink(missing_ok=True)
+
+
+def _read_applier(connection: Connection) -> Upstream | None:
+    channels = rows(connection, "SHOW ALL SLAVES STATUS")
+    return next((upstream_of(row) for row in channels if row["Connection_name"] == CHANNEL), None)

@@ -1,0 +1,125 @@
+"""Cleans up after a `CREATE TABLE ... SELECT` that a replica has received only in part.
+
+MariaDB's applier creates the table as soon as that event arrives, and a rollback removes only the
+rows. The empty table is therefore dropped. With `OR REPLACE` the old table is gone too, which only
+the complete transaction or a new copy can make good. A file records that loss until then.
+"""
+
+import msgspec
+
+from primacy.engines.mariadb.binlog.transactions import Transaction
+from primacy.engines.mariadb.connection import Connection, Query, Row, T, rows
+from primacy.engines.mariadb.gtid import parse
+from primacy.engines.mariadb.observe import Status, unless_missing
+from primacy.engines.mariadb.server import maintenance_session
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.errors import Corrupt
+from primacy.runtime.files import replace_file, sync_directory
+from primacy.runtime.threads import to_its_end
+from primacy.sqlwire.volatile_defaults import TableName, leading_name
+
+NOTE_NAME = "primacy-lost-table.json"
+
+
+class Creation(msgspec.Struct, frozen=True):
+    """A transaction that creates a table and then fills it."""
+
+    gtid: str
+    table: TableName
+    replaces: bool
+
+    def is_in(self, status: Status) -> bool:
+        own = parse(self.gtid)
+        return any(
+            (each.domain, each.server_id) == (own.domain, own.server_id)
+            and each.sequence >= own.sequence
+            for each in status.written
+        )
+
+    def is_passed_by(self, status: Status) -> bool:
+        """Whether the log has a transaction with its sequence, which may be another one."""
+        own = parse(self.gtid)
+        return any(it.domain == own.domain and it.sequence >= own.sequence for it in status.written)
+
+
+def creation_in(transaction: Transaction | None) -> Creation | None:
+    """The server writes the text of this statement itself, always in UTF-8."""
+    if transaction is None or transaction.is_standalone or transaction.statement is None:
+        return None
+    statement = transaction.statement
+    code = statement.head()
+    for verb in (["CREATE", "TABLE"], ["CREATE", "OR", "REPLACE", "TABLE"]):
+        if [each.keyword for each in code[: len(verb)]] == verb:
+            table = leading_name(code[len(verb) :]).within(statement.schema)
+            return Creation(str(transaction.gtid), table, replaces="REPLACE" in verb)
+    return None
+
+
+class UnfinishedTable:
+    def __init__(self, settings: MariaDbSettings) -> None:
+        self._settings = settings
+        self._note = settings.layout.data / NOTE_NAME
+
+    @property
+    def loss(self) -> Creation | None:
+        """The transaction that has dropped a table here without replacing it."""
+        try:
+            return msgspec.json.decode(self._note.read_bytes(), type=Creation)
+        except FileNotFoundError:
+            return None
+        except msgspec.DecodeError as error:
+            raise Corrupt(
+                f"{self._note} cannot be read: {error}", hint="The node needs a new copy."
+            ) from error
+
+    def forget_loss(self) -> None:
+        self._note.unlink(missing_ok=True)
+        sync_directory(self._note.parent)
+
+    async def has_begun(self, creation: Creation) -> bool:
+        """Whether there is something to `remove`. A table with rows can only be the old one.
+
+        The applier must be stopped, and `creation` must be its next transaction.
+        """
+        sample = await self._first_row(creation.table)
+        if sample is None:
+            return creation.replaces and self.loss != creation
+        return not sample
+
+    async def remove(self, creation: Creation) -> None:
+        if creation.replaces:
+            await to_its_end(replace_file, self._note, [msgspec.json.encode(creation)])
+        await self._drop(creation.table, is_logged=False)
+
+    async def log_loss(self, loss: Creation) -> None:
+        """As the new primary, drop a lost table through the log, so that a restore lacks it too."""
+        if await self._first_row(loss.table) is None:
+            await self._drop(loss.table, is_logged=True)
+        await to_its_end(self.forget_loss)
+
+    async def _first_row(self, table: TableName) -> list[Row] | None:
+        """Return None if the table does not exist."""
+        query = f"SELECT 1 FROM {table.quoted} LIMIT 1"
+        return await self._run(lambda connection: unless_missing(lambda: rows(connection, query)))
+
+    async def _drop(self, table: TableName, *, is_logged: bool) -> None:
+        def drop(connection: Connection) -> None:
+            rows(connection, f"SET SESSION foreign_key_checks = 0, sql_log_bin = {int(is_logged)}")
+            rows(connection, f"DROP TABLE IF EXISTS {table.quoted}")
+
+        await self._run(drop)
+
+    async def _run(self, query: Query[T]) -> T:
+        """After a crash, the server may still be rolling the table's rows back."""
+        within_s = self._settings.timing.start_s
+        session = maintenance_session(self._settings, "unfinished table", read_s=within_s)
+
+        def waiting(connection: Connection) -> T:
+            waits = "lock_wait_timeout = %s, innodb_lock_wait_timeout = %s"
+            rows(connection, f"SET SESSION {waits}", int(within_s), int(within_s))
+            return query(connection)
+
+        try:
+            return await session.run(waiting, within_s=within_s)
+        finally:
+            session.reset()

@@ -1,0 +1,118 @@
+"""A replica that crashes within a schema change can still apply its relay log and be promoted."""
+
+import asyncio
+import re
+import subprocess
+from itertools import count
+
+import pytest
+from tests import servers
+from tests.integration.mariadb.comparing import contents, in_one_session, saved_files
+from tests.integration.mariadb.conftest import WITHIN_S, A, B
+
+from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.engines.mariadb.connection import rows
+from primacy.model import Epoch
+
+SCHEMA = (
+    "CREATE TABLE u (id INT PRIMARY KEY, x INT, y INT) SELECT 1 AS id, 2 AS x, 3 AS y",
+    "CREATE TABLE w (id INT)",
+    "CREATE TABLE p (id INT) PARTITION BY RANGE (id)"
+    " (PARTITION p0 VALUES LESS THAN (10), PARTITION p1 VALUES LESS THAN (20))",
+    "INSERT INTO p VALUES (1), (11)",
+    "CREATE VIEW v1 AS SELECT 1",
+    "CREATE VIEW v2 AS SELECT 2",
+    "CREATE TRIGGER g BEFORE INSERT ON w FOR EACH ROW SET NEW.id = 1",
+    "CREATE DATABASE other",
+    "CREATE TABLE other.t (id INT)",
+)
+CHANGES = {
+    "drop_tables": "DROP TABLE u, w",
+    "swap_columns": "ALTER TABLE u CHANGE x y INT, CHANGE y x INT",
+    "copy_table": "ALTER TABLE u ADD z INT DEFAULT 4, ALGORITHM = COPY",
+    "create_index": "CREATE INDEX i ON u (x)",
+    "create_table": "CREATE TABLE n (id INT)",
+    "create_select": "CREATE TABLE n SELECT * FROM u",
+    "replace_select": "CREATE OR REPLACE TABLE w SELECT * FROM u",
+    "swap_tables": "RENAME TABLE u TO n, w TO u, n TO w",
+    "truncate": "TRUNCATE u",
+    "drop_views": "DROP VIEW v1, v2",
+    "create_view": "CREATE VIEW n AS SELECT 3",
+    "drop_trigger": "DROP TRIGGER g",
+    "create_database": "CREATE DATABASE n COLLATE utf8mb4_bin",
+    "drop_database": "DROP DATABASE other",
+    "add_partition": "ALTER TABLE p ADD PARTITION (PARTITION p2 VALUES LESS THAN (30))",
+    "drop_partition": "ALTER TABLE p DROP PARTITION p0",
+    "exchange_partition": "ALTER TABLE p EXCHANGE PARTITION p0 WITH TABLE w",
+    "create_procedure": "CREATE PROCEDURE n() SELECT 1",
+    "create_user": "CREATE USER n",
+    "xa_prepare": "XA START 'x'; UPDATE u SET x = 7; XA END 'x'; XA PREPARE 'x'; XA COMMIT 'x'",
+}
+WAITING = "SELECT TID FROM information_schema.PROCESSLIST WHERE STATE = 'Waiting for backup lock'"
+
+
+async def crash_while_applying(node, sync_number):
+    """Kill the server when the applier begins that sync, or with 0, when it writes to its log.
+
+    Return False if the applier has finished first.
+    """
+    await node.engine.start(as_primary=True)
+    await node.sql("SET GLOBAL slave_parallel_threads = 0")  # Only one thread is traced.
+    holder = node.session()
+    await holder.run(lambda it: rows(it, "FLUSH TABLES WITH READ LOCK"), within_s=WITHIN_S)
+    applying = asyncio.create_task(node.engine.salvage())
+    while not (waiting := await node.sql(WAITING)):
+        assert not applying.done(), applying.result()
+    options = [f"--inject=fsync,fdatasync:signal=KILL:when={sync_number}"]
+    if not sync_number:
+        log = binary_logs(node.settings.layout.data)[-1]
+        options = ["--inject=write,pwrite64:signal=KILL", "-P", log]
+    argv = [servers.program("strace", "strace"), "-o/dev/null", f"-p{waiting[0]['TID']}", *options]
+    tracer = await asyncio.create_subprocess_exec(*argv, stderr=subprocess.PIPE)
+    assert b"attached" in await tracer.stderr.readline()
+    holder.reset()
+    (error,) = await asyncio.gather(applying, return_exceptions=True)
+    await node.engine.kill()
+    await tracer.communicate()
+    return error is not None
+
+
+async def logged(node):
+    """Return the GTIDs in the node's binary log, as the server reads them."""
+    gtids = []
+    for file in await node.sql("SHOW BINARY LOGS"):
+        events = await node.sql(f"SHOW BINLOG EVENTS IN '{file['Log_name']}'")
+        gtids += [
+            re.search(r"GTID (\S+)", it["Info"])[1] for it in events if it["Event_type"] == "Gtid"
+        ]
+    return gtids
+
+
+@pytest.mark.soak_on("at_each_sync", *CHANGES.keys() - {"drop_tables", "swap_columns"})
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("moment", ["before_logging", "at_each_sync"])
+async def test_replica_has_the_primarys_data_and_log_after_a_crash(pair, moment, change):
+    a, b = pair[A], pair[B]
+    async with pair:
+        await pair.up()
+        await in_one_session(a, *SCHEMA)
+        await pair.caught_up(A, B)
+        await b.sql("STOP SLAVE SQL_THREAD")
+        await in_one_session(a, *CHANGES[change].split("; "), "INSERT INTO t VALUES (1, 1)")
+        end = (await a.engine.observe()).received
+        await b.engine.kill()
+        restore = saved_files(b)
+        for number in count(1) if moment == "at_each_sync" else [0]:
+            restore()
+            if not await crash_while_applying(b, number):
+                assert number > 1
+                break
+            b.restart_agent()
+            sealed = await b.engine.seal(Epoch(2))
+            assert (sealed.replication.error, sealed.applied) == (None, end), number
+            if change == "exchange_partition" and await contents(b) != await contents(a):
+                assert "EXCHANGE PARTITION" in b.engine.damage.finding
+            else:
+                assert await contents(b) == await contents(a), number
+            assert await logged(b) == await logged(a), number
+            await b.engine.kill()
