@@ -98,7 +98,7 @@ def rendered(options: InitOptions) -> str:
         "tls": {"mode": "require" if options.has_tls else None},
         "router": {
             "mode": "session" if engine and engine.router_mode == "session" else None,
-            "unreplicated_writes": engine.unreplicated_writes if engine else None,
+            **dict.fromkeys(engine.router_refusals if engine else (), "refuse"),
         },
         "api": {"token_file": TOKEN_FILE if options.has_token else None},
         "sqlite": {

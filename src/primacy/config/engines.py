@@ -79,8 +79,8 @@ class EngineKeys:
     """Its `SessionMode` class, for `router.mode = "session"`."""
     router_mode: str = "tcp"
     """The `router.mode` that `init` and `up` choose."""
-    unreplicated_writes: str | None = None
-    """The `router.unreplicated_writes` that they choose, if it applies to the engine."""
+    router_refusals: tuple[str, ...] = ()
+    """The keys of `[router]` that they set to `refuse`."""
     adoption_source: str = ""
     """Its `Source` class, for `primacy adopt`."""
     adoption_replica: str = ""
@@ -132,7 +132,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         router_session="primacy.routing.mysql:MySqlSession",
         session_mode="primacy.routing.moving.mysql.session:MySqlMode",
         router_mode="session",
-        unreplicated_writes="refuse",
+        router_refusals=("unreplicated_writes", "replace_table_select"),
         local="primacy.local.engines.mariadb",
         deployed="primacy.deploy.servers:MariaDb",
         drill_connect="primacy.daemon.drill.connections:connect_mysql",
@@ -161,7 +161,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         router_session="primacy.routing.mysql:MySqlSession",
         session_mode="primacy.routing.moving.mysql.session:MySqlMode",
         router_mode="session",
-        unreplicated_writes="refuse",
+        router_refusals=("unreplicated_writes",),
         local="primacy.local.engines.mysql",
         deployed="primacy.deploy.servers:MySql",
         drill_connect="primacy.daemon.drill.connections:connect_mysql",

@@ -130,6 +130,9 @@ class Router(Section):
     unreplicated_writes: Literal["allow", "refuse"] = "allow"
     """In session mode on MariaDB and MySQL, what to do with writes under `sql_log_bin = 0` and with
     schema changes that give each node different values. `primacy init` writes `refuse`."""
+    replace_table_select: Literal["allow", "refuse"] = "allow"
+    """In session mode on MariaDB, what to do with `CREATE OR REPLACE TABLE ... SELECT`, which can
+    destroy the old table if the primary fails meanwhile. `primacy init` writes `refuse`."""
     allow: Annotated[list[ClientNetwork], Field(max_length=1000)] | None = None
     """The addresses and networks, such as `10.0.1.0/24`, from which clients may connect. The
     cluster's own hosts always may. Unless it is set, every address may. A change needs no

@@ -149,6 +149,7 @@ def _router_settings(
             purposes=purposes,
             drain_s=settings.drain_s,
             refuses_unreplicated=settings.refuses_unreplicated,
+            refuses_replacement=settings.refuses_replacement,
         ),
         encode_refusal=adapter.encode_refusal,
         hold_s=settings.hold_s,

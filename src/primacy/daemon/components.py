@@ -90,6 +90,7 @@ def route_policy(config: Config) -> RoutePolicy:
         are_sites_distant=config.cluster.profile == "wan",
         drain_s=config.router.effective_drain_s,
         refuses_unreplicated=config.router.unreplicated_writes == "refuse",
+        refuses_replacement=config.router.replace_table_select == "refuse",
     )
 
 

@@ -199,19 +199,26 @@ async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, lis
     return rolling_restart.parts_of(databases=needs_server_restart(changed), agents=True), absent
 
 
+_LEVELS_OF_KEYS = {
+    "cluster.on_left_behind": Level.V6,
+    "cluster.minor_updates": Level.V6,
+    "cluster.cache_size": Level.V6,
+    "router.unreplicated_writes": Level.V6,
+    "postgresql.failover_slots": Level.V6,
+    "router.replace_table_select": Level.V7,
+}
+
+
 async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId]:
     """Return the nodes that cannot be reached. Raises `ConfigRejected` if another objects."""
     if plan.after.router.mode == "session":
         await require_level(store, Level.V4, 'router.mode = "session"')
     if plan.after.router.allow is not None:
         await require_level(store, Level.V5, "router.allow")
-    for key in ("on_left_behind", "minor_updates", "cache_size"):
-        if key in plan.after.cluster.model_fields_set:
-            await require_level(store, Level.V6, f"cluster.{key}")
-    if "unreplicated_writes" in plan.after.router.model_fields_set:
-        await require_level(store, Level.V6, "router.unreplicated_writes")
-    if "failover_slots" in plan.after.postgresql.model_fields_set:
-        await require_level(store, Level.V6, "postgresql.failover_slots")
+    for name, level in _LEVELS_OF_KEYS.items():
+        section, key = name.split(".")
+        if key in getattr(plan.after, section).model_fields_set:
+            await require_level(store, level, name)
     if await cluster_level(store) < Level.V4:
         warn("warning: the nodes do not check the file until all of them are upgraded")
         return []

@@ -197,6 +197,7 @@ def _shared_settings(config: Config) -> ClusterSettings:
         ro_to_primary=policy.ro_to_primary,
         custom_settings=config.router.custom_settings,
         refuses_unreplicated=policy.refuses_unreplicated,
+        refuses_replacement=policy.refuses_replacement,
     )
 
 

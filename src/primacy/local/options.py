@@ -95,8 +95,8 @@ class ClusterOptions:
         }
         if engine_named(engine).router_mode == "session":
             defaults["router"] = {"mode": "session"}
-        if choice := engine_named(engine).unreplicated_writes:
-            defaults["router"]["unreplicated_writes"] = choice
+        for key in engine_named(engine).router_refusals:
+            defaults["router"][key] = "refuse"
         if not engine_named(engine).is_builtin:
             defaults["cluster"] |= {"on_left_behind": "refuse", "minor_updates": "automatic"}
         if self.requested().get("backup", {}).get("url"):

@@ -71,6 +71,8 @@ class RoutePolicy:
     """How long a planned stop waits for sessions to leave a server. 0 outside session mode."""
     refuses_unreplicated: bool = False
     """Whether session mode refuses writes that replication would not reproduce."""
+    refuses_replacement: bool = False
+    """Whether it refuses MariaDB's `CREATE OR REPLACE TABLE ... SELECT`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

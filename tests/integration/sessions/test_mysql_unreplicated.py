@@ -69,6 +69,21 @@ def test_the_log_shows_a_volatile_default_once_even_after_a_restart_of_the_agent
     assert scanned(cursor)[1] == set()
 
 
+@pytest.mark.only_on("mariadb")
+def test_a_new_cluster_refuses_to_replace_a_table_from_a_query_and_the_remedy_works(single):
+    replacing = "CREATE OR REPLACE TABLE totals SELECT 2 AS n"
+    with opened(single, single.url) as client:
+        rows(client, "CREATE TABLE totals SELECT 1 AS n")
+        rows(client, f"PREPARE later FROM '{replacing}'")
+        for statement in (replacing, "EXECUTE later"):
+            with pytest.raises(pymysql.MySQLError, match="with one RENAME TABLE"):
+                rows(client, statement)
+        assert rows(client, "SELECT n FROM totals") == ((1,),)
+        rows(client, "CREATE TABLE next SELECT 2 AS n")
+        rows(client, "RENAME TABLE totals TO previous, next TO totals")
+        assert rows(client, "SELECT n FROM totals") == ((2,),)
+
+
 def test_a_new_cluster_refuses_them_and_the_session_goes_on(single):
     with loader(single) as client:
         with pytest.raises(pymysql.MySQLError, match="primacy: each node would compute"):

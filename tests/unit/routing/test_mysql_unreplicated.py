@@ -29,6 +29,18 @@ REPLICATED = [
     "CREATE PROCEDURE p() ALTER TABLE t ADD c text DEFAULT UUID()",
     "SET sql_log_bin = 0; SELECT 1; SET sql_log_bin = ON; DELETE FROM t",
     "SET STATEMENT sql_log_bin = 1 FOR DELETE FROM t",
+    "CREATE TABLE t SELECT REPLACE(a, 'CREATE OR REPLACE TABLE', ' SELECT ') FROM u",
+    "CREATE OR REPLACE TEMPORARY TABLE t SELECT 1",
+    "CREATE OR REPLACE VIEW v AS SELECT 1",
+    "CREATE OR REPLACE TABLE t (`select` int COMMENT ' SELECT '); SELECT 1",
+    "CREATE OR REPLACE TABLE t (a int) PARTITION BY LIST (a) (PARTITION p VALUES IN (1))",
+]
+REPLACING = [
+    "create or replace table t select*from u",
+    "CREATE /* */ OR REPLACE TABLE a.t (KEY (n)) AS (WITH c AS (SELECT 1 n) SELECT n FROM c)",
+    "DO 1; CREATE /*M! OR REPLACE */ TABLE t VALUES (1), (2)",
+    "SET STATEMENT lock_wait_timeout = 1 FOR CREATE OR REPLACE TABLE t SELECT 1",
+    "BEGIN NOT ATOMIC CREATE OR REPLACE TABLE t SELECT 1; END",
 ]
 
 
@@ -39,6 +51,12 @@ def passes(guard, text):
 @pytest.mark.parametrize(("text", "table"), VOLATILE.items())
 def test_an_added_column_with_a_volatile_default_is_found(text, table):
     assert list(map(str, tables_with_volatile_defaults(text, "mariadb"))) == [table]
+    assert not passes(ReplicationGuard(), text)
+    assert not passes(ReplicationGuard(), f"EXECUTE IMMEDIATE '{text}'")
+
+
+@pytest.mark.parametrize("text", REPLACING)
+def test_replacing_a_table_with_the_rows_of_a_query_is_held(text):
     assert not passes(ReplicationGuard(), text)
     assert not passes(ReplicationGuard(), f"EXECUTE IMMEDIATE '{text}'")
 

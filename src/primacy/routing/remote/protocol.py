@@ -66,6 +66,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     ro_to_primary: bool
     custom_settings: list[str] | None
     refuses_unreplicated: bool = False
+    refuses_replacement: bool = False
 
 
 class Value(msgspec.Struct, frozen=True, tag=True):

@@ -375,7 +375,9 @@ class MySqlMovableSession(Connection):
                     b"1"
                 ]
         refusal = ""
-        if guard.may_skip_log(review.request):
+        if self._context.policy.refuses_replacement and unreplicated.replaces_table(review.request):
+            refusal = unreplicated.REPLACEMENT
+        elif guard.may_skip_log(review.request):
             if refuses:
                 refusal = unreplicated.UNLOGGED_WRITE
             elif not await self._record_unlogged(review):

@@ -69,6 +69,8 @@ class Step:
     """SET STATEMENT may turn `sql_log_bin` off for it."""
     has_volatile_default: bool = False
     """Its request adds a column whose default gives each server different values."""
+    replaces_table: bool = False
+    """Its request has a CREATE OR REPLACE TABLE that takes its rows from a query."""
 
     @property
     def exact_text(self) -> bytes | None:
@@ -93,7 +95,7 @@ class Request:
     lock_names: tuple[bytes | None, ...] = ()
     """The argument of each GET_LOCK, or None if that is not a literal."""
     may_bypass_log: bool = False
-    """It assigns `sql_log_bin`, or has a step with `skips_log` or `has_volatile_default`."""
+    """It assigns `sql_log_bin`, or has a step that `unreplicated.py` may refuse."""
 
 
 class _Cache:
@@ -123,11 +125,23 @@ def read(text: bytes, reader: Reader) -> Request:
     if is_alter and tables_with_volatile_defaults(normalised.decode("latin-1"), reader.syntax):
         steps = tuple(replace(step, has_volatile_default=True) for step in request.steps)
         request = replace(request, steps=steps, may_bypass_log=True)
+    is_replacing = b"create" in request.effects.names and b"replace" in request.effects.names
+    if is_replacing and _replaces_table_from_query(normalised.decode("latin-1"), reader.syntax):
+        steps = tuple(replace(step, replaces_table=True) for step in request.steps)
+        request = replace(request, steps=steps, may_bypass_log=True)
     if request.lock_names or any(step.text or step.is_literal for step in request.steps):
         _by_text.keep(reader, text, request)
     else:
         _by_code.keep(reader, code, request)
     return request
+
+
+def _replaces_table_from_query(sql: str, syntax: lexer.Syntax) -> bool:
+    """In the definition of a partition, VALUES is never followed by a parenthesis."""
+    code = (each for each in lexer.tokens(sql, syntax) if not each.is_blank)
+    words = " ".join(it.text if it.text in ("(", ";") else it.keyword or "?" for it in code)
+    definitions = (each.partition("CREATE OR REPLACE TABLE")[2] for each in words.split(";"))
+    return any(" SELECT " in each or " VALUES (" in each for each in definitions)
 
 
 def read_beginning(text: bytes, reader: Reader) -> Request:
@@ -169,7 +183,9 @@ def of_steps(steps: list[Step]) -> Request:
     effects = steps[0].effects if len(steps) == 1 else merged(step.effects for step in steps)
     asks = frozenset(value for step in steps for value in step.asks)
     is_ordinary = all(step.kind in _ORDINARY for step in steps) and not effects.leaves_state
-    has_such_step = any(step.skips_log or step.has_volatile_default for step in steps)
+    has_such_step = any(
+        it.skips_log or it.has_volatile_default or it.replaces_table for it in steps
+    )
     may_bypass_log = has_such_step or LOG_SWITCH in effects.settings
     return Request(tuple(steps), effects, asks, is_ordinary, may_bypass_log=may_bypass_log)
 

@@ -22,6 +22,11 @@ VOLATILE_DEFAULT = (
     " default, set the default in a second ALTER TABLE, and fill the existing rows with UPDATE."
     + _ALLOW
 )
+REPLACEMENT = (
+    "primacy: a failover during CREATE OR REPLACE TABLE ... SELECT can destroy the old table."
+    " Create it under another name, and swap the two with one RENAME TABLE. To allow it, set"
+    ' router.replace_table_select = "allow".'
+)
 NOT_RECORDED = (
     "primacy: this write with sql_log_bin = 0 was not made, because the cluster's store could not"
     " record it. Try again."
@@ -57,7 +62,8 @@ class ReplicationGuard:
         if self.is_logged and not request.may_bypass_log:
             self.is_reviewed = False
             return True
-        if not self.is_reviewed and (has_volatile_default(request) or self.may_skip_log(request)):
+        is_risky = has_volatile_default(request) or replaces_table(request)
+        if not self.is_reviewed and (is_risky or self.may_skip_log(request)):
             return False
         self.is_reviewed = False
         if LOG_SWITCH in request.effects.settings:
@@ -83,6 +89,10 @@ class ReplicationGuard:
 
 def has_volatile_default(request: Request) -> bool:
     return any(step.has_volatile_default for step in request.steps)
+
+
+def replaces_table(request: Request) -> bool:
+    return any(step.replaces_table for step in request.steps)
 
 
 def _may_write(step: Step) -> bool:
