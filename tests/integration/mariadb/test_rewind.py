@@ -104,6 +104,18 @@ async def test_statements_of_many_events_in_several_files_are_rewound_exactly(tr
 
 
 @pytest.mark.soak
+async def test_rewind_ends_with_the_servers_error_if_the_primary_lacks_the_log(trio: Trio) -> None:
+    async with trio, trio[B].engine.serve():
+        found = await parted(trio, *LOST)
+        await trio[B].sql("FLUSH LOCAL BINARY LOGS")
+        while len(logs := await trio[B].sql("SHOW BINARY LOGS")) > 1:
+            await trio[B].sql(f"PURGE BINARY LOGS TO '{logs[-1]['Log_name']}'")
+        with pytest.raises(Conflict, match=r"1236: .*purged"):
+            await trio[A].engine.rewind(found, B, Epoch(2))
+        assert (await trio[A].engine.observe()).is_torn
+
+
+@pytest.mark.soak
 async def test_compressed_rows_prevent_rewind(trio: Trio) -> None:
     async with trio:
         insert = "INSERT INTO shop.t SELECT seq, seq FROM shop.seq_1000_to_2000"

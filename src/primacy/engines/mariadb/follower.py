@@ -20,7 +20,12 @@ from primacy.engines.mariadb.accounts import (
     replication_account,
 )
 from primacy.engines.mariadb.connection import Connection, Session, Target, rows
-from primacy.engines.mariadb.errors import ACCESS_DENIED, UNREADABLE_REPLICA_FILES, server_code
+from primacy.engines.mariadb.errors import (
+    ACCESS_DENIED,
+    LOG_REFUSED,
+    UNREADABLE_REPLICA_FILES,
+    server_code,
+)
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
@@ -210,9 +215,14 @@ class Follower:
                 raise Conflict(
                     f"{upstream.sql_error_code}: {upstream.sql_error}", hint="Clone the node."
                 )
+            if upstream is not None and upstream.io_error_code in LOG_REFUSED:
+                raise Conflict(
+                    f"{upstream.io_error_code}: {upstream.io_error}", hint="Clone the node."
+                )
             if clock.now_s() >= deadline_s:
+                cause = f": {upstream.io_error}" if upstream and upstream.io_error else ""
                 raise Unavailable(
-                    f"no progress towards {gtid} for {self._settings.timing.drain_s:.0f} s",
+                    f"no progress towards {gtid} for {self._settings.timing.drain_s:.0f} s{cause}",
                     hint="The primary may be unreachable.",
                 )
             await clock.sleep(UNTIL_POLL_S)

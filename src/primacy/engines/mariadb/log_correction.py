@@ -12,6 +12,7 @@ otherwise applied again. All functions block.
 
 import os
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -43,7 +44,8 @@ class Correction:
 def find_correction(data: Path) -> Correction | None:
     for path in reversed(binary_logs(data)):
         if next(transactions([path]), None) is not None:
-            return _after_recovery(path) or _after_rollback(path)
+            with suppress(FileNotFoundError):  # A running server's log can be restarted.
+                return _after_recovery(path) or _after_rollback(path)
     return None
 
 
@@ -73,8 +75,10 @@ def _after_rollback(path: Path) -> Correction | None:
         file.seek(max(file.seek(0, os.SEEK_END) - TAIL_BYTES, 0))
         if b"ROLLBACK" not in file.read():  # This spares nearly all callers the reading of events.
             return None
-    (last,) = deque(transactions([path]), maxlen=1)
-    return Correction(last.place) if last.is_rolled_back and creation_in(last) else None
+    for last in deque(transactions([path]), maxlen=1):
+        if last.is_rolled_back and creation_in(last):
+            return Correction(last.place)
+    return None
 
 
 def correct_log(data: Path, owner: Owner) -> bool:
