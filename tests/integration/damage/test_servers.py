@@ -26,6 +26,16 @@ def on_node(cluster, node, *statements):
         return list(cursor.fetchall())
 
 
+def wait_for_dispute(cluster):
+    try:
+        until(lambda: "either side may be wrong" in str(cli(cluster, "status", "--json")))
+    except AssertionError as error:
+        error.add_note(cli(cluster, "status")[1])
+        for node in cluster.nodes:
+            error.add_note((cluster.config.state_dir(node) / "agent.log").read_text()[-12_000:])
+        raise
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("engine", ["mariadb", "mysql"])
 def test_decision_against_a_primary_keeps_its_writes(engine):
@@ -46,7 +56,7 @@ def test_decision_against_a_primary_keeps_its_writes(engine):
             "UPDATE t SET n = 1",
             "INSERT INTO t VALUES (4, 4)",
         )
-        until(lambda: "either side may be wrong" in str(cli(cluster, "status", "--json")))
+        wait_for_dispute(cluster)
         assert kept_on(cluster) == []
         assert cli(cluster, "reinit", wrong, "--yes")[0] == 0
         until(lambda: list(cluster.config.state_dir(wrong).glob("kept/*")), within_s=240)
@@ -97,7 +107,7 @@ def test_replicas_that_stop_at_the_same_missing_row_do_not_replace_the_primary(e
             "SET sql_log_bin = 1",
             "UPDATE queue SET id = 2",
         )
-        until(lambda: "either side may be wrong" in str(cli(cluster, "status", "--json")))
+        wait_for_dispute(cluster)
         log = cluster.config.state_dir(primary) / "agent.log"
         until(lambda: "data-checked" in log.read_text(), "the primary's own check")
         for node in replicas:
