@@ -43,7 +43,7 @@ class Seals:
     def refuse_torn(self) -> None:
         if self.notes.is_torn:
             raise Conflict(
-                "a rewind of this data directory was interrupted", hint="Clone the node."
+                "a rewind of this data directory was interrupted", hint="The node will be copied."
             )
 
     # -- sealing

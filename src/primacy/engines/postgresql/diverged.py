@@ -32,6 +32,9 @@ REWIND_READS_TIMELINE_VERSION = 16
 """Earlier versions of pg_rewind take a server's timeline from its last checkpoint only."""
 
 _RECORD = re.compile(r"rmgr: (\w+) .*?tx: +(\d+), lsn: (\S+), prev \S+ desc: (\w+)(.*)")
+_BEFORE_ANY_CHANGE = re.compile(
+    "pg_rewind: error: (connection to server|could not fetch file list)"
+)
 _TABLES = """
 SELECT array_agg(format('%%I.%%s', current_database(), oid::regclass)) FROM pg_class
 WHERE pg_relation_filenode(oid) = ANY(%s::oid[]) AND relkind IN ('r', 'm')
@@ -271,7 +274,7 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
     try:
         output = await _run_pg_rewind(server, primary, login)
     except Unavailable as error:
-        if "pg_rewind: error: connection to server" in error.what:  # Nothing was changed yet.
+        if _BEFORE_ANY_CHANGE.search(error.what):
             await to_its_end(seals.mark_repaired)
         raise
     if "no rewind required" in output:

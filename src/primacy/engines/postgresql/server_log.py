@@ -19,6 +19,7 @@ _ERRORS = re.compile(
 _IN_DATA = re.compile(
     r"control file|pg_control|data directory|PG_VERSION|\b(base|global|pg_(?!hba|ident)[a-z]+)/"
     r"|WAL|checkpoint|recovery|timeline|invalid page|block \d|primacy_settings\.json"
+    r'|directory "pg_[a-z]+"'
 )
 _NOT_IN_DATA = re.compile(
     r"No space left|out of memory|Too many open files|insufficient parameter|incompatible with"

@@ -55,6 +55,12 @@ class WalTail:
 
     def erase(self, owner: tuple[int, int] | None) -> None:
         """Call `keep` first. The server may be running, but not receiving WAL."""
+        # An archive may have the unchanged segment, and would refuse this one for ever. The new
+        # timeline's first segment repeats everything before the fork.
+        queued = self.directory / "archive_status" / f"{self._path(self.fork).name}.ready"
+        with suppress(FileNotFoundError):
+            queued.rename(queued.with_suffix(".done"))
+            sync_directory(queued.parent)
         awaited = next(lsn for lsn in count(self._next_page, PAGE_BYTES) if not self._has_page(lsn))
         page = self._empty_page(awaited)
         if self._path(awaited).exists():

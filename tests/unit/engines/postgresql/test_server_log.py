@@ -64,6 +64,7 @@ def test_errors_are_found_in_the_files_of_the_logging_collector(server, kind, li
         ("could not locate a valid checkpoint record", True),
         ("incorrect checksum in control file", True),
         ('could not open file "global/pg_filenode.map": No such file or directory', True),
+        ('could not open directory "pg_twophase": No such file or directory', True),
         ("could not map anonymous shared memory: Cannot allocate memory", False),
         ('could not access file "absent": No such file or directory', False),
         ("could not create any TCP/IP sockets", False),

@@ -29,12 +29,16 @@ def test_only_wal_beyond_the_fork_is_erased_and_all_of_it_is_kept(seed, tmp_path
     if seed % 2:  # It is recycled.
         following.write_bytes(wal[:SEGMENT_BYTES])
     tail = WalTail(tmp_path, SEGMENT_BYTES, 1, fork)
+    queued = tmp_path / "archive_status" / f"{segment_name(1, fork, SEGMENT_BYTES)}.ready"
+    queued.parent.mkdir()
+    queued.touch()
     assert tail.is_in_the_way()
     tail.keep(tmp_path / "kept")
     tail.erase(None)
     assert not tail.is_in_the_way()
     assert contents(tmp_path / "kept") == wal[fork - fork % SEGMENT_BYTES : flushed]
     assert contents(tmp_path).startswith(wal[:fork] + bytes(PAGE_BYTES - fork % PAGE_BYTES))
+    assert list(queued.parent.iterdir()) == [queued.with_suffix(".done")]
     assert holds_wal(following, SEGMENT_BYTES)
     assert following.stat().st_size == SEGMENT_BYTES
 
