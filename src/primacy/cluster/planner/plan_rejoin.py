@@ -118,7 +118,7 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     return act(
         Start(
             as_primary=False,
-            reason=f"{_counted(found)} are saved; the uncommitted ones will be truncated",
+            reason=f"{_counted(found)} are saved, and will be truncated or rewound",
         )
     )
 

@@ -164,10 +164,12 @@ def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
     """Whether a replication error has lasted long enough to discard the unapplied log.
 
     Without a durability record for this epoch the wait is longer. It is still bounded, because the
-    primary may need this node in order to store that record.
+    primary may need this node in order to store that record. A node that is merely too far behind
+    has nothing that the primary lacks, so it does not keep the primary waiting.
     """
     timeout_s = ERROR_CONFIRMED_AFTER_S
-    if not is_settled(view, record):
+    is_only_behind = view.engine.replication.is_purged and may_be_replaced(view, policy, record)
+    if not (is_settled(view, record) or is_only_behind):
         timeout_s += CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s
     return view.error_for_s >= timeout_s
 

@@ -200,6 +200,6 @@ def _would_block(view: View) -> str:
     if len(others) >= durability.acks:
         return ""
     return (
-        f"without {view.node} writes would be blocked: {len(others)} other member(s) of the sync"
-        f" set can acknowledge, {durability.acks} must"
+        f"without node {view.node}, writes would be blocked: {len(others)} other member(s) of the"
+        f" sync set can acknowledge, {durability.acks} must"
     )

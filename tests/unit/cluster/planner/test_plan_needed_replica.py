@@ -14,7 +14,7 @@ from primacy.cluster.planner.plan_rejoin import (
     HOPELESS_STARTS,
 )
 from primacy.cluster.view import HOPELESS_SALVAGES, DamageView
-from primacy.engines.api import ServerState
+from primacy.engines.api import Replication, ServerState
 from primacy.replication.records import DurabilityRecord, NodeTask, Pause
 
 INHERITED = durability(E1, A, B, C)
@@ -33,6 +33,15 @@ def unsalvageable():
     return replace(view, engine=engine, failures={"Salvage": HOPELESS_SALVAGES})
 
 
+def refused(*, is_purged):
+    view = stranded()
+    replication = Replication(upstream=B, error="refused", is_purged=is_purged)
+    engine = replace(
+        view.engine, state=ServerState.RUNNING, following_epoch=E2, replication=replication
+    )
+    return replace(view, engine=engine, failures={}, error_for_s=1.0)
+
+
 REINIT = {A: NodeTask(node=A, kind="reinit", of=INC[A], request_id="r")}
 
 
@@ -46,6 +55,8 @@ CASES = {
     "the sync set cannot shrink": (stranded(durability(E2, B, A)), do.Clone),
     "its relay log cannot be applied": (unsalvageable(), do.Clone),
     "a copy was requested": (asked_to_reinit(), do.Clone),
+    "the primary has removed the log": (refused(is_purged=True), do.Clone),
+    "another error has just appeared": (refused(is_purged=False), type(None)),
     "it may still start": (stranded(failed_starts=HOPELESS_STARTS - 1), do.Start),
     "another node is being copied": (stranded(donor=B), do.Start),
     "that copy does not end": (stranded(failed_starts=DEFERRING_FAILURES_MAX, donor=B), do.Clone),

@@ -255,7 +255,7 @@ def test_waiting_reinit_reports_reason() -> None:
     known = asked("reinit", durability=durability(E1, A, B), nodes={A: status(A), B: status(B)})
     step = plan(replica(store=known), two)
     assert step.action is None
-    assert "a new copy was requested, but without b writes would be blocked" in step.reason
+    assert "a new copy was requested, but without node b, writes would be blocked" in step.reason
 
 
 def test_reinit_discards_only_named_incarnation() -> None:
