@@ -26,7 +26,7 @@ from primacy.cluster.control.display import Json, seconds, when
 from primacy.cluster.control.durability import policy_line
 from primacy.cluster.control.objectives import describe
 from primacy.cluster.control.status import is_note
-from primacy.model import Role
+from primacy.model import ORIGIN, Role
 from primacy.verification.display import unchecked_names
 
 WATCH_EVERY_S = 1.0
@@ -249,7 +249,7 @@ def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list
         node.state or "-",
         node.health,
         str(node.epoch),
-        f"applied {node.applied}" if node.delay_s and node.applied else _position(node.position),
+        _position(node),
         _yes(node.io_thread) if is_replica else "-",
         _yes(node.sql_thread) if is_replica else "-",
         _behind(node),
@@ -261,9 +261,13 @@ def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list
     ]
 
 
-def _position(text: str | None) -> str:
+def _position(node: NodeAnswer) -> str:
     """Shorten a position to its newest ranges, since each epoch adds one. `--json` has all."""
-    ranges = (text or "-").split(",")
+    if node.delay_s and node.applied:
+        return f"applied {node.applied}"
+    if node.applied == str(ORIGIN) != node.received:  # Its server does not answer.
+        return f"at least {node.received}"
+    ranges = (node.position or "-").split(",")
     older = [] if len(ranges) <= RANGES_SHOWN_MAX else [".."]
     return ",".join([*older, *ranges[-RANGES_SHOWN_MAX:]])
 

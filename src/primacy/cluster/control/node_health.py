@@ -286,6 +286,9 @@ def _of_replica(status: NodeStatus, delay_s: int) -> NodeProblem | None:
         )
     if status.is_disk_full:
         return NodeProblem("its disk is full", _FREE_SPACE)
+    if status.donor is not None and not status.is_receiving:
+        remedy = f"It is being copied from {status.donor}. {_SEE_WHY}"
+        return NodeProblem(status.error or "not receiving the log", remedy)
     if status.error is not None:
         return NodeProblem(status.error, f"Remove the cause. If its data is damaged, {rebuild}.")
     causes = [each for each in status.findings if each.message.startswith(CANNOT_STREAM)]

@@ -53,6 +53,8 @@ def behind(snapshot: ClusterStatus, node: NodeId) -> int | None:
     primary = snapshot.nodes.get(snapshot.primary.node)
     if own is None or primary is None or own.is_diverged:
         return None
+    if own.state != "running" or primary.state != "running":
+        return None
     return max(0, primary.received.sequence - own.applied.sequence)
 
 

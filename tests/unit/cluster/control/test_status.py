@@ -349,3 +349,15 @@ def test_a_new_copy_is_suggested_only_while_there_is_a_primary(changes):
     remedy = node_problem(replace(snapshot, primary=None), B).remedy
     assert "reinit" not in remedy
     assert "Keep its data" in remedy
+
+
+def test_position_of_a_stopped_server_is_shown_as_a_lower_bound():
+    stopped = replica(B, state="stopped", applied=Position(Epoch(0), 0), position_text="")
+    answer = answer_of(well(nodes={A: primary(), B: stopped}))
+    row = dict(zip(COLUMNS, rows(answer)[1], strict=True))
+    assert (row["position"], row["behind"]) == ("at least 4/120", "-")
+
+
+def test_replica_that_is_being_copied_needs_no_repair():
+    snapshot = well(nodes={A: primary(), B: replica(B, is_receiving=False, donor=A)})
+    assert node_problem(snapshot, B).remedy.startswith("It is being copied from a.")
