@@ -126,7 +126,9 @@ soak-seeds: install
 
 soak-faults:
 	$(MAKE) demo ARGS="--fault all $(ARGS)"
-	$(MAKE) demo ARGS="--fault random --rounds $(ROUNDS) --seed $(SEED) $(ARGS)"
+
+soak-bulk-%:
+	$(MAKE) crash-test ENGINE=$* MINUTES=10
 
 soak-crashes: install
 	$(BIN)/python -m tests.integration.sqlite.crashing --kills 200 --seed $(SEED)

@@ -21,6 +21,7 @@ OUTPUT = Path(".soak")
 TARGETS = (
     *("seeds", "mutants", "faults", "crashes", "growth"),
     *("actions-postgresql", "actions-mysql", "actions-mariadb"),
+    *("bulk-sqlite", "bulk-postgresql", "bulk-mysql", "bulk-mariadb"),
 )
 """The parts that have a target `soak-NAME`. Each folder with soak tests is a part too."""
 FOLDERS = ("unit", "sim", "spec", "conformance/*", "integration/*")

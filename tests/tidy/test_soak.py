@@ -46,7 +46,8 @@ def test_interrupted_run_continues_with_the_unfinished_part(soak, tmp_path):
     (tmp_path / "fail-crashes").touch()
     (tmp_path / "interrupt-growth").touch()
     actions = ["actions-mariadb", "actions-mysql", "actions-postgresql"]
-    assert soak("all")[:2] == (1, [*actions, "crashes", "faults", "growth"])
+    bulk = ["bulk-mariadb", "bulk-mysql", "bulk-postgresql", "bulk-sqlite"]
+    assert soak("all")[:2] == (1, [*actions, *bulk, "crashes", "faults", "growth"])
     (tmp_path / "interrupt-growth").unlink()
     assert soak("all")[:2] == (1, ["growth", "mutants", "seeds", "folder", "crashes"])
     (tmp_path / "fail-crashes").unlink()
@@ -57,10 +58,10 @@ def test_interrupted_run_continues_with_the_unfinished_part(soak, tmp_path):
 def test_changed_line_outdates_every_result(soak, tmp_path):
     soak("all")
     status, _, printed = soak("--check")
-    assert (status, printed.count("3 passed, 1 skipped")) == (0, 9)
+    assert (status, printed.count("3 passed, 1 skipped")) == (0, 13)
     (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = [pytest.mark.soak]")
     status, _, printed = soak("--check")
-    assert (status, printed.count("outdated")) == (1, 9)
+    assert (status, printed.count("outdated")) == (1, 13)
 
 
 def test_failed_tests_run_again_only_after_a_change(soak, tmp_path):

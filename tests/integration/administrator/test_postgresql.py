@@ -5,7 +5,7 @@ import random
 import pytest
 from tests.integration.administrator import soak
 
-pytestmark = [pytest.mark.integration, pytest.mark.servers]
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 SEED = 1
 ACTIONS = ["lock-heartbeat", "drop-schema", "reports-on-replicas"]
@@ -18,7 +18,6 @@ def test_a_short_seed():
             soak.play(admin, f"{name}+crash", dwell_s=1.0)
 
 
-@pytest.mark.soak
 def test_a_heartbeat_that_a_publication_blocks_is_reported_with_a_remedy():
     with soak.administered("postgresql", SEED) as admin:
         soak.play(admin, "drop-heartbeat", dwell_s=1.0)  # The first table's OID is never published.

@@ -32,7 +32,13 @@ LEASE_S = 6.0
 
 
 def play(
-    server: str, setup: Setup, rounds: Iterable[Sequence[Fault]], report: Report, lease_s: float
+    server: str,
+    setup: Setup,
+    rounds: Iterable[Sequence[Fault]],
+    report: Report,
+    lease_s: float,
+    *,
+    restores: bool = True,
 ) -> None:
     """Play the rounds on a new cluster. A failure raises, and keeps the cluster's files."""
     root = Path(tempfile.mkdtemp(prefix=f"crash-{setup.seed}-"))
@@ -48,8 +54,9 @@ def play(
                 checks.check_copies(bed)
                 checks.check_explained(bed, faults.causes)
                 report.count("Rounds passed", f"seed {setup.seed}:")
-            bed.say("restoring the archive")
-            checks.check_restore(bed)
+            if restores:
+                bed.say("restoring the archive")
+                checks.check_restore(bed)
     except BaseException as error:
         error.add_note(f"The logs are in {root}/logs, and the disks' images beside them.")
         raise

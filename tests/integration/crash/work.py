@@ -47,7 +47,8 @@ class Work:
         self._names = map(f"t{number}_{{}}".format, itertools.count())
         self._is_over = threading.Event()
         self._is_busy = threading.Event()
-        old = [name for name, (table,) in bed.ledger.tables.items() if table and name != "report"]
+        kept = {"report", *bed.ledger.may_differ}
+        old = sorted({name for name, states in bed.ledger.tables.items() if any(states)} - kept)
         self._rng.shuffle(old)
         self._unwanted = old[TABLES_KEPT:]
         self._unwanted_lock = threading.Lock()

@@ -39,6 +39,8 @@ class Syncs:
 
     def __init__(self) -> None:
         self.fault: SyncFault | None = None
+        self.skipped = ""
+        """The calls for files that match this pattern succeed without syncing anything."""
 
     def intercept(self) -> None:
         """Filter the calling thread and every process that it starts, until they have all ended."""
@@ -55,7 +57,9 @@ class Syncs:
             fault = self.fault
             if events & select.POLLIN and (received := _receive(listener)):
                 call, path = received
-                if fault is None or not path.is_relative_to(fault.directory):
+                if self.skipped and path.match(self.skipped):
+                    _answer(listener, call, errno=0)
+                elif fault is None or not path.is_relative_to(fault.directory):
                     _answer(listener, call)
                 elif fault.errno:
                     _answer(listener, call, fault.errno)
@@ -98,6 +102,8 @@ def _receive(listener: int) -> tuple[int, Path] | None:
         return call, Path()
 
 
-def _answer(listener: int, call: int, errno: int = 0) -> None:
+def _answer(listener: int, call: int, errno: int | None = None) -> None:
+    """Let the call proceed, or end it with `errno`, which is 0 for success."""
+    response = (0, CONTINUE) if errno is None else (-errno, 0)
     with suppress(FileNotFoundError):  # The caller has been killed.
-        fcntl.ioctl(listener, SEND, RESPONSE.pack(call, 0, -errno, 0 if errno else CONTINUE))
+        fcntl.ioctl(listener, SEND, RESPONSE.pack(call, 0, *response))

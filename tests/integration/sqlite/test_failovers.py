@@ -20,7 +20,7 @@ import primacy.driver as db
 from primacy.engines.api import ServerState
 from primacy.model import Epoch, NodeId
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
 WRITERS = 4
 SEED = 7

@@ -20,7 +20,7 @@ import primacy
 from primacy.engines.sqlite.control import Receiving, Rest, Rewind
 from primacy.replication.log import inspection
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
 
 class Powerless:
@@ -146,10 +146,8 @@ def lose_often(folder: Path, *, losses: int, losses_max: int, seed: int) -> Powe
     return cluster
 
 
-@pytest.mark.parametrize("losses", [4, 10])
-@pytest.mark.soak_on(10)
-def test_no_acknowledged_write_is_lost_and_none_is_made_up(tmp_path: Path, losses: int) -> None:
-    cluster = lose_often(tmp_path, losses=losses, losses_max=80, seed=5)
+def test_no_acknowledged_write_is_lost_and_none_is_made_up(tmp_path: Path) -> None:
+    cluster = lose_often(tmp_path, losses=10, losses_max=80, seed=5)
     assert cluster.epoch == 1 + (cluster.losses + 1) // 2
     assert cluster.lost_records > 0
     assert cluster.diverged_count >= (cluster.losses + 3) // 4

@@ -1,0 +1,62 @@
+"""Short rounds of the crash test, and proof that it can fail."""
+
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from tests.integration.crash.report import Report
+from tests.integration.crash.run import play
+from tests.integration.crash.schedule import Fault, Setup
+from tests.integration.partial.syncs import Syncs
+from tests.loops import why_no_loop
+
+from primacy.local.network import why_no_namespaces
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
+
+LEASE_S = 10.0
+SETUP = Setup(
+    seed=1,
+    work=("update", "delete", "large-value", "savepoints", "readers"),
+    log_file_bytes=1 << 16,
+    statement_bytes_max=1 << 20,
+    commit_every_s=0.2,
+    backup_every_s=86400.0,
+)
+ONLY_REPLICAS_RETURN = [Fault("power-cut", "all", stays_away=True)]
+
+
+@pytest.fixture(autouse=True)
+def _needs_disks_and_namespaces() -> None:
+    if reason := why_no_loop() or why_no_namespaces():
+        pytest.skip(f"unavailable: {reason}")
+
+
+@pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb", "mysql"])
+def test_power_cut_during_bulk_work_loses_nothing(engine: str) -> None:
+    """The tests of backups restore the other engines, which is slow."""
+    report = Report()
+
+    play(engine, SETUP, [ONLY_REPLICAS_RETURN], report, LEASE_S, restores=engine == "sqlite")
+
+    assert report.counts["Work done"]["load"] > 0
+    assert report.counts["Agents' actions"]["Claim"] > 0
+
+
+@pytest.mark.soak
+def test_replica_that_acknowledges_without_syncing_is_noticed() -> None:
+    syncs = Syncs()
+    syncs.skipped = "relay.[0-9]*"
+    setup = replace(SETUP, work=("readers",), log_file_bytes=None)
+    with (
+        tempfile.TemporaryDirectory() as kept,
+        pytest.MonkeyPatch.context() as patch,
+        ThreadPoolExecutor(1, initializer=syncs.intercept) as thread,
+    ):
+        Path(kept).chmod(0o755)
+        patch.setattr(tempfile, "tempdir", kept)
+        run = thread.submit(play, "mariadb", setup, [ONLY_REPLICAS_RETURN] * 10, Report(), LEASE_S)
+        with pytest.raises(AssertionError, match=r"missing rows|is missing"):
+            run.result()
