@@ -90,6 +90,7 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
             "critical",
             f"clients have seen the data of {origin}, {how}: {mark.detail}",
             f"{keeping}. To discard it, run `primacy reinit {origin}"
-            " --yes`. If the copies are equal, `primacy verify` clears this.",
+            " --yes`. In any case, finish with `primacy verify`, which clears this if the copies"
+            " are equal.",
             is_problem=True,
         )

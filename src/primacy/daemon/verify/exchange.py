@@ -21,6 +21,11 @@ SILENCE_MAX_S = 30.0
 """A node that is at work says so regularly. This also allows for the start of its process."""
 SNAPSHOT_IDLE_S = 120.0
 
+OLD_LEADER = (
+    "the primary compares with an earlier release, which could replace the only right copy; see"
+    ' "Upgrading from 0.5.0" in docs/upgrade-notes.md'
+)
+
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """An order for some nodes. It replaces the one before."""
@@ -28,6 +33,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     nodes: tuple[NodeId, ...]
     order: Order
+    protects_authors: bool = False
+    """Absent up to release 0.5.0, which lets the replicas outvote the primary on every engine."""
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,7 +52,9 @@ class StoreReplicas:
         self._fences = tuple(fences)
 
     async def ask(self, nodes: Sequence[NodeId], order: Order) -> Mapping[NodeId, Answer]:
-        request = Request(id=secrets.token_hex(8), nodes=tuple(nodes), order=order)
+        request = Request(
+            id=secrets.token_hex(8), nodes=tuple(nodes), order=order, protects_authors=True
+        )
         given = await self._store.txn(Txn(self._fences, (Put(ORDER_KEY, encoded(request)),)))
         if not given.is_success:
             raise LeaseLost("this node no longer leads the comparison", hint="See `primacy jobs`.")
@@ -64,13 +73,26 @@ class StoreReplicas:
         return {node: answers.get(node, Answer(error="it does not answer")) for node in nodes}
 
 
-async def answer_orders(store: Store, node: NodeId, copy: Copy) -> None:
-    """Carry out this node's orders until cancelled."""
+async def answer_orders(
+    store: Store, node: NodeId, copy: Copy, *, may_lack_rows: bool = False
+) -> None:
+    """Carry out this node's orders until cancelled.
+
+    With `may_lack_rows`, the node gives no vote that could have the primary's data replaced.
+    """
+
+    async def reply(request: Request, revision: Revision, answer: Answer | None) -> None:
+        put = Put(ANSWERS_PREFIX + node, encoded(Reply(id=request.id, answer=answer)))
+        await store.txn(Txn((unchanged(ORDER_KEY, revision),), (put,)))
+
     thread = Worker("orders")
     loop = asyncio.get_running_loop()
     idle: asyncio.TimerHandle | None = None
     async for request, revision in _requests(store):
         if node not in request.nodes:
+            continue
+        if may_lack_rows and not request.protects_authors:
+            await reply(request, revision, Answer(error=OLD_LEADER))
             continue
         if idle is not None:
             idle.cancel()
@@ -79,8 +101,7 @@ async def answer_orders(store: Store, node: NodeId, copy: Copy) -> None:
         while answer is None:
             await asyncio.wait([work], timeout=SIGN_OF_LIFE_S)
             answer = work.result() if work.done() else None
-            reply = Put(ANSWERS_PREFIX + node, encoded(Reply(id=request.id, answer=answer)))
-            await store.txn(Txn((unchanged(ORDER_KEY, revision),), (reply,)))
+            await reply(request, revision, answer)
         idle = loop.call_later(SNAPSHOT_IDLE_S, thread.run, copy.release)
 
 
