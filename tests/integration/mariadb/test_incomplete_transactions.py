@@ -11,6 +11,7 @@ from tests.integration.mariadb.comparing import contents, in_one_session, saved_
 from tests.integration.mariadb.conftest import ANSWERED_WITHIN_S, A, B
 
 from primacy.engines.mariadb.binlog.files import binary_logs, log_number, relay_logs
+from primacy.errors import Conflict
 from primacy.model import Address, Epoch
 
 ROWS = "SELECT seq AS id, 5 AS v FROM seq_10_to_30000"
@@ -141,7 +142,8 @@ async def test_replica_needs_a_copy_if_the_primary_has_kept_the_old_table(pair):
         await pair.lead(A, 2, acks=0)
         await pair[A].engine.kill()  # The next transaction must have another server ID.
         await pair[A].engine.start(as_primary=True)
-        await pair.lead(A, 3, B, acks=0)
+        with pytest.raises(Conflict, match="lacks the transaction"):
+            await pair.lead(A, 3, B, acks=0)
         seen = await pair[B].until(lambda seen: seen.is_torn)
         assert seen.lost_table == "shop.old"
 

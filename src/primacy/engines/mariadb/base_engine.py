@@ -130,8 +130,8 @@ class BinlogEngine(ReleasedNames, ABC):
         await to_its_end(self._directory.restore_old)
         self._bind_notes()
         is_found = await self._process.attach()
-        if is_found and self._lifecycle.is_step_due:
-            await self.stop()  # The next start runs the upgrade step again.
+        if is_found and (self._lifecycle.is_step_due or await self._lifecycle.has_false_entries()):
+            await self.stop()  # The next start completes what the previous agent began.
             return False
         if is_found:
             await self._upkeep.accounts.repair_if_refused(self._server.health)

@@ -21,8 +21,9 @@ from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.clone import fetch
 from primacy.engines.mariadb.definition_files import keep_synced
 from primacy.engines.mariadb.diverged import Remembered, save_diverged
-from primacy.engines.mariadb.gtid import DOMAIN, Gtid
+from primacy.engines.mariadb.gtid import DOMAIN, Gtid, sequence_of
 from primacy.engines.mariadb.installation import parse_version, version_problem
+from primacy.engines.mariadb.log_correction import dropped_by_recovery
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
@@ -30,7 +31,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity
 from primacy.engines.mariadb.unfinished_table import Creation, UnfinishedTable
 from primacy.engines.mariadb.xa_recovery import XaRecovery
-from primacy.errors import Corrupt
+from primacy.errors import Conflict, Corrupt, Unavailable
 from primacy.model import Epoch, Finding, NodeId
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Sink
@@ -94,6 +95,21 @@ class MariaDbEngine(BinlogEngine):
         elif loss.is_passed_by(status):
             self._seals.note(is_torn=True)
 
+    async def follow(
+        self, primary: NodeId, epoch: Epoch, *, acknowledge: bool, upstream: NodeId | None = None
+    ) -> None:
+        if (loss := self._loss()) is not None:  # A node that needs a copy must not acknowledge.
+            history = await self._follower.history_of(primary)
+            if history.begins(epoch) is None:
+                raise Unavailable(f"{primary} has not begun epoch {epoch} yet", hint="Try again.")
+            if any(row.sequence == sequence_of(loss.gtid) for row in history.epochs):
+                self._seals.note(is_torn=True)
+                raise Conflict(
+                    f"{primary} lacks the transaction that has dropped {loss.table} here",
+                    hint="The node will be cloned.",
+                )
+        await super().follow(primary, epoch, acknowledge=acknowledge, upstream=upstream)
+
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
         if self._loss() is not None:
             await self._settle_loss(await self._server.status())
@@ -117,6 +133,12 @@ class MariaDbEngine(BinlogEngine):
         self.damage.report(await self.damage.check_definitions())
         if is_recovering and self._needs_salvage:
             await self._check_repeatable()
+        if is_recovering and (dropped := await asyncio.to_thread(dropped_by_recovery, data)):
+            self._notices.add_event(
+                "table-lost",
+                f"a crash has interrupted a statement after this part of it: {dropped}",
+                remedy="If this node is the primary, repeat that statement or use a backup.",
+            )
         await self._repair_data()
 
     async def _check_repeatable(self) -> None:
@@ -182,4 +204,4 @@ class MariaDbEngine(BinlogEngine):
 
     async def _log_end(self) -> tuple[int, str]:
         last = await asyncio.to_thread(last_logged, self._settings.layout.data)
-        return (last.sequence, str(last)) if last else (0, "")
+        return (last.gtid.sequence, str(last.gtid)) if last else (0, "")

@@ -15,11 +15,18 @@ import msgspec
 from primacy.engines.api import ServerState
 from primacy.engines.installations import read_installations, write_installations
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
+from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.ddl_log import close_entries, logged_entries
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import is_about_the_account
 from primacy.engines.mariadb.gtid import sequence_of
-from primacy.engines.mariadb.log_correction import correct_log, find_correction
+from primacy.engines.mariadb.log_correction import (
+    Correction,
+    correct_log,
+    find_correction,
+    find_false_position,
+)
 from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status
@@ -116,19 +123,22 @@ class Lifecycle:
 
     async def correct_log(self) -> None:
         """The server must be stopped."""
-        data, owner = self._settings.layout.data, self._settings.owner
-        if self._is_mariadb_replica and await to_its_end(correct_log, data, owner):
+        if (correction := await self._correction()) is not None:
+            await to_its_end(
+                correct_log, self._settings.layout.data, correction, self._settings.owner
+            )
             self._notices.events(Event("log-corrected", {"node": self._settings.node}))
 
     async def has_false_entries(self, status: Status | None = None) -> bool:
         """Whether the server must start again, so that `correct_log` can do its work."""
-        if not self._is_mariadb_replica or (status and not status.may_end_falsely):
-            return False
-        return await asyncio.to_thread(find_correction, self._settings.layout.data) is not None
+        return (status is None or status.may_end_falsely) and await self._correction() is not None
 
-    @property
-    def _is_mariadb_replica(self) -> bool:
-        return self._settings.dialect.engine == "mariadb" and not self._notes.notes.led_epoch
+    async def _correction(self) -> Correction | None:
+        notes = self._notes.notes
+        if self._settings.dialect.engine != "mariadb" or (notes.led_epoch and not notes.is_cut):
+            return None
+        find = find_false_position if notes.led_epoch else find_correction
+        return await asyncio.to_thread(find, self._settings.layout.data)
 
     @property
     def has_exited_for_outside_cause(self) -> bool:
@@ -205,6 +215,9 @@ class Lifecycle:
         await to_its_end(self._directory.prepare, settings)
         await to_its_end(forget_salvage, settings)
         await self.correct_log()
+        creations = await asyncio.to_thread(logged_entries, settings.layout.data)
+        if creations and not is_to_be_cut:
+            await to_its_end(close_entries, settings.layout.data, creations)
         argv = [
             settings.installed.server,
             f"--defaults-file={settings.layout.config_file}",
@@ -222,6 +235,14 @@ class Lifecycle:
             await self._recreate_grant_tables(argv)
             await self._process.start(argv)
             await self._ready()
+        if creations and is_to_be_cut:
+            await self._require_cut(min(each.sequence for each in creations.values()))
+
+    async def _require_cut(self, sequence: int) -> None:
+        """Recovery has dropped this transaction's table, so the log must have lost it as well."""
+        last = await asyncio.to_thread(last_logged, self._settings.layout.data)
+        if last is not None and last.gtid.sequence >= sequence:
+            self._notes.save(msgspec.structs.replace(self._notes.notes, is_torn=True))
 
     async def _recreate_grant_tables(self, argv: list[str]) -> None:
         """The server has recovered by now. It runs without accounts, and so without a TCP port."""

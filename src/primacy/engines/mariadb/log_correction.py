@@ -1,9 +1,11 @@
-"""Removes the false entries that an interrupted schema change leaves in a replica's binary log.
+"""Removes the false entries that MariaDB can leave in its binary log after an interruption.
 
-- Crash recovery may complete the change, or keep a part of a `DROP`. It logs that under the
-  server's own ID, and under the sequence that belongs to the primary's transaction.
+- A replica's crash recovery may complete a schema change, or a part of a `DROP`. It logs that under
+  its own ID, and under the sequence that belongs to the primary's transaction.
 - An applier that is stopped within `CREATE OR REPLACE TABLE ... SELECT` rolls the rows back, but
   logs the primary's GTID with the empty table.
+- A former primary that truncates its log across files can begin the next file at too low a
+  position, and would then apply committed transactions again.
 
 Nothing can be applied after such entries, so they end the log. They are cut off while the server
 is stopped. The primary's transaction takes their place if recovery has completed it, and is
@@ -20,10 +22,18 @@ from pathlib import Path
 from primacy.engines.mariadb.binlog import events
 from primacy.engines.mariadb.binlog.events import HEADER
 from primacy.engines.mariadb.binlog.files import binary_logs, relay_logs
-from primacy.engines.mariadb.binlog.transactions import Piece, Place, Transaction, transactions
+from primacy.engines.mariadb.binlog.spans import BinlogFile
+from primacy.engines.mariadb.binlog.transactions import (
+    Piece,
+    Place,
+    Transaction,
+    last_logged,
+    transactions,
+)
 from primacy.engines.mariadb.gtid import DOMAIN
 from primacy.engines.mariadb.unfinished_table import creation_in
 from primacy.engines.programs import Owner
+from primacy.errors import Corrupt
 from primacy.runtime.files import replace_file
 
 TAIL_BYTES = 1024
@@ -47,6 +57,25 @@ def find_correction(data: Path) -> Correction | None:
             with suppress(FileNotFoundError):  # A running server's log can be restarted.
                 return _after_recovery(path) or _after_rollback(path)
     return None
+
+
+def find_false_position(data: Path) -> Correction | None:
+    """After a truncation, compare the position at which the new file begins with the log's end."""
+    newest = binary_logs(data)[-1:]
+    if next(transactions(newest), None) is not None or (last := last_logged(data)) is None:
+        return None
+    with newest[0].open("rb") as file, suppress(EOFError, Corrupt):
+        if (events.listed_sequence(BinlogFile(file).previous, DOMAIN) or 0) < last.gtid.sequence:
+            return Correction(Place(last.place.path, last.place.path.stat().st_size))
+    return None
+
+
+def dropped_by_recovery(data: Path) -> str:
+    """Return the first statement with which the last start has logged such a `DROP`, if any."""
+    first = next(transactions(binary_logs(data)[-1:]), None)
+    if first is None or first.statement is None or _PARTIAL not in first.statement.text:
+        return ""
+    return first.statement.text.replace(_PARTIAL, b"").decode(errors="replace").strip()
 
 
 def _after_recovery(path: Path) -> Correction | None:
@@ -81,21 +110,14 @@ def _after_rollback(path: Path) -> Correction | None:
     return None
 
 
-def correct_log(data: Path, owner: Owner) -> bool:
-    """The server must be stopped. Return whether there was anything to correct."""
-    if (correction := find_correction(data)) is None:
-        return False
-    _rewrite(data, correction, owner)
-    return True
-
-
 def log_as_applied(data: Path, transaction: Transaction, owner: Owner) -> None:
     """Append a change that was complete but not logged at a crash. The server must be stopped."""
     path = binary_logs(data)[-1]
-    _rewrite(data, Correction(Place(path, path.stat().st_size), transaction), owner)
+    correct_log(data, Correction(Place(path, path.stat().st_size), transaction), owner)
 
 
-def _rewrite(data: Path, correction: Correction, owner: Owner) -> None:
+def correct_log(data: Path, correction: Correction, owner: Owner) -> None:
+    """The server must be stopped. It reads its position from the last file at its next start."""
     path, offset = correction.place
     files = binary_logs(data)
     count = files.index(path) + 1

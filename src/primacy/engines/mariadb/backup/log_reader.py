@@ -1,7 +1,6 @@
 """Copies a range of transactions from a server's binary log files."""
 
 import io
-import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -10,7 +9,12 @@ from typing import IO, NamedTuple
 from primacy.engines.archiving import LogPurged
 from primacy.engines.mariadb.backup.commit_times import commit_times
 from primacy.engines.mariadb.backup.frames import Frame
-from primacy.engines.mariadb.binlog.events import MAGIC, MARIADB_GTID, MARIADB_GTID_BODY
+from primacy.engines.mariadb.binlog.events import (
+    MAGIC,
+    MARIADB_GTID,
+    MARIADB_GTID_BODY,
+    listed_sequence,
+)
 from primacy.engines.mariadb.binlog.files import binary_logs, log_number
 from primacy.engines.mariadb.binlog.spans import BinlogFile, Span
 from primacy.engines.mariadb.directory import Directory
@@ -145,10 +149,8 @@ class LogReader:
 
     def _start(self, previous: bytes) -> int:
         """Return the sequence that precedes a file."""
-        count = int.from_bytes(previous[:4], "little") & 0x0FFFFFFF
-        gtids = struct.iter_unpack("<I4xQ", previous[4 : 4 + 16 * count])
-        own = [sequence for domain, sequence in gtids if domain == DOMAIN]
-        return max(own) if own else Directory(self._settings).base.sequence
+        listed = listed_sequence(previous, DOMAIN)
+        return Directory(self._settings).base.sequence if listed is None else listed
 
     def _sequence(self, span: Span, previous: int) -> int | None:
         del previous

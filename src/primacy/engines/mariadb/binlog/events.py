@@ -64,6 +64,13 @@ def with_checksum(event: bytes, description: bytes) -> bytes:
     return event + zlib.crc32(event).to_bytes(4, "little")[: checksum_bytes(description)]
 
 
+def listed_sequence(gtid_list: bytes, domain: int) -> int | None:
+    """Return the highest sequence of a domain in the body of a `GTID_LIST` event."""
+    count = int.from_bytes(gtid_list[:4], "little") & 0x0FFFFFFF
+    gtids = struct.iter_unpack("<I4xQ", gtid_list[4 : 4 + 16 * count])
+    return max((sequence for listed, sequence in gtids if listed == domain), default=None)
+
+
 def query_text(body: bytes) -> bytes:
     """Return the statement in the body of a `QUERY` event."""
     schema_size, status_size = struct.unpack_from("<8xB2xH", body)

@@ -65,6 +65,7 @@ class Transaction:
     pieces: list[Piece] = field(default_factory=list)
     statement: LoggedStatement | None = None
     """Its first statement that does more than control the transaction."""
+    xid: int = 0
     has_epoch_row: bool = False
     is_complete: bool = False
     is_rolled_back: bool = False
@@ -120,11 +121,11 @@ def transactions(
         yield incomplete
 
 
-def last_logged(data: Path) -> Gtid | None:
+def last_logged(data: Path) -> Transaction | None:
     """Return the last complete transaction of the cluster's domain in the binary log."""
     for path in reversed(binary_logs(data)):
-        gtids = (each.gtid for each in transactions([path]) if each.is_complete)
-        if last := deque((each for each in gtids if each.domain == DOMAIN), maxlen=1):
+        complete = (each for each in transactions([path]) if each.is_complete)
+        if last := deque((each for each in complete if each.gtid.domain == DOMAIN), maxlen=1):
             return last[0]
     return None
 
@@ -207,6 +208,7 @@ def _add_event(transaction: Transaction, piece: Piece, kind: int, body: bytes) -
         pieces.append(piece)
     if kind in _ENDINGS:
         transaction.is_complete = True
+        transaction.xid = int.from_bytes(body[:8], "little") if kind == events.XID else 0
     elif kind == events.TABLE_MAP:
         transaction.has_epoch_row |= body.startswith(_EPOCH_TABLE, _TABLE_NAME_OFFSET)
     elif kind in QUERIES:

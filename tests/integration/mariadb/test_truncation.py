@@ -1,0 +1,78 @@
+"""A primary that crashes while a commit waits comes back with the data of its position."""
+
+import asyncio
+import zlib
+
+import pytest
+from tests.integration.mariadb.comparing import contents, in_one_session
+from tests.integration.mariadb.conftest import A, B
+
+from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.model import Epoch
+
+CHECKPOINT_HEAD_BYTES = 23
+
+
+def delay_checkpoint(path, older):
+    """Make the file's checkpoint name an older file, as it does while InnoDB is slow to flush."""
+    content = path.read_bytes()
+    name_at = content.rindex(b"binlog.")
+    start = name_at - CHECKPOINT_HEAD_BYTES
+    event = content[start:name_at] + older.name.encode()
+    path.write_bytes(content[:start] + event + zlib.crc32(event).to_bytes(4, "little"))
+
+
+async def crash_while_waiting(node, *statements):
+    waiting = [asyncio.create_task(in_one_session(node, each)) for each in statements]
+    await node.until(lambda seen: seen.sending.waiting_commits > 0)
+    await node.engine.kill()
+    await asyncio.gather(*waiting, return_exceptions=True)
+
+
+@pytest.mark.soak_on("OR REPLACE TABLE t")
+@pytest.mark.parametrize("table", ["TABLE n", "OR REPLACE TABLE t"])
+async def test_a_returning_primary_has_the_table_that_it_has_logged(pair, table):
+    async with pair:
+        await pair.up()
+        await pair[B].engine.seal(Epoch(2))
+        await crash_while_waiting(pair[A], f"CREATE {table} SELECT seq FROM seq_1_to_500")
+        await pair[A].engine.start(as_primary=True)
+        await pair.lead(A, 2, B, acks=0)
+        await pair.caught_up(A, B)
+        assert await contents(pair[A]) == await contents(pair[B])
+        assert await pair[A].number(f"SELECT COUNT(*) FROM shop.{table[-1]}") == 500
+
+
+@pytest.mark.soak
+async def test_a_truncation_that_keeps_the_gtid_without_the_table_leads_to_a_copy(pair):
+    async with pair:
+        await pair.up()
+        end = (await pair[B].engine.seal(Epoch(2))).received
+        await crash_while_waiting(pair[A], "CREATE TABLE n SELECT seq FROM seq_1_to_500")
+        await pair[A].engine.start(as_primary=False)
+        seen = await pair[A].engine.observe()
+        assert seen.applied > end
+        assert await pair[A].sql("SHOW TABLES FROM shop LIKE 'n'") == []
+        assert seen.is_torn
+
+
+@pytest.mark.soak
+async def test_committed_transactions_are_not_applied_again(pair):
+    a, b = pair[A], pair[B]
+    async with pair:
+        await pair.up()
+        await in_one_session(a, "CREATE TABLE keyless (n INT)", "SET GLOBAL max_binlog_size = 4096")
+        for number in (1, 2):
+            await in_one_session(a, "FLUSH BINARY LOGS", f"INSERT INTO keyless VALUES ({number})")
+        end = (await b.engine.seal(Epoch(2))).received
+        await a.sql("SET GLOBAL binlog_commit_wait_count = 3, binlog_commit_wait_usec = 30000000")
+        await crash_while_waiting(a, *["INSERT INTO keyless SELECT seq FROM seq_1_to_2000"] * 3)
+        *_, older, _, newest = binary_logs(a.settings.layout.data)
+        delay_checkpoint(newest, older)
+        await pair.lead(B, 2, acks=0)
+        await a.engine.start(as_primary=False)
+        assert "log-corrected" in [each.name for each in a.events]
+        assert (await a.engine.observe()).applied == end
+        await a.engine.follow(B, Epoch(2), acknowledge=False)
+        await pair.caught_up(B, A)
+        assert await contents(a) == await contents(b)
