@@ -7,26 +7,26 @@ import pytest
 from tests.integration.mariadb.comparing import contents, in_one_session
 from tests.integration.mariadb.conftest import A, B
 
+from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
 from primacy.engines.mariadb.binlog.files import binary_logs
 from primacy.model import Epoch
 
-CHECKPOINT_HEAD_BYTES = 23
 
-
-def delay_checkpoint(path, older):
-    """Make the file's checkpoint name an older file, as it does while InnoDB is slow to flush."""
+def lower_first_position(path, sequence):
+    """Imitate the position with which the server sometimes begins a file after a truncation."""
     content = path.read_bytes()
-    name_at = content.rindex(b"binlog.")
-    start = name_at - CHECKPOINT_HEAD_BYTES
-    event = content[start:name_at] + older.name.encode()
-    path.write_bytes(content[:start] + event + zlib.crc32(event).to_bytes(4, "little"))
+    start = len(MAGIC) + HEADER.unpack_from(content, len(MAGIC))[3]
+    end = start + HEADER.unpack_from(content, start)[3]
+    event = content[start : end - 12] + sequence.to_bytes(8, "little")
+    checksum = zlib.crc32(event).to_bytes(4, "little")
+    path.write_bytes(content[:start] + event + checksum + content[end:])
 
 
-async def crash_while_waiting(node, *statements):
-    waiting = [asyncio.create_task(in_one_session(node, each)) for each in statements]
+async def crash_while_waiting(node, statement):
+    waiting = asyncio.create_task(in_one_session(node, statement))
     await node.until(lambda seen: seen.sending.waiting_commits > 0)
     await node.engine.kill()
-    await asyncio.gather(*waiting, return_exceptions=True)
+    await asyncio.gather(waiting, return_exceptions=True)
 
 
 @pytest.mark.soak_on("OR REPLACE TABLE t")
@@ -65,10 +65,10 @@ async def test_committed_transactions_are_not_applied_again(pair):
         for number in (1, 2):
             await in_one_session(a, "FLUSH BINARY LOGS", f"INSERT INTO keyless VALUES ({number})")
         end = (await b.engine.seal(Epoch(2))).received
-        await a.sql("SET GLOBAL binlog_commit_wait_count = 3, binlog_commit_wait_usec = 30000000")
-        await crash_while_waiting(a, *["INSERT INTO keyless SELECT seq FROM seq_1_to_2000"] * 3)
-        *_, older, _, newest = binary_logs(a.settings.layout.data)
-        delay_checkpoint(newest, older)
+        await crash_while_waiting(a, "INSERT INTO keyless SELECT seq FROM seq_1_to_2000")
+        await a.engine.start(as_primary=False)
+        await a.engine.kill()
+        lower_first_position(binary_logs(a.settings.layout.data)[-1], end.sequence - 2)
         await pair.lead(B, 2, acks=0)
         await a.engine.start(as_primary=False)
         assert "log-corrected" in [each.name for each in a.events]
