@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from tests.integration.mariadb.comparing import contents, in_one_session
 from tests.integration.mariadb.conftest import STEADY, A, B, folder_for_all, patient_with_guards
+from tests.integration.mariadb.test_truncation import crash_while_waiting
 from tests.loops import why_no_loop
 from tests.power import Disk, cut_power
 
@@ -76,3 +77,19 @@ async def test_a_definition_that_nothing_has_synced_counts_as_damage(make_trio, 
             await lose_power(pair[B], disk)
             await pair[B].engine.attach()
             assert file in pair[B].engine.damage.finding
+
+
+@pytest.mark.soak
+async def test_a_primary_keeps_the_rows_of_a_table_whose_creation_was_waiting(make_trio):
+    with replica_on_own_disk(make_trio) as (pair, disk):
+        async with pair:
+            await pair.up()
+            await pair[A].engine.kill()
+            await pair[A].engine.start(as_primary=True)
+            await pair.lead(B, 2, A)
+            await pair[A].engine.seal(Epoch(3))
+            disk.sync()
+            await crash_while_waiting(pair[B], "CREATE TABLE n SELECT seq FROM seq_1_to_5000")
+            await lose_power(pair[B], disk)
+            await pair[B].engine.start(as_primary=True)
+            assert await pair[B].number("SELECT COUNT(*) FROM shop.n") == 5000

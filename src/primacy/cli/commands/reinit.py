@@ -32,7 +32,8 @@ def reinit(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Replace a replica's data with a new copy from the primary.
 
-    The node leaves the sync set first. Its old data is kept until the copy is healthy.
+    The node leaves the sync set first. Its old data is kept until the copy is healthy. In a dispute
+    you can also name the primary, which then hands over first.
     """
     body = bodies.ReinitBody(node=node, give_up_data=yes, timeout_s=timeout_s)
     access = AccessOptions(config, api, token_file)

@@ -34,9 +34,9 @@ def verify(
 ) -> None:
     """Compare the rows and definitions of all copies while writes continue.
 
-    The cluster replaces a copy that the majority outvotes. After Ctrl-C the comparison goes on;
-    `primacy jobs` shows it. Exits with 0 if all copies are equal, and with 1 if one differs or
-    could not be compared.
+    The cluster replaces a copy that the majority outvotes. On MariaDB and MySQL, you decide if that
+    copy has recently been primary. After Ctrl-C the comparison goes on; `primacy jobs` shows it.
+    Exits with 0 if all copies are equal, and with 1 if one differs or could not be compared.
     """
     if not (mb_s == 0 or mb_s >= MB_S_MIN):
         raise typer.BadParameter(f"it must be 0, or at least {MB_S_MIN}", param_hint="--mb-s")
