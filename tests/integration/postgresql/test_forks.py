@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import struct
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
@@ -13,7 +14,7 @@ from tests.conformance.engine.cluster import EngineCluster
 from tests.conformance.engine.harness import A, B, C, D
 from tests.conformance.engine.postgresql import PostgresHarness
 from tests.integration.mariadb.conftest import folder_for_all
-from tests.integration.postgresql.torn_wal import ENDINGS, SEGMENT, crash_at, signal_server
+from tests.integration.postgresql.torn_wal import ENDINGS, PAGE, SEGMENT, crash_at, signal_server
 
 from primacy.engines.api import ServerState
 from primacy.engines.postgresql import backends, diverged, provisioning, wal, wal_tail
@@ -21,6 +22,7 @@ from primacy.engines.postgresql.observer import NO_READS
 from primacy.engines.postgresql.standby import Standby
 from primacy.engines.postgresql.timelines import segment_name
 from primacy.errors import Rejected, Unavailable
+from primacy.runtime.files import replace_file
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -109,6 +111,21 @@ async def test_interrupted_erasure_is_completed_and_keeps_the_tail(cluster, monk
     await cluster.attach(B, C)
     await check_follows(cluster, B, C)
     assert before.items() <= kept_files(cluster, C).items()
+
+
+async def test_standby_follows_with_an_earlier_timelines_tail_in_a_recycled_segment(cluster):
+    """The server may give an abandoned segment its own number in the next timeline."""
+    fork, own = await crash(cluster, "small-torn-at-segment-end"), cluster[C].server.wal
+    timeline, start = own.history().timeline, fork + 200
+    path = own.directory / segment_name(timeline, fork, SEGMENT)
+    segment = bytearray(path.read_bytes())
+    for offset in range(0, SEGMENT, PAGE):
+        struct.pack_into("=IQ", segment, offset + 4, timeline - 1, start + offset)
+    recycled = path.with_name(segment_name(timeline, start, SEGMENT))
+    replace_file(recycled, [segment], owner=cluster.harness.settings[C].owner)
+    await cluster.fail_over(B, acks=0)
+    await cluster.attach(B, C)
+    await check_follows(cluster, B, C)
 
 
 async def test_standby_that_has_not_replayed_up_to_the_fork_follows(cluster):

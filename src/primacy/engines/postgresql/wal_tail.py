@@ -86,7 +86,9 @@ class WalTail:
         return header.ljust(PAGE_BYTES, b"\0")
 
     def _has_page(self, lsn: int) -> bool:
-        return _page_lsn(self._read(lsn, _PAGE_HEADER.size)) == lsn
+        """A recycled segment can hold an earlier timeline's abandoned page with the same LSN."""
+        header = self._read(lsn, _PAGE_HEADER.size)
+        return _page_lsn(header) == lsn and _PAGE_HEADER.unpack(header)[2] == self.timeline
 
     def _path(self, lsn: int) -> Path:
         return self.directory / segment_name(self.timeline, lsn, self.segment_bytes)

@@ -1,6 +1,7 @@
 """Erasing the WAL beyond a fork."""
 
 import random
+import struct
 
 import pytest
 from tests.unit.engines.postgresql.test_wal_records import SEGMENT_BYTES, random_wal
@@ -41,6 +42,19 @@ def test_only_wal_beyond_the_fork_is_erased_and_all_of_it_is_kept(seed, tmp_path
     assert list(queued.parent.iterdir()) == [queued.with_suffix(".done")]
     assert holds_wal(following, SEGMENT_BYTES)
     assert following.stat().st_size == SEGMENT_BYTES
+
+
+def test_an_earlier_timelines_page_with_the_awaited_lsn_is_replaced(tmp_path):
+    def segment(number, timeline):
+        lsns = range(number * SEGMENT_BYTES, (number + 1) * SEGMENT_BYTES, PAGE_BYTES)
+        headers = (struct.pack("=HHIQ", 0xD110, 1, timeline, lsn) for lsn in lsns)
+        return b"".join(header.ljust(PAGE_BYTES, b"x") for header in headers)
+
+    (tmp_path / segment_name(3, 0, SEGMENT_BYTES)).write_bytes(segment(0, 3))
+    recycled = tmp_path / segment_name(3, SEGMENT_BYTES, SEGMENT_BYTES)
+    recycled.write_bytes(segment(1, 2))
+    WalTail(tmp_path, SEGMENT_BYTES, 3, SEGMENT_BYTES - 200).erase(None)
+    assert struct.unpack_from("=HHIQI", recycled.read_bytes()) == (0xD110, 2, 3, SEGMENT_BYTES, 0)
 
 
 def test_a_link_in_place_of_a_segment_is_not_followed(tmp_path):
