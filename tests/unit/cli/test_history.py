@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from primacy.cli.commands.history import decision_line, history_row
+from primacy.cli.commands.history import decision_line, further_details, history_row
 from primacy.cluster.control.answers import (
     EpochAnswer,
     as_json,
@@ -66,6 +66,13 @@ def test_a_history_row_counts_what_was_lost_and_where_it_was_saved() -> None:
     given_up = history_row(record(accepted_loss=(NodeId("a"),)))
     assert given_up[4] == "given up: a"
     assert lost[7] == "sealing 0.10 s, promotion 0.25 s"
+
+
+def test_history_names_the_epochs_that_never_opened() -> None:
+    label = "epochs that never enabled writes"
+    assert dict(further_details(record()))[label] == ""
+    assert dict(further_details(record(unopened_epochs=2)))[label] == "3, 4"
+    assert as_json(record(unopened_epochs=2))["unopened_epochs"] == 2
 
 
 def test_history_as_json_keeps_the_seconds_of_each_step() -> None:

@@ -53,7 +53,7 @@ def history(
         console().print(
             table(
                 (*HISTORY_COLUMNS[:SHORT_COLUMNS], "details"),
-                [_folded(history_row(each), _further_details(each)) for each in answer.epochs],
+                [_folded(history_row(each), further_details(each)) for each in answer.epochs],
             )
         )
     elif not changes:
@@ -129,13 +129,19 @@ def history_row(record: EpochAnswer) -> list[str]:
     ]
 
 
-def _further_details(record: EpochAnswer) -> list[tuple[str, str]]:
+def further_details(record: EpochAnswer) -> list[tuple[str, str]]:
+    """Return the labelled lines that follow an epoch's row. Empty ones are not shown."""
     counts = {"sessions moved": record.sessions_moved, "sessions ended": record.sessions_ended}
     sessions = [
         (label, ", ".join(f"{count} ({reason})" for reason, count in sorted(by_reason.items())))
         for label, by_reason in counts.items()
     ]
-    return [("left behind", named(record.left_behind)), *sessions]
+    unopened = ", ".join(map(str, range(record.epoch - record.unopened_epochs, record.epoch)))
+    return [
+        ("left behind", named(record.left_behind)),
+        ("epochs that never enabled writes", unopened),
+        *sessions,
+    ]
 
 
 def _folded(row: list[str], more: list[tuple[str, str]]) -> list[str]:

@@ -125,7 +125,7 @@ def discard_lines(preview: Preview) -> Iterator[str]:
     elif preview.is_complete:
         yield "  no archived transactions"
     else:
-        yield "  an unknown number of transactions, since not all of the log could be read now"
+        yield "  any transactions of that period, which the preview has not counted"
     for text, number in preview.statements:
         yield f"  {number:>8,}  {text}"
     if preview.more_statements:

@@ -202,6 +202,8 @@ class EpochAnswer(Answer, frozen=True, kw_only=True):
     """Those that they had to end instead."""
     left_behind: list[str] = []
     """The former primary's objects, such as slots, of which this node had no ready copy."""
+    unopened_epochs: int = 0
+    """How many epochs directly before this one ended before they had enabled writes."""
 
 
 class DecisionAnswer(Answer, frozen=True, kw_only=True):
@@ -336,6 +338,7 @@ def epoch_answer(
         accepted_loss=list(record.accepted_loss),
         may_have_lost=record.may_have_lost,
         left_behind=list(record.left_behind),
+        unopened_epochs=record.unopened_epochs,
         cause=cause,
         sessions_moved=sessions.moved if sessions else {},
         sessions_ended=sessions.ended if sessions else {},

@@ -211,6 +211,7 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
     compared = tuple(
         (node, view.store.seal_mods.get(node, Revision(0))) for node in verdict.counted
     )
+    tie = f"at {own.received} like {verdict.goes_first}, which has not claimed the epoch first"
     return _claim(
         view,
         policy,
@@ -220,7 +221,7 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
             compared_seals=compared,
             accepted_loss=tuple(accepted),
             may_lose="" if accepted else verdict.may_lose,
-            reason=verdict.reason,
+            reason=tie if verdict.is_tie else verdict.reason,
         ),
     )
 

@@ -158,3 +158,9 @@ def test_failback_is_requested_as_ordinary_switchover() -> None:
 )
 def test_which_replicas_may_acknowledge(acks: int, counted: tuple[NodeId, ...]) -> None:
     assert replace(NEVER_C, acks=acks).ack_nodes == counted
+
+
+def test_claim_after_a_tie_does_not_say_that_the_other_node_goes_first() -> None:
+    view = replace(vacant(C, **BOTH_SEALED), store=store(vacant_for_s=2.0, **BOTH_SEALED))
+    claim = plan(view, POLICY).action
+    assert claim.reason == f"at {seal(C).received} like b, which has not claimed the epoch first"
