@@ -1,6 +1,7 @@
 """A restore gives all data when it is repeated after its output's volume has lost power."""
 
 import subprocess
+from dataclasses import replace
 
 import pytest
 from tests.integration.backup import server_clusters as servers
@@ -10,6 +11,9 @@ from tests.integration.power.commands import PRIMACY, cut_before, run
 from tests.power import cut_power
 
 from primacy.backup.restoring import partial_directory
+from primacy.cli.main import exit_code_of
+from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
+from primacy.model import Position
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -81,3 +85,27 @@ def test_servers(disk, engine, tmp_path):
     cut_power([disk])
     with servers.start(engine, source=output, nodes=1) as restored:
         assert servers.sql(restored, "SELECT x FROM t ORDER BY x") == [1, 2]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", servers.BINLOG_ENGINES, indirect=True)
+def test_base_backup_alone_reports_no_position_that_its_data_lacks(engine, tmp_path, capsys):
+    archive = tmp_path / "archive"
+    with servers.start(engine, nodes=1, backup=str(archive)) as cluster:
+        position = servers.cli("backup", "create", "--config", cluster.config_path)["position"]
+    restore = ["restore", str(archive), "--to-position", position, "--output"]
+    replay = MariaDbRestorer.replay
+
+    def replay_older_data(restorer, info, _chunks, *arguments):
+        later = Position(info.position.epoch, info.position.sequence + 1000)
+        details = {**info.details, "gtids": f"0-1-{later.sequence}"}
+        return replay(
+            restorer, replace(info, position=later, details=details), iter(()), *arguments
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MariaDbRestorer, "replay", replay_older_data)
+        assert exit_code_of([*restore, str(tmp_path / "older")]) == 2
+    assert "does not reach its position" in capsys.readouterr().err
+    assert exit_code_of([*restore, str(tmp_path / "out")]) == 0
+    assert position in capsys.readouterr().out

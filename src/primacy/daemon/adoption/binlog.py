@@ -22,7 +22,13 @@ from primacy.engines.mariadb.accounts import agent_user
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import Connection, integer, rows, value
 from primacy.engines.mariadb.directory import Directory
-from primacy.engines.mariadb.errors import LOCK_WAIT_TIMEOUT, code_of, translated
+from primacy.engines.mariadb.errors import (
+    LOCK_WAIT_TIMEOUT,
+    UNREADABLE_REPLICA_FILES,
+    code_of,
+    server_code,
+    translated,
+)
 from primacy.engines.mariadb.event_scheduler import set_states
 from primacy.engines.mariadb.event_states import ScheduledEvent, read_events
 from primacy.engines.mariadb.installation import server_version
@@ -260,6 +266,15 @@ class BinlogReplica(Replica):
 
     async def follow(self) -> None:
         self._is_finished = False
+        try:
+            await self._keep_following()
+        except Conflict as error:
+            if server_code(error) in UNREADABLE_REPLICA_FILES:
+                # The position is stored with the data, so the next attempt continues from there.
+                await self._server.value("RESET REPLICA ALL")
+            raise
+
+    async def _keep_following(self) -> None:
         upstream = await self._server.session.run(self._upstream, within_s=QUERY_S)
         if upstream is None:
             await self._attach()

@@ -185,6 +185,10 @@ class MySqlRestorer(MariaDbRestorer):
         checksum = zlib.crc32(event).to_bytes(4, "little")[:checksum_size]
         return super()._file_header(description) + event + checksum
 
+    def _has_base(self, sql: Connection, info: BaseInfo, output: Path) -> bool:
+        del output
+        return _executed(sql) >= info.position.sequence
+
     def _progress(self, sql: Connection, domain: int) -> tuple[Upstream | None, int]:
         del domain
         return read_upstream(sql), _executed(sql)

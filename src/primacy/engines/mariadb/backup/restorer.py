@@ -35,6 +35,7 @@ from primacy.engines.mariadb.backup.mbstream import unpack_mbstream
 from primacy.engines.mariadb.backup.relay_log import RelayLog
 from primacy.engines.mariadb.backup.scratch import Running, ScratchServer
 from primacy.engines.mariadb.binlog.events import MAGIC
+from primacy.engines.mariadb.clone import backup_position
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.directory import FORMAT_VARIABLES
 from primacy.engines.mariadb.event_scheduler import set_states
@@ -152,6 +153,11 @@ class MariaDbRestorer:
             self._settings = [each for each in later if each.after < sequence][-1]
         report("starting a temporary server")
         with self._server(output) as server:
+            if relay.last is None and not self._has_base(server.sql, info, output):
+                raise Corrupt(
+                    f"the unpacked base backup does not reach its position, {info.position}",
+                    hint="Restore again, and use another base backup if this happens again.",
+                )
             self._replay(server, relay, report)
             _restore_event_states(server.sql)
             warnings = relay.warnings(target) + _prepared_warnings(server.sql)
@@ -239,6 +245,12 @@ class MariaDbRestorer:
 
     def _file_header(self, description: bytes) -> bytes:
         return MAGIC + description
+
+    def _has_base(self, sql: Connection, info: BaseInfo, output: Path) -> bool:
+        """Whether the data has the base backup's position. MariaDB keeps it only in a file."""
+        del sql
+        gtids = backup_position(output)
+        return bool(gtids) and set(gtids.split(",")) <= set(info.details["gtids"].split(","))
 
     def _progress(self, sql: Connection, domain: int) -> tuple[Upstream | None, int]:
         """Return the applier's state and the last sequence that it applied in a GTID domain."""
