@@ -355,6 +355,7 @@ def install(
         packages = target.glob("lib/*/site-packages/*.dist-info")
         listing = "".join(f"{each.relative_to(target)}\n" for each in packages)
         write(target / COMPLETE, listing, is_public=True)
+    run("sync", RELEASES)  # Otherwise the uploaded files could come back.
 
 
 def _is_complete(release: Path) -> bool:

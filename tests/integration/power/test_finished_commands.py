@@ -4,7 +4,9 @@ import io
 import shlex
 import sqlite3
 import sys
+import zipfile
 from contextlib import closing
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +15,7 @@ from tests.power import cut_power
 
 import primacy
 from primacy.daemon.config_sync import replace_config
-from primacy.deploy import remote_files
+from primacy.deploy import remote, remote_files
 from primacy.local.processes import processes_under
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
@@ -85,6 +87,22 @@ def test_operations_on_a_deployed_host(disk, monkeypatch):
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(b"keyold")))
     for operation in ON_DEPLOYED_HOST:
         check_durable(disk, operation, disk.place)
+
+
+@pytest.mark.soak
+def test_installation_on_a_deployed_host(disk, monkeypatch):
+    name, wheel = "example-1-py3-none-any.whl", io.BytesIO()
+    with zipfile.ZipFile(wheel, "w") as archive:
+        archive.writestr("example.py", "VALUE = 1\n")
+        archive.writestr("example-1.dist-info/METADATA", "Name: example\nVersion: 1\n")
+        archive.writestr("example-1.dist-info/WHEEL", "Wheel-Version: 1.0\n")
+        archive.writestr("example-1.dist-info/RECORD", "")
+    sent = [(name, 0o644, len(wheel.getvalue())), ("constraints.txt", 0o644, 0)]
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(wheel.getvalue())))
+    monkeypatch.setattr(remote, "RELEASES", disk.place / "releases")
+    install = partial(remote.install, release="new", requirement=name, is_offline=True, files=sent)
+    check_durable(disk, install)
+    assert "example-1" in (remote.RELEASES / "new" / remote.COMPLETE).read_text()
 
 
 @pytest.mark.soak
