@@ -27,6 +27,15 @@ _VARIABLES = (
     " @@global.rpl_semi_sync_source_wait_for_replica_count AS wait_count"
 )
 
+EARLIER_WORKER_FAILED = 3030
+"""A worker has stopped because of another one's error. The status shows only the latest error."""
+_FIRST_WORKER_ERROR = (
+    "SELECT LAST_ERROR_NUMBER AS Last_SQL_Errno, LAST_ERROR_MESSAGE AS Last_SQL_Error"
+    " FROM performance_schema.replication_applier_status_by_worker"
+    f" WHERE CHANNEL_NAME = '' AND LAST_ERROR_NUMBER NOT IN (0, {EARLIER_WORKER_FAILED})"
+    " ORDER BY LAST_ERROR_TIMESTAMP LIMIT 1"
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MySqlStatus(Status):
@@ -81,6 +90,8 @@ def read_upstream(connection: Connection) -> Upstream | None:
         name.replace("Source", "Master").replace("Replica_", "Slave_"): each
         for name, each in found[0].items()
     }
+    if row["Last_SQL_Errno"] == EARLIER_WORKER_FAILED:
+        row.update(*rows(connection, _FIRST_WORKER_ERROR))
     return upstream_of({**row, "Gtid_IO_Pos": row["Retrieved_Gtid_Set"]})
 
 
