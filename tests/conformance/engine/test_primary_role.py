@@ -223,11 +223,12 @@ async def test_excluded_replica_is_disconnected_and_acknowledges_nothing(
         seen = await cluster.until(A, lambda seen: seen.sending.receivers == {C})
         assert seen.sending.excluded == {B}
         assert not answer.done(), "c is back, and silent"
-        await cluster[A].admit(B)
-        # Use b, because MariaDB never acknowledges what c received with acknowledgements off.
-        await cluster.attach(A, B)
-        await cluster.released(answer)
-    await cluster.attach(A, C)
+        end = await cluster.end(A)
+        await cluster.until(C, lambda seen: seen.received >= end)
+        await cluster.attach(A, C)
+        await cluster.released(answer)  # It acknowledges what it has received in silence.
+    await cluster[A].admit(B)
+    await cluster.attach(A, B)
     await cluster.equal(A, B, C)
 
 

@@ -8,6 +8,9 @@ import pytest
 from tests import servers
 from tests.integration.mariadb import test_operator_mistakes as shared
 from tests.integration.mariadb.conftest import TIMING, A, B, C
+from tests.integration.mariadb.test_acknowledgements import (
+    late_acknowledgement_covers_what_was_received,
+)
 
 from primacy.daemon.adapters.mysql import MySqlAdapter
 from primacy.engines.api import Branch, ServerState
@@ -117,3 +120,56 @@ async def test_promotion_does_not_wait_for_a_partly_received_transaction(trio):
         writer.reset()
         await trio.lead(B, 2, acks=0)
         assert await trio[B].number("SELECT COUNT(*) FROM shop.t") == 0
+
+
+@pytest.mark.soak
+async def test_joining_replica_acknowledges_only_what_it_has_received(trio):
+    await late_acknowledgement_covers_what_was_received(trio)
+
+
+@pytest.mark.soak
+async def test_late_acknowledgement_does_not_count_a_replica_twice(trio):
+    async with trio, asyncio.TaskGroup() as tasks:
+        await trio.up(acks=2)
+        for node in (B, C):
+            await trio[node].engine.follow(A, Epoch(1), acknowledge=False)
+        writes = [tasks.create_task(trio[A].app("INSERT INTO shop.t VALUES (1, 1)"))]
+        await trio[A].until(lambda seen: seen.sending.waiting_commits > 0)
+        await trio.caught_up(A, B, C)
+        await trio[B].engine.follow(A, Epoch(1), acknowledge=True)
+        writes.append(tasks.create_task(trio[A].app("INSERT INTO shop.t VALUES (2, 2)")))
+        done, _ = await asyncio.wait(writes, timeout=2.0)
+        assert not done
+        await trio[C].engine.follow(A, Epoch(1), acknowledge=True)
+
+
+@pytest.mark.soak
+async def test_mismatch_is_reported_although_a_later_worker_fails_last(trio):
+    async def run(session, *statements):
+        await session.run(lambda c: [rows(c, each) for each in statements], within_s=60)
+
+    async def until_error(code):
+        async with asyncio.timeout(30):
+            while (await trio[B].sql("SHOW REPLICA STATUS"))[0]["Last_SQL_Errno"] != code:
+                await asyncio.sleep(0.05)
+
+    async with trio:
+        await trio.up()
+        await trio[A].app("INSERT INTO shop.t VALUES (1, 1), (3, 3)")
+        await trio.caught_up(A, B)
+        writer, lockers = trio[A].session(), {1: trio[B].session(), 3: trio[B].session()}
+        await run(writer, "SET sql_log_bin = 0", "INSERT INTO shop.t VALUES (2, 2)")
+        writer.reset()
+        for key, locker in lockers.items():
+            await run(locker, "BEGIN", f"SELECT * FROM shop.t WHERE id = {key} FOR SHARE")
+        await trio[A].app("UPDATE shop.t SET v = 0 WHERE id IN (1, 2)")
+        await trio[A].app("UPDATE shop.t SET v = 0 WHERE id = 3")
+        waiting = "SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_state = 'LOCK WAIT'"
+        async with asyncio.timeout(30):
+            while await trio[B].number(waiting) < 2:
+                await asyncio.sleep(0.2)  # The server renews that table only after a pause.
+        lockers[1].reset()
+        await until_error(1032)
+        lockers[3].reset()
+        await until_error(3030)
+        assert (await trio[B].engine.observe()).replication.mismatch

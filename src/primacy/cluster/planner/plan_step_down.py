@@ -32,8 +32,8 @@ def step_down_reason(view: View, policy: Policy, record: DurabilityRecord) -> st
 def _lost_acknowledgement(view: View, policy: Policy, record: DurabilityRecord) -> str:
     """Detect commits that keep waiting although enough replicas have received them.
 
-    A MariaDB replica never acknowledges a commit that it received before it began to acknowledge,
-    and that commit blocks all later ones. The successor will have it. Engines that repeat their
+    A MariaDB replica does not repeat an acknowledgement that was lost with its connection, and
+    that commit blocks all later ones. The successor will have it. Engines that repeat their
     acknowledgements cannot lose one: their replica may just be applying the commit or recovering
     from a full disk. After a large transaction, the acknowledgement may still be on its way.
     """

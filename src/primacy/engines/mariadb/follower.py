@@ -8,6 +8,8 @@ reports the divergence.
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TypeVar
 
 import msgspec
 from pymysql.converters import escape_string
@@ -19,7 +21,7 @@ from primacy.engines.mariadb.accounts import (
     password_versions,
     replication_account,
 )
-from primacy.engines.mariadb.connection import Connection, Session, Target, rows
+from primacy.engines.mariadb.connection import Connection, Query, Session, Target, rows
 from primacy.engines.mariadb.errors import (
     ACCESS_DENIED,
     LOG_REFUSED,
@@ -27,6 +29,7 @@ from primacy.engines.mariadb.errors import (
     server_code,
 )
 from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.late_acknowledgement import acknowledge_received
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import LocalServer
@@ -35,6 +38,8 @@ from primacy.engines.mariadb.tls import replication_tls
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import Epoch, NodeId, Position
 from primacy.replication.gtid import GtidSet
+
+T = TypeVar("T")
 
 HEARTBEAT_S = 0.5
 """The replication heartbeat period of an idle primary: a quarter of `slave_net_timeout`."""
@@ -258,11 +263,17 @@ class Follower:
         return login(self._settings.cluster_secret, account, version)
 
     async def _history_of(self, primary: NodeId, version: int) -> History:
+        history = await self._ask(primary, version, "history", self._read_history)
+        self._accepted[primary] = version
+        return history
+
+    async def _ask(self, primary: NodeId, version: int, purpose: str, query: Query[T]) -> T:
+        """Run `query` on a new connection to a peer, under this node's replication account."""
         timing = self._settings.timing
         tls = self._settings.network.client_tls
         address = self._settings.peer(primary)
         session = Session(
-            f"history of {primary}",
+            f"{purpose} of {primary}",
             Target(
                 login=self._login(version),
                 where=address,
@@ -272,11 +283,9 @@ class Follower:
             ),
         )
         try:
-            history = await session.run(self._read_history, within_s=timing.peer_s)
+            return await session.run(query, within_s=timing.peer_s)
         finally:
             session.reset()
-        self._accepted[primary] = version
-        return history
 
     async def _check(self, primary: NodeId, status: Status, epoch: Epoch | None = None) -> History:
         self._check_own(primary, status)
@@ -382,6 +391,19 @@ class Follower:
             )
         replica = self._settings.dialect.replica
         await self._server.start_receiver(f"START {replica} IO_THREAD{self._start_options(source)}")
+        if acknowledge:
+            query = partial(
+                acknowledge_received,
+                stopped=status,
+                dialect=self._settings.dialect,
+                server_id=self._acknowledging_id(),
+            )
+            with suppress(PrimacyError):  # A primary whose commits then stay blocked steps down.
+                await self._ask(source, self._version_for(source), "acknowledgement", query)
+
+    def _acknowledging_id(self) -> int:
+        """MariaDB would end the receiver's connection if a second one had the same server ID."""
+        return 0
 
 
 def _check_closed(status: Status) -> None:

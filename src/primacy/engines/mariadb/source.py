@@ -130,8 +130,7 @@ class Source:
     async def enable_writes(self) -> None:
         """Enable writes. Raises `Unavailable` if commits would wait and no replica acknowledges.
 
-        A replica never acknowledges a commit that it received before it began to acknowledge, and
-        that commit would block the log.
+        The first commit would block the log, and with it the copy that a replica may need.
         """
         await self._has_acknowledger()
         self._closed_at = None
@@ -145,7 +144,7 @@ class Source:
         found: bool = await wait_until(probe, clock, within_s=ACKNOWLEDGER_WAIT_S, every_s=POLL_S)
         if not found:
             raise Unavailable(
-                "no replica acknowledges yet, so the first write would block forever",
+                "no replica acknowledges yet, so the first write would block",
                 hint="Writes are enabled when one does.",
             )
 

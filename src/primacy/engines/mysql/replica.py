@@ -140,6 +140,10 @@ class MySqlFollower(Follower):
         extra = written_by(parse_set(status.logged_text)) - theirs.gtids
         return f"only this node has {extra}" if extra else None
 
+    def _acknowledging_id(self) -> int:
+        """MySQL counts acknowledgements by server ID, so any other would count this node twice."""
+        return self._settings.server_id_of_start(0)
+
     def _stored_password(self, upstream: NodeId) -> str:
         """Users can read it in `mysql.slave_master_info`. Only earlier releases need it there."""
         return super()._stored_password(upstream) if self._version_for(upstream) == 1 else ""

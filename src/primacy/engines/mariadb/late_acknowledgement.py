@@ -1,0 +1,42 @@
+"""Acknowledges the commits that a replica received before it began to acknowledge.
+
+The server's receiver never does that. If no other replica acknowledges them, they wait forever, and
+nothing more is sent behind them. A primary takes a request for its log from a file and offset as
+the acknowledgement of everything before that place, so the agent makes such a request.
+"""
+
+import struct
+from typing import Any
+
+from pymysql.constants.COMMAND import COM_BINLOG_DUMP
+
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.dialect import Dialect
+from primacy.engines.mariadb.observe import Status, available_epochs, semi_sync_counters
+
+_STOP_AT_END = 1
+
+
+def acknowledge_received(
+    primary: Connection, stopped: Status, dialect: Dialect, *, server_id: int
+) -> None:
+    """Acknowledge what the receiver had read at `stopped`. The connection is useless afterwards.
+
+    A file and offset mean something only in the log of the server that sent them. That is the
+    server on this connection if it is still in the epoch of the last received transaction.
+    """
+    file, _, offset = stopped.upstream.read_to.rpartition(":") if stopped.upstream else ("", "", "")
+    if not file or not int(semi_sync_counters(primary).get("source_wait_sessions", 0)):
+        return
+    newest_epoch = max((row.epoch for row in available_epochs(primary)), default=None)
+    if newest_epoch != stopped.position_of(stopped.received_sequence).epoch:
+        return
+    rows(
+        primary,
+        f"SET @rpl_semi_sync_{dialect.replica} = 1, @{dialect.source}_binlog_checksum = 'NONE',"
+        " @mariadb_slave_capability = 4",
+    )
+    driver: Any = primary  # PyMySQL has no public way to send this command.
+    request = struct.pack("<IHI", int(offset), _STOP_AT_END, server_id) + file.encode()
+    driver._execute_command(COM_BINLOG_DUMP, request)  # noqa: SLF001 - see above.
+    driver._read_packet()  # noqa: SLF001 - the first event shows that the request was accepted.
