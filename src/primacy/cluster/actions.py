@@ -98,6 +98,10 @@ class Overrule(Action, frozen=True, kw_only=True):
     epoch: Epoch
 
 
+class InheritMark(Action, frozen=True, kw_only=True):
+    """Give this node's new copy the mark that its donor's data has."""
+
+
 class KeepOldData(Action, frozen=True, kw_only=True):
     """Keep the data that the last clone replaced, and record where it is."""
 
@@ -376,6 +380,7 @@ AnyAction = (
     | ReportDamage
     | ReportMismatch
     | Overrule
+    | InheritMark
     | KeepOldData
     | DiscardKeptData
     | Seal

@@ -4,13 +4,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-import msgspec
-
 from primacy.clock import Clock
 from primacy.cluster import actions as do
 from primacy.cluster import suspects
 from primacy.cluster.policy import Policy
-from primacy.cluster.view import View
+from primacy.cluster.view import View, has_pending_reinit
 from primacy.cluster.view_builder import ViewBuilder
 from primacy.coordination.api import Put, Store, Txn
 from primacy.engines.api import Engine
@@ -24,7 +22,9 @@ from primacy.replication.records import (
     node_key,
 )
 from primacy.replication.suspicion import (
+    BY_OPERATOR,
     COPIES_PREFIX,
+    SUSPECTED_DONOR,
     SUSPECTS_PREFIX,
     CopyRecord,
     describe,
@@ -109,6 +109,10 @@ class DamageHandler:
         await self._require_handling().overrule(action.epoch)
         self._builder.diverged.clear()  # The server may have been stopped.
 
+    async def inherit_mark(self, _: do.InheritMark, view: View) -> None:
+        clone = Member(view.node, view.incarnation or Incarnation(""))
+        await self._wait_for_revision(await suspects.inherit_mark(self._store, clone))
+
     async def keep_old_data(self, _: do.KeepOldData, view: View) -> None:
         copy = view.store.copies[view.node]
         control = self._handling.damage if self._handling is not None else None
@@ -134,7 +138,8 @@ class DamageHandler:
         The record comes first, so that a crash neither gives the clone a vote nor loses the data
         that it replaces. The first copies of a history have a vote, because nothing preceded them.
         """
-        key, is_first = node_key(COPIES_PREFIX, view.node), _is_first_copy(view, self.policy)
+        key = node_key(COPIES_PREFIX, view.node)
+        is_first = _is_first_copy(view, self.policy) and donor not in view.store.suspects
         if view.store.tracks_damage and not is_first:
             record = _copy_record(view, donor)
             if record != view.store.copies.get(view.node):
@@ -150,15 +155,6 @@ class DamageHandler:
             voter = (await self._engine.observe()).incarnation or Incarnation("")
             first = CopyRecord(node=view.node, donor=donor, epoch=view.store.epoch, voter=voter)
             await self._put(key, encoded(first))
-        await self._inherit_mark(donor, view)
-
-    async def _inherit_mark(self, donor: NodeId, view: View) -> None:
-        """A copy of a node that lacks an unreplicated change lacks it too."""
-        mark = view.store.suspects.get(donor)
-        if mark is not None and mark.seen_on and not mark.is_origin:
-            incarnation = (await self._engine.observe()).incarnation
-            own = msgspec.structs.replace(mark, node=view.node, incarnation=incarnation)
-            await self._put(node_key(SUSPECTS_PREFIX, view.node), encoded(own))
 
     async def _put(self, key: str, value: bytes) -> None:
         result = await self._store.txn(Txn(then=(Put(key, value),)))
@@ -187,15 +183,15 @@ def _is_first_copy(view: View, policy: Policy) -> bool:
 def _copy_record(view: View, donor: NodeId) -> CopyRecord:
     store, incarnation = view.store, view.incarnation or Incarnation("")
     own, of_donor = store.suspects.get(view.node), store.suspects.get(donor)
-    if of_donor is not None and of_donor.is_origin:
-        of_donor = None
     lacks_change = own is not None and own.seen_on and not (own.is_origin or own.is_vote)
     if not incarnation or lacks_change:
         why_kept = ""
+    elif own is not None and not own.is_wrong and has_pending_reinit(view, view.node):
+        why_kept = f"its data is discarded, since {BY_OPERATOR}: {own.detail}"
     elif own is not None:
         why_kept = describe(own)
-    elif of_donor is not None:
-        why_kept = f"it was copied from {donor}, whose data is suspected"
+    elif store.is_doubted(donor):
+        why_kept = f"it was copied from {donor}, {SUSPECTED_DONOR}"
     else:
         why_kept = view.engine.replication.mismatch or view.damage.finding
     is_voter = has_vote(Member(view.node, incarnation), store.copies, store.suspects)
@@ -206,4 +202,5 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
         voter=incarnation if is_voter else Incarnation(""),
         replaces=incarnation,
         why_kept=why_kept,
+        awaits_mark=of_donor is not None and of_donor.is_inherited,
     )

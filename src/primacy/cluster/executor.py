@@ -130,6 +130,7 @@ class Executor:
             do.ReportDamage: self.damage.report_damage,
             do.ReportMismatch: self.damage.report_mismatch,
             do.Overrule: self.damage.overrule,
+            do.InheritMark: self.damage.inherit_mark,
             do.KeepOldData: self.damage.keep_old_data,
             do.DiscardKeptData: self.damage.discard_kept_data,
             do.Seal: self._seal,

@@ -23,7 +23,7 @@ from primacy.replication.records import (
     LocalObject,
     NodeStatus,
 )
-from primacy.replication.suspicion import SuspectRecord
+from primacy.replication.suspicion import SuspectRecord, opponents
 
 NAMES_SHOWN_MAX = 10
 UNREPLICATED = "unreplicated changes"
@@ -85,8 +85,9 @@ def left_behind(
         for each in nodes[primary].local_objects
         if (str(each), each.checksum) not in copies
     ]
-    if target in suspects and suspects[target].seen_on == primary:
-        what = f"{UNREPLICATED} ({suspects[target].detail})"
+    mark = suspects.get(primary)
+    if mark is not None and mark.is_origin and target in opponents(mark, suspects):
+        what = f"{UNREPLICATED} ({mark.detail})"
         items.append(LeftBehind(what, "stranded", "Copy the replicas again with `primacy reinit`."))
     return items
 

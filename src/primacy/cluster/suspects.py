@@ -29,6 +29,7 @@ from primacy.replication.records import (
 )
 from primacy.replication.restore import FIRST_EPOCH_KEY
 from primacy.replication.suspicion import (
+    BY_OPERATOR,
     COPIES_PREFIX,
     DETAIL_MAX,
     SUSPECTS_PREFIX,
@@ -40,6 +41,9 @@ from primacy.replication.suspicion import (
     current_suspects,
     earns_vote,
     judge_mismatch,
+    marks_after_clone,
+    on_side_of,
+    origins,
 )
 from primacy.runtime.features import Level
 from primacy.verification.records import read_summary
@@ -82,7 +86,10 @@ async def read_suspects(store: Store) -> Mapping[NodeId, SuspectRecord]:
 async def mark_suspect(
     store: Store, member: Member, cause: Cause, detail: str, *, wall_s: float
 ) -> None:
-    """Report a copy that has failed a check of its own, which needs no vote."""
+    """Report a copy that has failed a check of its own, which needs no vote.
+
+    An operator's decision against the data that clients have seen also marks the copies of it.
+    """
     if await cluster_level(store) < Level.V5:
         return
     for _ in range(ATTEMPTS_MAX):
@@ -90,11 +97,36 @@ async def mark_suspect(
         known = marks.suspects.get(member.node)
         if member not in marks.members or (known is not None and known.is_wrong):
             return
-        mark = _put_mark(member, cause, detail, (), wall_s)
-        changes: tuple[Op, ...] = (mark, *marks.ends_of_disputes([member]))
-        if (await store.txn(Txn(marks.compares(marks.members), changes))).is_success:
+        side = origins(known.seen_on, marks.suspects) if known else []
+        losers = [member]
+        if detail.startswith(BY_OPERATOR) and side[:1] == [member.node]:
+            losers = [Member(node, marks.suspects[node].incarnation) for node in side]
+        changes: list[Op] = [_put(_mark(each, cause, detail, (), wall_s)) for each in losers]
+        changes += marks.ends_of_disputes(losers)
+        if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return
     raise _contended()
+
+
+async def inherit_mark(store: Store, clone: Member) -> Revision:
+    """Put a finished clone on its donor's side, and return the revision that records this."""
+    level = await cluster_level(store)
+    for _ in range(ATTEMPTS_MAX):
+        marks = await _read_marks(store)
+        if clone.node not in marks.copies:  # A restore in place has discarded the clone.
+            return Revision(0)
+        copy = msgspec.structs.replace(marks.copies[clone.node], awaits_mark=False)
+        changed = marks_after_clone(clone, copy.donor, marks.suspects)
+        changes = [Put(node_key(COPIES_PREFIX, clone.node), encoded(copy))]
+        changes += [_put(each) for each in changed if _is_storable(each, level)]
+        result = await store.txn(Txn(marks.compares(marks.members), tuple(changes)))
+        if result.is_success:
+            return result.revision
+    raise _contended()
+
+
+def _is_storable(mark: SuspectRecord, level: int) -> bool:
+    return mark.has_seen_data is None or level >= Level.V7
 
 
 async def record_mismatch(
@@ -112,7 +144,7 @@ async def record_mismatch(
     have been replaced since they were compared are left out. With `protects_authors`, a majority
     against a copy that has been primary since the last equal comparison is a dispute too.
     """
-    is_stored = await cluster_level(store) >= Level.V5
+    level = await cluster_level(store)
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         present = [marks.members.intersection(group) for group in groups]
@@ -124,7 +156,7 @@ async def record_mismatch(
             authors=await _authors(store, marks) if protects_authors else (),
         )
         changes: list[Op] = [
-            _put_mark(each, "outvoted", detail, judgement.majority, wall_s)
+            _put(_mark(each, "outvoted", detail, judgement.majority, wall_s))
             for each in judgement.outvoted
         ]
         changes += marks.ends_of_disputes(judgement.outvoted)
@@ -132,13 +164,15 @@ async def record_mismatch(
             others = [each for each in judgement.disputed if each not in group]
             if judgement.author is None:
                 changes += [
-                    _put_mark(each, "disputed", detail, others, wall_s)
+                    _put(_mark(each, "disputed", detail, others, wall_s))
                     for each in judgement.disputed
                     if each in group and each.node not in marks.suspects
                 ]
             elif judgement.author in group:
-                changes += _marks_of_vote(judgement.author, others, detail, wall_s)
-        if not changes or not is_stored:
+                side = [each for each in judgement.disputed if each in group]
+                voted = _marks_of_vote(judgement.author, side, others, detail, wall_s)
+                changes += [_put(each) for each in voted if _is_storable(each, level)]
+        if not changes or level < Level.V5:
             return judgement
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return judgement
@@ -155,13 +189,15 @@ async def _authors(store: Store, marks: _Marks) -> list[Member]:
 
 
 def _marks_of_vote(
-    author: Member, opponents: Sequence[Member], detail: str, wall_s: float
-) -> list[Put]:
-    sides = {author: opponents} | dict.fromkeys(opponents, (author,))
-    return [
-        _put_mark(member, "disputed", detail, others, wall_s, seen_on=author.node, is_vote=True)
-        for member, others in sides.items()
-    ]
+    author: Member, side: Sequence[Member], opponents: Sequence[Member], detail: str, wall_s: float
+) -> list[SuspectRecord]:
+    """`side` is the author and the copies that are equal to it."""
+
+    def mark(member: Member, others: Sequence[Member]) -> SuspectRecord:
+        return _mark(member, "disputed", detail, others, wall_s, seen_on=author.node, is_vote=True)
+
+    with_author = [on_side_of(mark(author, opponents), each) for each in side]
+    return with_author + [mark(each, side) for each in opponents]
 
 
 async def record_unreplicated(store: Store, clock: Clock, origin: NodeId, detail: str) -> None:
@@ -176,21 +212,15 @@ async def record_unreplicated(store: Store, clock: Clock, origin: NodeId, detail
         changes = []
         for member in sorted(marks.members, key=str):
             known = marks.suspects.get(member.node)
-            if known and (known.is_wrong or (known.is_origin and known.node != origin)):
+            is_elsewhere = known is not None and origin not in (known.node, known.seen_on)
+            if known and (known.is_wrong or (known.is_origin and is_elsewhere)):
                 continue
             others = [it for it in marks.members - {member} if origin in (it.node, member.node)]
             is_vote = known is not None and known.is_vote
-            changes.append(
-                _put_mark(
-                    member,
-                    "disputed",
-                    joined,
-                    others,
-                    clock.wall_s(),
-                    seen_on=origin,
-                    is_vote=is_vote,
-                )
+            mark = _mark(
+                member, "disputed", joined, others, clock.wall_s(), seen_on=origin, is_vote=is_vote
             )
+            changes.append(_put(mark))
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return
     raise _contended()
@@ -230,7 +260,7 @@ async def record_agreement(
     raise _contended()
 
 
-def _put_mark(  # noqa: PLR0913 - the fields of the record.
+def _mark(  # noqa: PLR0913 - the fields of the record.
     member: Member,
     cause: Cause,
     detail: str,
@@ -239,8 +269,8 @@ def _put_mark(  # noqa: PLR0913 - the fields of the record.
     *,
     seen_on: NodeId | None = None,
     is_vote: bool = False,
-) -> Put:
-    record = SuspectRecord(
+) -> SuspectRecord:
+    return SuspectRecord(
         node=member.node,
         incarnation=member.incarnation,
         cause=cause,
@@ -250,7 +280,10 @@ def _put_mark(  # noqa: PLR0913 - the fields of the record.
         seen_on=seen_on,
         is_vote=is_vote,
     )
-    return Put(node_key(SUSPECTS_PREFIX, member.node), encoded(record))
+
+
+def _put(mark: SuspectRecord) -> Put:
+    return Put(node_key(SUSPECTS_PREFIX, mark.node), encoded(mark))
 
 
 async def _read_marks(store: Store) -> _Marks:

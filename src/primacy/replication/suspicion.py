@@ -13,6 +13,8 @@ A change that replication does not reproduce is no damage, and a majority says n
 puts all copies in a dispute whose marks have `seen_on`, and no copy is outvoted while that lasts.
 Where replicas can share a mistake, so does a majority against an *author*: a copy that has been
 primary since all copies were last equal.
+
+A clone of a disputed copy takes its donor's side, so a dispute lasts until one side is gone.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -31,6 +33,7 @@ DETAIL_MAX = 500
 """The characters of a description that are stored."""
 
 BY_OPERATOR = "an operator has decided so after a dispute"
+SUSPECTED_DONOR = "whose data is suspected"
 
 Cause = Literal["damaged", "older", "outvoted", "disputed"]
 
@@ -53,16 +56,29 @@ class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
     is_vote: bool = False
     """Whether `seen_on` is an author against which a majority has voted. Either side may then be
     wrong, so each copy runs its own check, and is kept if it is replaced."""
+    has_seen_data: bool | None = None
+    """Whether it has the data of `seen_on`, if that does not follow from the node's name. It needs
+    feature level 7."""
 
     @property
     def is_origin(self) -> bool:
-        """Whether this is the copy that has an unreplicated change."""
-        return self.seen_on == self.node
+        """Whether this copy has the data that clients have seen on `seen_on`."""
+        return self.seen_on == self.node if self.has_seen_data is None else self.has_seen_data
 
     @property
     def is_wrong(self) -> bool:
         """Whether the copy is known to be wrong, so that it may be replaced."""
         return self.cause != "disputed"
+
+    @property
+    def is_by_operator(self) -> bool:
+        """Whether the copy is wrong because an operator has decided a dispute against it."""
+        return self.detail.startswith(BY_OPERATOR)
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether a clone gets this mark too. Other faults are found by the clone's own checks."""
+        return self.cause in ("disputed", "outvoted") or self.is_by_operator
 
 
 class CopyRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,6 +94,8 @@ class CopyRecord(msgspec.Struct, frozen=True, kw_only=True):
     replaces: Incarnation = Incarnation("")
     why_kept: str = ""
     """If not empty, the data that the clone `replaces` is kept until an operator dismisses it."""
+    awaits_mark: bool = False
+    """Whether the clone has yet to inherit the mark on its donor's data."""
 
     @property
     def kept_ident(self) -> str:
@@ -109,17 +127,62 @@ def current_suspects(
     """Leave out the records about data that has since been replaced.
 
     A node whose incarnation is None may merely be unable to read it, so its record still applies.
-    The marks of an unreplicated change apply only while its origin and another copy both have one.
+    A dispute applies only while both sides have a copy that is not known to be wrong.
     """
     current = {
         node: record
         for node, record in records.items()
         if node in incarnations and incarnations[node] in (None, record.incarnation)
     }
-    origins = {each.seen_on for each in current.values() if each.is_origin}
-    lacked = {each.seen_on for each in current.values() if not each.is_origin}
-    unsettled = {None, *(origins & lacked)}
-    return {node: each for node, each in current.items() if each.seen_on in unsettled}
+    return {
+        node: each for node, each in current.items() if each.is_wrong or opponents(each, current)
+    }
+
+
+def opponents(mark: SuspectRecord, suspects: Mapping[NodeId, SuspectRecord]) -> list[NodeId]:
+    """Return the nodes on the other sides of the dispute that `mark` is about."""
+    return sorted(
+        node
+        for node, other in suspects.items()
+        if not other.is_wrong
+        and (other.seen_on or not mark.seen_on)
+        and (node in mark.others or mark.node in other.others)
+    )
+
+
+def origins(seen_on: NodeId | None, suspects: Mapping[NodeId, SuspectRecord]) -> list[NodeId]:
+    """Return the nodes that have the data of `seen_on`. A `reinit` of the first discards it."""
+    nodes = [node for node, each in suspects.items() if each.seen_on == seen_on and each.is_origin]
+    return sorted(nodes, key=lambda node: (node != seen_on, node))
+
+
+def on_side_of(mark: SuspectRecord, member: Member) -> SuspectRecord:
+    """Return the mark for another copy that has the same data as the marked one."""
+    follows_from_name = mark.is_origin == (mark.seen_on == member.node)
+    return msgspec.structs.replace(
+        mark,
+        node=member.node,
+        incarnation=member.incarnation,
+        others=tuple(node for node in mark.others if node != member.node),
+        has_seen_data=None if follows_from_name else mark.is_origin,
+    )
+
+
+def marks_after_clone(
+    clone: Member, donor: NodeId, suspects: Mapping[NodeId, SuspectRecord]
+) -> list[SuspectRecord]:
+    """Return the marks that change when a clone takes its donor's side."""
+    of_donor, own = suspects.get(donor), suspects.get(clone.node)
+    is_marked_since = own is not None and (own.is_wrong or own.seen_on is not None)
+    if of_donor is None or not of_donor.is_inherited or is_marked_since:
+        return []
+    changed = [on_side_of(of_donor, clone)]
+    opposed = [] if of_donor.is_wrong else opponents(of_donor, suspects)
+    for node, mark in suspects.items():
+        others = {*mark.others, clone.node} if node in opposed else {*mark.others} - {clone.node}
+        if node != clone.node and not mark.is_wrong and others != set(mark.others):
+            changed.append(msgspec.structs.replace(mark, others=tuple(sorted(others))))
+    return changed
 
 
 def has_vote(
@@ -187,6 +250,8 @@ def describe(record: SuspectRecord) -> str:
     """Return a sentence about the node's data, without the node's name."""
     others = ", ".join(record.others)
     match record.cause:
+        case "damaged" if record.is_by_operator:
+            return f"its data is discarded, since {record.detail}"
         case "damaged":
             return f"its data is damaged: {record.detail}"
         case "older":

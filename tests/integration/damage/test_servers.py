@@ -99,23 +99,62 @@ def test_replica_with_an_unreadable_file_is_repaired_and_its_data_kept(engine, p
 def test_replicas_that_stop_at_the_same_missing_row_do_not_replace_the_primary(engine):
     with started(engine) as cluster:
         primary, replicas = cluster.primary, cluster.replicas
-        on_node(
-            cluster,
-            primary,
-            "SET sql_log_bin = 0",
-            "INSERT INTO queue VALUES (1)",
-            "SET sql_log_bin = 1",
-            "UPDATE queue SET id = 2",
-        )
-        wait_for_dispute(cluster)
+        stop_replicas_at_a_missing_row(cluster)
         log = cluster.config.state_dir(primary) / "agent.log"
         until(lambda: "data-checked" in log.read_text(), "the primary's own check")
-        for node in replicas:
+        nodes = cli(cluster, "status", "--json")[1]["nodes"]
+        receiving = {each["node"] for each in nodes if each["io_thread"]}
+        # Commits wait once the only replica that still acknowledges them is being replaced.
+        for node in sorted(replicas, key=lambda node: node not in receiving):
             assert cli(cluster, "reinit", node, "--yes")[0] == 0
+            sql(cluster, "UPDATE keyless SET a = 1 - a")
         assert cluster.wait_until_ready() == primary
+        until_only_kept_data_is_reported(cluster)
+        assert cli(cluster, "status", "--json")[1]["epoch"] == 1
         assert kept_on(cluster) == replicas
         assert all(on_node(cluster, node, "SELECT id FROM queue") == [(2,)] for node in replicas)
         assert cli(cluster, "verify")[0] == 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("difference", ["stops", "is_compared"])
+@pytest.mark.parametrize("engine", ["mariadb", "mysql"])
+def test_discarding_a_disputed_copy_also_discards_the_new_primary_cloned_from_it(
+    engine, difference
+):
+    with started(engine) as cluster:
+        origin, (clone, other) = cluster.primary, cluster.replicas
+        if difference == "stops":
+            stop_replicas_at_a_missing_row(cluster)
+        else:
+            on_node(cluster, origin, "SET sql_log_bin = 0", "INSERT INTO queue VALUES (1)")
+            assert cli(cluster, "verify")[0] == 1
+        assert cli(cluster, "reinit", clone, "--yes")[0] == 0
+        until(lambda: cli(cluster, "switchover", "--to", clone, "--json")[0] == 0)
+        sql(cluster, "INSERT INTO queue VALUES (7)")
+        reported = " ".join(cli(cluster, "status")[1].split())
+        assert f"To keep it, run `primacy reinit {other} --yes`." in reported
+        assert f"reinit {origin} --yes`, which also replaces the data of {clone}." in reported
+        assert cli(cluster, "reinit", origin, "--yes")[0] == 0
+        until_only_kept_data_is_reported(cluster)
+        assert cluster.wait_until_ready() != clone
+        assert sql(cluster, "SELECT id FROM queue") == [(7,)]
+        assert cli(cluster, "verify")[0] == 0
+
+
+def stop_replicas_at_a_missing_row(cluster):
+    unlogged = ("SET sql_log_bin = 0", "INSERT INTO queue VALUES (1)", "SET sql_log_bin = 1")
+    on_node(cluster, cluster.primary, *unlogged, "UPDATE queue SET id = 2")
+    wait_for_dispute(cluster)
+
+
+def until_only_kept_data_is_reported(cluster):
+    def is_settled():
+        problems = cli(cluster, "status", "--json")[1]["problems"]
+        return all("repaired from the other nodes" in each for each in problems)
+
+    until(is_settled, within_s=240)
+    assert "Check the disk" not in cli(cluster, "status")[1]
 
 
 def kept_on(cluster):

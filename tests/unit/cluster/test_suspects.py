@@ -15,7 +15,7 @@ from primacy.replication.records import (
     encoded,
     epoch_key,
 )
-from primacy.replication.suspicion import COPIES_PREFIX, CopyRecord
+from primacy.replication.suspicion import BY_OPERATOR, COPIES_PREFIX, CopyRecord
 from primacy.verification.records import SUMMARY_KEY, Summary
 
 A, B, C = (Member(node, f"{node}1") for node in "abc")
@@ -179,3 +179,104 @@ async def test_primary_that_fails_its_own_check_loses_the_dispute():
     assert [(each.seen_on, each.is_vote) for each in marks] == [("a", True)] * 3
     await suspects.mark_suspect(store, A, "damaged", "a page", wall_s=2.0)
     assert await causes(store) == {"a": "damaged"}
+
+
+A2, B2, C2 = (Member(node, f"{node}2") for node in "abc")
+
+
+async def cloned(store, member, donor):
+    await clone(store, member, donor, awaits_mark=True)
+    await report(store, member)
+    await suspects.inherit_mark(store, member)
+
+
+async def origins(store):
+    return {node: each.is_origin for node, each in (await suspects.read_suspects(store)).items()}
+
+
+async def with_vote_against_a():
+    store = await with_primaries("a")
+    await differ(store, [A], [B, C], protects_authors=True)
+    return store
+
+
+@pytest.fixture(params=[with_unreplicated_change, with_vote_against_a])
+def with_dispute(request):
+    return request.param
+
+
+async def test_dispute_ends_when_all_nodes_are_copies_of_the_origin(with_dispute):
+    store = await with_dispute()
+    await cloned(store, B2, A)
+    await differ(store, [A, B2], [C], protects_authors=True)
+    assert await origins(store) == {"a": True, "b": True, "c": False}
+    await cloned(store, C2, B2)
+    assert await causes(store) == {}
+
+
+async def test_decision_against_the_origin_applies_to_its_copies(with_dispute):
+    store = await with_dispute()
+    await cloned(store, B2, A)
+    await suspects.mark_suspect(store, A, "damaged", BY_OPERATOR, wall_s=2.0)
+    assert await causes(store) == {"a": "damaged", "b": "damaged"}
+    await cloned(store, A2, B2)
+    assert await causes(store) == {"a": "damaged", "b": "damaged"}
+
+
+async def test_decision_against_a_copy_leaves_the_origin_alone(with_dispute):
+    store = await with_dispute()
+    await cloned(store, B2, A)
+    await suspects.mark_suspect(store, B2, "damaged", BY_OPERATOR, wall_s=2.0)
+    assert await causes(store) == DISPUTE | {"b": "damaged"}
+
+
+@pytest.mark.parametrize(("donor", "is_origin"), [(B2, True), (C, False)])
+async def test_dispute_outlives_its_origin_while_a_copy_has_that_data(
+    with_dispute, donor, is_origin
+):
+    store = await with_dispute()
+    await cloned(store, B2, A)
+    await suspects.mark_suspect(store, A, "damaged", "a page", wall_s=2.0)
+    assert await causes(store) == DISPUTE | {"a": "damaged"}
+    await cloned(store, A2, donor)
+    assert await origins(store) == {"a": is_origin, "b": True, "c": False}
+    await report(store, C2)
+    assert await causes(store) == ({} if is_origin else {"a": "disputed", "b": "disputed"})
+
+
+async def test_copy_of_the_origin_lacks_a_later_unreplicated_change():
+    store = await with_unreplicated_change()
+    await cloned(store, B2, A)
+    await suspects.record_unreplicated(store, SystemClock(), A.node, "u was written")
+    assert await origins(store) == {"a": True, "b": False, "c": False}
+
+
+async def test_unreplicated_change_on_a_second_node_keeps_the_first_in_dispute():
+    store = await with_unreplicated_change()
+    await suspects.record_unreplicated(store, SystemClock(), B.node, "u was written")
+    await cloned(store, C2, B)
+    assert await causes(store) == DISPUTE
+
+
+async def test_clone_takes_its_donors_side_in_a_dispute_without_a_majority():
+    store = await cluster()
+    await differ(store, [A], [B])
+    await cloned(store, C2, A)
+    await suspects.mark_suspect(store, A, "damaged", BY_OPERATOR, wall_s=2.0)
+    await cloned(store, A2, B)
+    assert await causes(store) == DISPUTE
+    await suspects.mark_suspect(store, C2, "damaged", BY_OPERATOR, wall_s=3.0)
+    assert await causes(store) == {"c": "damaged"}
+
+
+async def test_copy_of_the_origin_gets_no_mark_that_an_earlier_release_would_misread(monkeypatch):
+    async def level_6(_):
+        return 6
+
+    monkeypatch.setattr(suspects, "cluster_level", level_6)
+    store = await with_unreplicated_change()
+    await cloned(store, B2, A)
+    assert await origins(store) == {"a": True, "c": False}
+    await differ(store, [A, B2], [C])
+    await cloned(store, C2, A)
+    assert await causes(store) == {}

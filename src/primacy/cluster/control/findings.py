@@ -23,7 +23,7 @@ from primacy.cluster.control.objectives import describe, measure
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.view import StoreView
 from primacy.model import Epoch, Finding, Role, Severity
-from primacy.replication.suspicion import BY_OPERATOR
+from primacy.replication.suspicion import BY_OPERATOR, SUSPECTED_DONOR
 
 WRONG_CLOCK_S = 60.0
 """Far more than the age of a live node's status. `primacy doctor` measures smaller errors."""
@@ -180,8 +180,8 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
         remedy = f"Reapply what you need, then run `primacy diverged dismiss {record.ident}`."
         line = diverged_line(diverged_answer(record))
         if record.why_replaced:
-            is_decided = BY_OPERATOR in record.why_replaced
-            first = "Save what you need" if is_decided else f"Check the disk of {record.node}"
+            is_sound = any(each in record.why_replaced for each in (BY_OPERATOR, SUSPECTED_DONOR))
+            first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
             remedy = (
                 f"{first}. Then run `primacy diverged dismiss"
                 f" {record.ident}`{', which deletes the kept files' * bool(record.path)}."

@@ -11,6 +11,7 @@ from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.left_behind import SERIOUS, UNREPLICATED, LeftBehind, left_behind, named
 from primacy.model import Finding, NodeId
 from primacy.replication.records import FAILOVER_SLOT, LOGICAL_SLOT
+from primacy.replication.suspicion import opponents, origins
 
 
 def left_behind_answers(snapshot: ClusterStatus) -> list[LeftBehindAnswer]:
@@ -72,15 +73,11 @@ def left_behind_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
 def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
     """Say which copy clients have seen, and how to decide for it or against it."""
     for origin, mark in snapshot.suspects.items():
-        if not mark.is_origin:
+        side = origins(mark.seen_on, snapshot.suspects)
+        if side[:1] != [origin]:
             continue
-        others = [n for n, it in snapshot.suspects.items() if it.seen_on == origin and n != origin]
-        steps = [f"`primacy reinit {node} --yes`" for node in others]
-        if snapshot.primary is None or snapshot.primary.node != origin:
-            steps.insert(0, f"`primacy switchover --to {origin}`")
-        keeping = f"To keep it, run {', then '.join(steps)}"
-        if origin in snapshot.nodes and snapshot.nodes[origin].mismatch:
-            keeping = "It cannot take over, since it has stopped, so copy any rows that you need"
+        others = opponents(mark, snapshot.suspects)
+        copies = f", which also replaces the data of {', '.join(side[1:])}" if side[1:] else ""
         names = ", ".join(others)
         how = f"from which {names} may differ"
         if mark.is_vote:
@@ -89,8 +86,18 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
             "writers",
             "critical",
             f"clients have seen the data of {origin}, {how}: {mark.detail}",
-            f"{keeping}. To discard it, run `primacy reinit {origin}"
-            " --yes`. In any case, finish with `primacy verify`, which clears this if the copies"
-            " are equal.",
+            f"{_how_to_keep(snapshot, side, others)}. To discard it, run `primacy reinit {origin}"
+            f" --yes`{copies}. If the copies are equal after all, `primacy verify` clears this.",
             is_problem=True,
         )
+
+
+def _how_to_keep(snapshot: ClusterStatus, side: list[NodeId], others: list[NodeId]) -> str:
+    steps = [f"`primacy reinit {node} --yes`" for node in others]
+    if snapshot.primary is None or snapshot.primary.node not in side:
+        stopped = {node for node, status in snapshot.nodes.items() if status.mismatch}
+        running = [node for node in side if node not in stopped]
+        if not running:
+            return "It cannot take over, since it has stopped, so copy any rows that you need"
+        steps.insert(0, f"`primacy switchover --to {running[0]}`")
+    return f"To keep it, run {', then '.join(steps)}"

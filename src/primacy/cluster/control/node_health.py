@@ -94,7 +94,7 @@ def _of_data_node(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
         )
     if role(snapshot, node) is Role.PRIMARY:
         return _of_primary(snapshot, status)
-    problem = _of_replica(status, delay_in_force(snapshot, node))
+    problem = _of_replica(snapshot, status)
     is_broken = status.is_diverged or (status.error is not None and not status.is_disk_full)
     if problem and is_broken and snapshot.primary is None:
         return NodeProblem(problem.description, _KEEP_DATA)
@@ -135,8 +135,8 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
         )
     elif has_intact:
         remedy = (
-            "Check its disk. The node is copied again as soon as the others can meet the durability"
-            " policy without it, and its data is kept."
+            f"{'' if mark.is_by_operator else 'Check its disk. '}The node is copied again as soon"
+            " as the others can meet the durability policy without it, and its data is kept."
         )
     else:
         remedy = (
@@ -275,10 +275,32 @@ def delay_in_force(snapshot: ClusterStatus, node: NodeId) -> int:
     return status.delay_s if configured_s and status and status.delay_s else configured_s
 
 
-def _of_replica(status: NodeStatus, delay_s: int) -> NodeProblem | None:
+def _of_mismatch(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
+    if status.node in snapshot.suspects:
+        remedy = "It stays stopped until you decide the dispute, as `primacy status` describes."
+    else:
+        remedy = "The nodes are finding out which side is wrong. Run `primacy status` again soon."
+    return NodeProblem(status.mismatch, remedy)
+
+
+def _of_detached(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
+    causes = [each for each in status.findings if each.message.startswith(CANNOT_STREAM)]
+    if snapshot.primary is None:
+        remedy = f"It waits for a primary to be elected. {_SEE_WHY}"
+    elif causes:
+        remedy = causes[0].remedy
+    elif status.sealed_epoch > status.following_epoch:
+        remedy = f"It stopped for an election, and does not follow the new primary yet. {_SEE_WHY}"
+    else:
+        remedy = f"Check its network connection. {_SEE_WHY}"
+    return NodeProblem("not receiving the log", remedy)
+
+
+def _of_replica(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | None:
+    delay_s = delay_in_force(snapshot, status.node)
     rebuild = f"`primacy reinit {status.node}` copies its data anew"
     if status.mismatch:
-        return NodeProblem(status.mismatch, "Wait until the other nodes have reached that record.")
+        return _of_mismatch(snapshot, status)
     if status.is_diverged:
         return NodeProblem(
             f"diverged: {status.error or 'it has transactions that the primary lacks'}",
@@ -291,11 +313,8 @@ def _of_replica(status: NodeStatus, delay_s: int) -> NodeProblem | None:
         return NodeProblem(status.error or "not receiving the log", remedy)
     if status.error is not None:
         return NodeProblem(status.error, f"Remove the cause. If its data is damaged, {rebuild}.")
-    causes = [each for each in status.findings if each.message.startswith(CANNOT_STREAM)]
-    if not status.is_receiving and causes:
-        return NodeProblem("not receiving the log", causes[0].remedy)
     if not status.is_receiving:
-        return NodeProblem("not receiving the log", f"Check its network connection. {_SEE_WHY}")
+        return _of_detached(snapshot, status)
     if not status.is_applying:
         return NodeProblem("not applying the log", _SEE_WHY)
     if status.lag_s is not None and status.lag_s >= delay_s + LAGGING_AFTER_S:

@@ -148,7 +148,7 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
         suspects=current_suspects(
             {each.node: each for each in marks}, {each.node: each.incarnation for each in nodes}
         ),
-        unreplicated=tuple(each for each in marks if each.is_origin),
+        unreplicated=tuple(each for each in marks if each.seen_on == each.node and each.is_origin),
         history=tuple(past),
         comparison=_comparison(base, at.get(SUMMARY_KEY), nodes),
         last=past[-1] if past else None,

@@ -8,6 +8,7 @@ because clients were told that they committed. See docs/protocols/damage.md.
 
 from primacy.cluster.actions import (
     DiscardKeptData,
+    InheritMark,
     KeepOldData,
     Overrule,
     Plan,
@@ -22,7 +23,7 @@ from primacy.cluster.policy import Policy
 from primacy.cluster.view import View, has_pending_reinit
 from primacy.engines.api import ServerState
 from primacy.model import Member
-from primacy.replication.suspicion import BY_OPERATOR, judge_mismatch
+from primacy.replication.suspicion import BY_OPERATOR, judge_mismatch, origins
 
 DISPUTE_AFTER_S = 5.0
 """How long the other nodes have to reach a mismatched record before it is reported as disputed."""
@@ -37,7 +38,7 @@ def plan_damage(view: View, policy: Policy) -> Plan | None:
         return keeping
     if status is None or status.incarnation != view.incarnation:
         return None  # The marks in the store are about the data that the status names.
-    return _report_own(view, policy) or _settle_mismatch(view, policy)
+    return _inherit_mark(view) or _report_own(view, policy) or _settle_mismatch(view, policy)
 
 
 def _keep_old_data(view: View) -> Plan | None:
@@ -47,6 +48,13 @@ def _keep_old_data(view: View) -> Plan | None:
     if copy.kept_ident in view.store.diverged:
         return None
     return act(KeepOldData(reason=f"keeping the replaced data: {copy.why_kept}"))
+
+
+def _inherit_mark(view: View) -> Plan | None:
+    copy = view.store.copies.get(view.node)
+    if copy is None or not copy.awaits_mark or copy.replaces == view.incarnation:
+        return None
+    return act(InheritMark(reason=f"it was copied from {copy.donor}, whose data is suspected"))
 
 
 def plan_discard(view: View) -> Plan | None:
@@ -65,8 +73,13 @@ def _report_own(view: View, policy: Policy) -> Plan | None:
         reason = f"its data is damaged: {finding}"
         return act(ReportDamage(cause="damaged", detail=finding, reason=reason))
     mark = view.store.suspects.get(view.node)
-    # A replica that only lacks an unreplicated change is copied like any other.
-    is_ordinary = mark is not None and mark.seen_on and not mark.is_origin and not view.is_primary
+    # Of the replicas, only the first with the data that clients have seen decides against it.
+    is_ordinary = (
+        mark is not None
+        and mark.seen_on
+        and not view.is_primary
+        and origins(mark.seen_on, view.store.suspects)[:1] != [view.node]
+    )
     if mark is not None and not is_ordinary and has_pending_reinit(view, view.node):
         detail = f"{BY_OPERATOR}: {mark.detail}"
         return act(ReportDamage(cause="damaged", detail=detail, reason=detail))

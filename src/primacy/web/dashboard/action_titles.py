@@ -26,6 +26,7 @@ TITLES = {
     "ForgetOldData": "Delete the replaced data",
     "GiveUp": "Step down",
     "HoldLease": "Take a lease in advance",
+    "InheritMark": "Take over the mark on the donor's data",
     "Initialise": "Create the database",
     "Kill": "Kill the database server",
     "Mark": "Begin a change of the sync set",

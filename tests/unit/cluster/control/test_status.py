@@ -19,6 +19,7 @@ from tests.unit.cluster.control.statuses import (
 from primacy.cli.commands.status import COLUMNS, headline, rows
 from primacy.cluster.control.answers import as_json
 from primacy.cluster.control.display import when
+from primacy.cluster.control.left_behind import unreplicated_findings
 from primacy.cluster.control.node_health import node_problem
 from primacy.cluster.control.status import (
     answer_of,
@@ -46,6 +47,7 @@ from primacy.replication.records import (
     Pause,
     encoded,
 )
+from primacy.replication.suspicion import BY_OPERATOR, SuspectRecord
 from primacy.verification.records import NodeResult, Summary, Unchecked
 
 
@@ -98,6 +100,51 @@ HEALTH = {
 @pytest.mark.parametrize(("status", "expected"), HEALTH.values(), ids=HEALTH)
 def test_node_health(status: NodeStatus, expected: str) -> None:
     assert health(well(nodes={A: primary(), B: status}), B).startswith(expected)
+
+
+def mark(node: NodeId, *others: NodeId, **fields: object) -> SuspectRecord:
+    fields = {"cause": "disputed", "detail": "row 1", **fields}
+    return SuspectRecord(node=node, incarnation=Incarnation("i"), others=others, **fields)
+
+
+SEALED = replica(B, is_receiving=False, sealed_epoch=Epoch(99))
+STOPPED = replica(B, error="1032", mismatch="row 1")
+REMEDIES = {
+    "cut off": (replica(B, is_receiving=False), {}, "Check its network connection."),
+    "sealed in an election": (SEALED, {"primary": None}, "It waits for a primary"),
+    "sealed after it": (SEALED, {}, "It stopped for an election"),
+    "a new mismatch": (STOPPED, {}, "The nodes are finding out"),
+    "a disputed one": (
+        STOPPED,
+        {"suspects": {B: mark(B, A, seen_on=A)}},
+        "It stays stopped until you decide",
+    ),
+    "a failed check": (replica(B), {"suspects": {B: mark(B, cause="damaged")}}, "Check its disk."),
+    "a decision": (
+        replica(B),
+        {"suspects": {B: mark(B, cause="damaged", detail=BY_OPERATOR)}},
+        "The node is copied again",
+    ),
+}
+
+
+@pytest.mark.parametrize(("status", "fields", "expected"), REMEDIES.values(), ids=REMEDIES)
+def test_remedy_fits_the_cause(status: NodeStatus, fields: dict, expected: str) -> None:
+    snapshot = well(nodes={A: primary(), B: status}, **fields)
+    assert node_problem(snapshot, B).remedy.startswith(expected)
+
+
+def test_dispute_has_one_finding_that_covers_the_copies_of_its_origin() -> None:
+    suspects = {
+        A: mark(A, C, seen_on=B, has_seen_data=True),
+        B: mark(B, C, seen_on=B),
+        C: mark(C, A, B, seen_on=B),
+    }
+    (finding,) = unreplicated_findings(well(suspects=suspects))
+    assert finding.remedy.startswith(
+        "To keep it, run `primacy reinit c --yes`. To discard it, run `primacy reinit b --yes`,"
+        " which also replaces the data of a."
+    )
 
 
 def test_agent_that_never_reported_is_shown() -> None:

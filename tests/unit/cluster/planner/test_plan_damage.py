@@ -78,7 +78,35 @@ ENTRY = DivergedRecord(ident=KEPT.kept_ident, node=B, epoch=E1, count=0, why_rep
 DISMISSED = msgspec.structs.replace(ENTRY, dismissed_wall_s=1.0)
 KEEPING = DamageView(kept=frozenset({ENTRY.ident}))
 
+AWAITS_MARK = CopyRecord(node=B, donor=A, epoch=E1, replaces="before", awaits_mark=True)
+
+
+def sides(seen_on, *origins):
+    """A dispute in which `origins` have the data that clients have seen."""
+    return {
+        node: msgspec.structs.replace(mark, seen_on=seen_on, has_seen_data=node in origins)
+        for node, mark in marks("disputed", A, B, C).items()
+    }
+
+
+def asked_to_copy(suspects):
+    return replica(
+        store=upgraded(suspects=suspects, tasks=REINIT, task_mods={B: 9}, durability=WITHOUT_B)
+    )
+
+
 SITUATIONS = {
+    "a finished clone inherits a mark": (
+        replica(store=upgraded(copies={B: AWAITS_MARK})),
+        do.InheritMark,
+    ),
+    "an unfinished one does not": (
+        replica(store=upgraded(copies={B: msgspec.structs.replace(AWAITS_MARK, replaces=INC[B])})),
+        None,
+    ),
+    "naming the origin decides against it": (asked_to_copy(sides(B, A, B)), do.ReportDamage),
+    "naming a copy of it decides nothing": (asked_to_copy(sides(A, A, B)), do.Clone),
+    "unless the origin is gone": (asked_to_copy(sides(A, B)), do.ReportDamage),
     "a mismatch alone replaces nothing": (stopped(), None),
     "it is reported as a dispute after a while": (stopped(6.0), do.ReportMismatch),
     "a dispute replaces nothing": (stopped(60.0, suspects=marks("disputed", A, B)), None),
