@@ -23,11 +23,11 @@ def lent(owner: Owner, program: str, *directories: Path) -> Iterator[Owner]:
         return
     try:
         for directory in directories:
-            _change_owner(directory, owner)
+            change_owner(directory, owner)
         yield owner
     finally:
         for directory in directories:
-            _change_owner(directory, (os.geteuid(), os.getegid()))
+            change_owner(directory, (os.geteuid(), os.getegid()))
 
 
 def owner_of(path: Path) -> Owner:
@@ -46,7 +46,7 @@ def _can_search(owner: Owner, *paths: Path | str) -> bool:
     )
 
 
-def _change_owner(directory: Path, owner: tuple[int, int]) -> None:
+def change_owner(directory: Path, owner: tuple[int, int]) -> None:
     """A directory belongs to root while its entries change, and no link is followed."""
     is_to_root = owner[0] == 0
     for _, _, files, fd in os.fwalk(directory, topdown=is_to_root):

@@ -3,9 +3,9 @@
 import errno
 import os
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -92,6 +92,23 @@ def new_file(path: Path, *, mode: int = PRIVATE) -> int:
     """
     path.unlink(missing_ok=True)
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+
+
+@contextmanager
+def without_links(top: Path, *names: str) -> Iterator[Path]:
+    """Yield a path that keeps leading to a directory below `top`, whatever its owner renames.
+
+    Raises `OSError` if one of the `names` on the way is a symbolic link.
+    """
+    fd = os.open(top, os.O_PATH | os.O_CLOEXEC)
+    try:
+        for name in names:
+            flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+            parent, fd = fd, os.open(name, flags, dir_fd=fd)
+            os.close(parent)
+        yield Path(f"/proc/self/fd/{fd}")
+    finally:
+        os.close(fd)
 
 
 def write_all(fd: int, data: bytes) -> None:

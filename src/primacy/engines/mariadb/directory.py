@@ -13,6 +13,7 @@ import msgspec
 
 from primacy.engines.api import ServerState
 from primacy.engines.directory import DataDirectory, Mark, new_incarnation
+from primacy.engines.lending import change_owner
 from primacy.engines.mariadb.accounts import (
     agent_user,
     bootstrap_sql,
@@ -161,10 +162,7 @@ class Directory(DataDirectory[ServerMark]):
         if self.unix_user is None:
             return
         account = pwd.getpwnam(self.unix_user)
-        os.chown(incoming, account.pw_uid, account.pw_gid)
-        for folder, names, files in os.walk(incoming):
-            for name in (*names, *files):
-                os.lchown(Path(folder) / name, account.pw_uid, account.pw_gid)
+        change_owner(incoming, (account.pw_uid, account.pw_gid))
 
     @property
     def base(self) -> Position:

@@ -1,6 +1,5 @@
 """Creates MySQL's data directory and the files that the server needs to start."""
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 from primacy.engines.mysql.gtids import GtidNotes, new_uuid
 from primacy.engines.mysql.settings import server_config
-from primacy.runtime.files import sync_directory
+from primacy.runtime.files import replace_file, sync_tree
 
 
 class MySqlDirectory(Directory):
@@ -21,14 +20,9 @@ class MySqlDirectory(Directory):
         """Give new data a new UUID, so that it never reuses a GTID, and make it durable."""
         notes = GtidNotes(uuid=new_uuid())
         notes.save(incoming)
-        (incoming / "auto.cnf").write_text(f"[auto]\nserver-uuid={notes.uuid}\n")
+        replace_file(incoming / "auto.cnf", [f"[auto]\nserver-uuid={notes.uuid}\n".encode()])
         super().hand_over(incoming)
-        for path in incoming.rglob("*"):
-            if path.is_dir():
-                sync_directory(path)
-                continue
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
+        sync_tree(incoming)
 
     def _write_options(self, settings: MariaDbSettings) -> None:
         operator = f"'{agent_user()}'@'localhost'"

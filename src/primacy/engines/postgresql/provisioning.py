@@ -14,11 +14,11 @@ from primacy.engines.postgresql import initial_settings, slots
 from primacy.engines.postgresql.config_file import Role, remove_overrides, write_files
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.programs import VERSION_MIN, Programs, data_version
+from primacy.engines.postgresql.seed import remove_epoch_comments
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import ARCHIVE_RECORD, FIRST_TIMELINE
 from primacy.engines.postgresql.single_user import restore_access
 from primacy.engines.postgresql.standby import Standby
-from primacy.engines.postgresql.timelines import EPOCH_COMMENT
 from primacy.engines.postgresql.upstream import SOURCE_SILENT_S
 from primacy.engines.seed import copy_tree, discard_seed, move_seed, require_seed
 from primacy.errors import Conflict, Corrupt, Rejected, Unavailable
@@ -175,9 +175,7 @@ class Provisioner:
     def _forget_epochs(self, pgdata: Path) -> None:
         """The epochs of the cluster that the data came from mean nothing in this one."""
         (pgdata / ARCHIVE_RECORD).unlink(missing_ok=True)
-        for path in pgdata.glob("pg_wal/*.history"):
-            if text := EPOCH_COMMENT.sub("", path.read_text()):
-                replace_file(path, [text.encode()], owner=self._settings.owner)
+        remove_epoch_comments(pgdata, self._settings.owner)
 
     def _make_incoming(self) -> Path:
         self._server.make_directories()

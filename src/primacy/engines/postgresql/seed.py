@@ -1,5 +1,6 @@
 """Checks and copies the PostgreSQL data directory from which a new cluster starts."""
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -7,9 +8,11 @@ from pathlib import Path
 from primacy.engines.postgresql import initial_settings
 from primacy.engines.postgresql.programs import bin_dir_of
 from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.timelines import EPOCH_COMMENT
 from primacy.engines.programs import server_owner
 from primacy.engines.seed import Report, copy_tree
 from primacy.errors import Rejected
+from primacy.runtime.files import replace_file, without_links
 
 _OBSTACLES = {
     "postmaster.pid": "its server is running or was not shut down",
@@ -54,3 +57,13 @@ def take_over_settings(
         f"of {path}, these settings stay in effect: {', '.join(kept) or 'none'}. pg_hba.conf and"
         f" these are not taken over: {dropped or 'none'}. {advice}"
     )
+
+
+def remove_epoch_comments(pgdata: Path, owner: tuple[int, int] | None) -> None:
+    """The files are the server's, so root follows no link to read or replace them."""
+    for name in [each.name for each in pgdata.glob("pg_wal/*.history")]:
+        with without_links(pgdata, "pg_wal") as directory:
+            with os.fdopen(os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW)) as file:
+                text = EPOCH_COMMENT.sub("", file.read())
+            if text:
+                replace_file(directory / name, [text.encode()], owner=owner)

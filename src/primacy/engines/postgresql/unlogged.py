@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from primacy.engines.postgresql.settings import PostgresLayout
-from primacy.runtime.files import sync_directory
+from primacy.runtime.files import sync_directory, without_links
 
 PAGE_BYTES = 8192
 
@@ -30,23 +30,23 @@ def set_aside(layout: PostgresLayout) -> None:
     """Call this for a primary that was shut down cleanly."""
     for database, numbers in find(layout.pgdata).items():
         wanted = set(map(str, numbers))
-        for path in list((layout.pgdata / "base" / str(database)).iterdir()):
-            if (fork := _FORK.fullmatch(path.name)) and fork[1] in wanted:
-                layout.unlogged.mkdir(mode=0o700, exist_ok=True)
-                path.rename(layout.unlogged / f"{database}-{path.name}")
+        with without_links(layout.pgdata, "base", str(database)) as directory:
+            for path in list(directory.iterdir()):
+                if (fork := _FORK.fullmatch(path.name)) and fork[1] in wanted:
+                    layout.unlogged.mkdir(mode=0o700, exist_ok=True)
+                    path.rename(layout.unlogged / f"{database}-{path.name}")
 
 
 def put_back(layout: PostgresLayout) -> None:
     """Call this after the promotion, before any client is admitted."""
     if not layout.unlogged.exists():
         return
-    directories = set()
-    for name in os.listdir(layout.unlogged):  # noqa: PTH208 - the directory changes meanwhile.
-        database, _, file = name.partition("-")
-        directories.add(directory := layout.pgdata / "base" / database)
-        (layout.unlogged / name).rename(directory / file)
-    for directory in directories:
-        sync_directory(directory)
+    names = [each.name.partition("-") for each in layout.unlogged.iterdir()]
+    for database in {each[0] for each in names}:
+        with without_links(layout.pgdata, "base", database) as directory:
+            for file in (each[2] for each in names if each[0] == database):
+                (layout.unlogged / f"{database}-{file}").rename(directory / file)
+            sync_directory(directory)
     layout.unlogged.rmdir()
 
 
