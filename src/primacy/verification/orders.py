@@ -48,6 +48,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcomes: tuple[Outcome, ...] = ()
     text: str = ""
     error: str = ""
+    opens_views: bool = True
+    """For `version`. Up to release 0.5.0, MariaDB's definitions include the columns of views."""
 
 
 class Copy:
@@ -78,7 +80,7 @@ class Copy:
         reader = self.reader
         match order.kind:
             case "version":
-                return Answer(text=reader.version())
+                return Answer(text=reader.version(), opens_views=False)
             case "pause":
                 return Answer(text=reader.pause())
             case "join":

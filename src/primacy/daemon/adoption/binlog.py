@@ -20,7 +20,7 @@ from primacy.daemon.adoption.api import Finding, Replica, Source, SourceUrl
 from primacy.daemon.adoption.binlog_checks import column
 from primacy.engines.mariadb.accounts import agent_user
 from primacy.engines.mariadb.blockers import kill
-from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.connection import Connection, integer, is_mariadb, rows, value
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import (
     LOCK_WAIT_TIMEOUT,
@@ -106,6 +106,8 @@ class BinlogSource(Source):
     def size_bytes(self) -> int:
         query = "SELECT SUM(data_length + index_length) FROM information_schema.tables"
         with connected(self.url, CHECK_S) as connection:
+            if is_mariadb(connection):  # It would open every view, and call users' functions.
+                query = "SELECT SUM(file_size) FROM information_schema.innodb_sys_tablespaces"
             return integer(connection, query)
 
     def findings(self) -> Iterator[Finding]:

@@ -41,6 +41,7 @@ BUSY_LOAD = 0.7
 unless a new copy is waiting for its vote."""
 BUSY_SHARE = 0.03
 PAUSE_MAX_S = 60.0
+EARLIER_RELEASE = "a node runs an earlier release, which hashes views differently"
 
 COMPARING = Worker("compare")
 """One thread for all attempts, so that a read which cannot be cancelled is not run twice."""
@@ -68,6 +69,7 @@ class Runner:
         self._progress = saved_progress(run, parts.clock.wall_s())
         self._counts: Counter[tuple[NodeId, TableName]] = Counter()
         self._versions: dict[NodeId, str] = {}
+        self._opens_views: dict[NodeId, bool] = {}
         self._failures: Counter[NodeId] = Counter()
         self._left_out: dict[NodeId, tuple[float, str]] = {}
         self._saved_s = self._judged_s = parts.clock.now_s()
@@ -104,6 +106,8 @@ class Runner:
             progress.missed.setdefault(self._primary.node, "no replica could be compared with it")
             progress.is_scanned = True
             return
+        if self._config.cluster.engine == "mariadb" and any(map(self._opens_views.get, nodes)):
+            tables = [Table(DEFINITIONS, obstacle=EARLIER_RELEASE), *tables[1:]]
         began_s = self._clock.now_s()
         cursor = progress.cursor or Range(DEFINITIONS)
         scan = partial(next_batch, self._own.reader, tables, cursor, progress.units, self._clock)
@@ -193,6 +197,7 @@ class Runner:
                     self._left_out[node] = (self._clock.now_s() + LEFT_OUT_FOR_S, answer.error)
                 else:
                     self._versions[node] = answer.text
+                    self._opens_views[node] = answer.opens_views
         own = self._versions[self._primary.node]
         for node, version in self._versions.items():
             if version != own and node in reasons:

@@ -22,10 +22,8 @@ TABLE_BYTES_MAX = 256 << 20
 """The limit on the total size of the affected tables, which both nodes read fully to compare them.
 """
 
-_KINDS = (
-    "SELECT ENGINE AS engine, DATA_LENGTH + INDEX_LENGTH AS bytes FROM information_schema.TABLES"
-    " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
-)
+_PROPERTY = "SELECT {} FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
+"""Only the engine can be read without calling the functions of a view that has taken the name."""
 _COLUMNS = (
     "SELECT COUNT(*) FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
     " AND COALESCE(GENERATION_EXPRESSION, '') = ''"
@@ -71,10 +69,11 @@ def check_tables(connection: Connection, tables: Collection[str], reading: Readi
     total_bytes = 0
     for table in sorted(tables):
         schema, name = parts_of(table)
-        found = rows(connection, _KINDS, schema, name)
-        if not found or str(found[0]["engine"]) != "InnoDB":
+        if value(connection, _PROPERTY.format("ENGINE"), schema, name) != "InnoDB":
             raise _cannot(f"{table} is no longer an InnoDB table")
-        total_bytes += int(str(found[0]["bytes"] or 0))
+        total_bytes += integer(
+            connection, _PROPERTY.format("DATA_LENGTH + INDEX_LENGTH"), schema, name
+        )
         columns = integer(connection, _COLUMNS, schema, name)
         if reading.columns.get(table) != columns or integer(connection, _GENERATED, schema, name):
             raise _cannot(

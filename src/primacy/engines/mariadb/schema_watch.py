@@ -15,6 +15,7 @@ from typing import IO
 import msgspec
 
 from primacy.clock import Clock
+from primacy.engines.mariadb.base_tables import held_table
 from primacy.engines.mariadb.binlog import events
 from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
 from primacy.engines.mariadb.binlog.files import binary_logs
@@ -25,7 +26,7 @@ from primacy.engines.mariadb.binlog.statements import (
     LoggedStatement,
     logged_statement,
 )
-from primacy.engines.mariadb.connection import rows
+from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
@@ -177,11 +178,13 @@ def _read_cursor(path: Path) -> Cursor | None:
 
 
 async def _may_have_rows(settings: MariaDbSettings, table: TableName) -> bool:
+    """A table that is not found may have been renamed since."""
+
+    def query(sql: Connection) -> bool:
+        with held_table(sql, table.quoted) as is_table:
+            return not is_table or bool(rows(sql, f"SELECT 1 FROM {table.quoted} LIMIT 1"))
+
     try:
-        return bool(
-            await run_as_maintenance(
-                settings, lambda sql: rows(sql, f"SELECT 1 FROM {table.quoted} LIMIT 1")
-            )
-        )
-    except PrimacyError:  # It may have been renamed since.
+        return await run_as_maintenance(settings, query)
+    except PrimacyError:
         return True

@@ -2,11 +2,14 @@
 
 They are read from `information_schema`, because the text of `SHOW CREATE TABLE` depends on how a
 table was created, which differs on a replica after `CREATE TABLE ... SELECT`.
+
+On MariaDB, a view is hashed without its columns, because describing those can call its functions.
 """
 
+from contextlib import ExitStack
 from hashlib import sha256
 
-from primacy.verification.model import Key, Range, key_of, values_of
+from primacy.verification.model import Key, Range, TableName, key_of, values_of
 from primacy.verification.mysql.session import Session
 
 Name = tuple[str, str, str]
@@ -32,6 +35,7 @@ SELECT 'account', Host, User FROM mysql.user
 WHERE LEFT(User, 8) <> 'primacy_' AND LEFT(User, 6) <> 'mysql.' AND User <> 'mariadb.sys'"""
 
 _TABLE = "TABLE_SCHEMA = %s AND TABLE_NAME = %s"
+_IS_TABLE = f"SELECT 1 FROM information_schema.TABLES WHERE {_TABLE} AND TABLE_TYPE <> 'VIEW'"
 _CONSTRAINT = "CONSTRAINT_SCHEMA = %s AND TABLE_NAME = %s"
 _PROGRAM = "DEFINER SQL_MODE"
 _SOURCES: dict[str, tuple[tuple[str, str, str], ...]] = {
@@ -137,9 +141,16 @@ def hash_of(session: Session, name: Name) -> str:
     if kind == "account":
         parts += _account(session, *where)
     for view, condition, columns in _SOURCES.get(kind, ()):
-        rows = session.named_rows(
-            f"SELECT * FROM information_schema.{view} WHERE {condition}", *where
-        )
+        # Some other columns of these two would open a view. Elsewhere, a server may lack a column.
+        outputs = ", ".join(columns.split()) if view in ("TABLES", "VIEWS") else "*"
+        with ExitStack() as stack:
+            if view == "COLUMNS" and session.is_mariadb:
+                stack.enter_context(session.freezing(TableName("", *where)))
+                if not session.rows(_IS_TABLE, *where):
+                    continue
+            rows = session.named_rows(
+                f"SELECT {outputs} FROM information_schema.{view} WHERE {condition}", *where
+            )
         parts.append([[row.get(column) for column in columns.split()] for row in rows])
     if kind == "table":
         checks = _MARIADB_CHECKS if session.is_mariadb else _MYSQL_CHECKS

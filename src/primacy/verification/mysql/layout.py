@@ -1,5 +1,7 @@
 """Builds the SQL that selects and hashes a range of one table's rows."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from itertools import groupby
@@ -8,7 +10,7 @@ from pymysql.converters import escape_item
 
 from primacy.errors import Unavailable
 from primacy.verification.model import Key, Range, TableGone, TableName, values_of
-from primacy.verification.mysql.session import Session, quoted
+from primacy.verification.mysql.session import Session, qualified, quoted
 
 _COLUMNS = """
 SELECT COLUMN_NAME, DATA_TYPE, EXTRA, COLUMN_TYPE FROM information_schema.COLUMNS
@@ -20,7 +22,6 @@ _UNIQUE_INDEXES = """
 SELECT INDEX_NAME, COLUMN_NAME, COLLATION, SUB_PART, NULLABLE FROM information_schema.STATISTICS
 WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND NON_UNIQUE = 0 AND INDEX_TYPE = 'BTREE'
 ORDER BY INDEX_NAME <> 'PRIMARY', INDEX_NAME, SEQ_IN_INDEX"""
-_NO_SUCH_TABLE = ("server error 1049:", "server error 1146:")
 
 INTEGERS = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint"})
 _BINARY = frozenset({"binary", "varbinary"})
@@ -98,20 +99,16 @@ class Layout:
         return condition
 
 
-def _open(session: Session, table: TableName) -> None:
-    """Raise the server's error if the table exists and cannot be read."""
-    try:
-        session.rows(f"SELECT 1 FROM {quoted(table.schema)}.{quoted(table.name)} LIMIT 1")
-    except Unavailable as error:
-        if not error.what.startswith(_NO_SUCH_TABLE):
-            raise
+@contextmanager
+def held_layout(session: Session, table: TableName) -> Iterator[Layout]:
+    """The table may be queried only within the block."""
+    with session.holding(table):
+        yield _layout_of(session, table)
 
 
-def layout_of(session: Session, table: TableName) -> Layout:
-    qualified = f"{quoted(table.schema)}.{quoted(table.name)}"
+def _layout_of(session: Session, table: TableName) -> Layout:
     described = session.rows(_COLUMNS, table.schema, table.name)
     if not described:
-        _open(session, table)  # MariaDB also lists no columns if it cannot open the table.
         raise TableGone(table)
     kinds = {name: kind for name, kind, extra, _ in described if "VIRTUAL" not in extra}
     index = ""
@@ -131,7 +128,7 @@ def layout_of(session: Session, table: TableName) -> Layout:
         if key:
             break
     return Layout(
-        table=qualified,
+        table=qualified(table),
         index=index,
         key=tuple(key),
         columns=tuple((quoted(name), kind) for name, kind in kinds.items()),

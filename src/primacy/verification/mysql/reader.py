@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from hashlib import sha256
 
-from primacy.errors import Unavailable
+from primacy.errors import Corrupt, Unavailable
 from primacy.verification.model import (
     DEFINITIONS,
     LISTED_ROWS_MAX,
@@ -25,8 +25,8 @@ from primacy.verification.model import (
     show_key,
 )
 from primacy.verification.mysql import definitions
-from primacy.verification.mysql.layout import INTEGERS, layout_of
-from primacy.verification.mysql.session import Connect, Session, quoted
+from primacy.verification.mysql.layout import INTEGERS, Layout, held_layout
+from primacy.verification.mysql.session import Connect, Session, qualified
 from primacy.verification.waiting import attempts
 
 DEFINITION_BYTES = 32 << 10
@@ -43,8 +43,13 @@ DDL_LOCK_IDLE_S = 10
 JOIN_WITHIN_S = 1.0
 
 _TABLES = """
-SELECT TABLE_SCHEMA, TABLE_NAME, ENGINE, DATA_LENGTH FROM information_schema.TABLES
+SELECT TABLE_SCHEMA, TABLE_NAME, ENGINE, {size} FROM information_schema.TABLES
 WHERE TABLE_SCHEMA NOT IN %s AND TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED')"""
+_SIZES_ON_MARIADB = """
+SELECT database_name, SUBSTRING_INDEX(table_name, '#P#', 1),
+  CAST(SUM(clustered_index_size) * @@innodb_page_size AS SIGNED)
+FROM mysql.innodb_table_stats GROUP BY 1, 2"""
+"""To find DATA_LENGTH, MariaDB would open every view too."""
 _CREATED = """
 SELECT CREATE_TIME FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"""
 _ENGINE = """
@@ -66,11 +71,15 @@ class MySqlReader:
 
     def tables(self) -> list[Table]:
         tables = [Table(DEFINITIONS)]
-        for schema, name, engine, size_bytes in self._session.rows(
-            _TABLES, definitions.LOCAL_SCHEMAS
-        ):
+        sizes = {}
+        if is_mariadb := self._session.is_mariadb:
+            with suppress(Corrupt, Unavailable):
+                sizes = {row[:2]: row[2] for row in self._session.rows(_SIZES_ON_MARIADB)}
+        listing = _TABLES.format(size="0" if is_mariadb else "DATA_LENGTH")
+        for schema, name, engine, length in self._session.rows(listing, definitions.LOCAL_SCHEMAS):
             table = TableName("", schema, name)
-            tables.append(Table(table, size_bytes or 0, self._obstacle(table, engine)))
+            size_bytes = length or sizes.get((schema, name), 0)
+            tables.append(Table(table, size_bytes, self._obstacle(table, engine)))
         return sorted(tables, key=lambda each: each.name)
 
     def _obstacle(self, table: TableName, engine: str | None) -> str:
@@ -82,7 +91,10 @@ class MySqlReader:
     def boundary(self, within: Range, units: int) -> Key | None:
         if within.table == DEFINITIONS:
             return definitions.boundary(self._session, within, units)
-        layout = layout_of(self._session, within.table)
+        with held_layout(self._session, within.table) as layout:
+            return self._boundary(layout, within, units)
+
+    def _boundary(self, layout: Layout, within: Range, units: int) -> Key | None:
         if not layout.key:
             return None
         rows = self._session.rows(
@@ -102,11 +114,11 @@ class MySqlReader:
         if table == DEFINITIONS:
             count = len(definitions.names_in(self._session, Range(table)))
             return self.boundary(Range(table), 1 + int(fraction * count))
-        layout = layout_of(self._session, table)
-        if len(layout.key) != 1 or layout.key[0][1] not in INTEGERS:
-            return None
-        ends = f"SELECT MIN({layout.order}) + 0, MAX({layout.order}) + 0 FROM {layout.table}"
-        low, high = self._session.rows(ends)[0]
+        with held_layout(self._session, table) as layout:
+            if len(layout.key) != 1 or layout.key[0][1] not in INTEGERS:
+                return None
+            ends = f"SELECT MIN({layout.order}) + 0, MAX({layout.order}) + 0 FROM {layout.table}"
+            low, high = self._session.rows(ends)[0]
         return None if low is None else key_of([low + int(fraction * (high - low))])
 
     def digest(self, within: Range) -> Digest:
@@ -114,23 +126,24 @@ class MySqlReader:
             hashes = self._definitions(within)
             hashed = sha256(ascii(hashes).encode()).hexdigest()[:32]
             return Digest(len(hashes), len(hashes) * DEFINITION_BYTES, hashed)
-        layout = layout_of(self._session, within.table)
-        count, size_bytes, total = self._session.rows(
-            f"SELECT COUNT(*), SUM({layout.row_bytes}),"
-            f" SUM(CAST(CONV({layout.row_hash}, 16, 10) AS UNSIGNED)) {layout.source(within)}"
-        )[0]
+        with held_layout(self._session, within.table) as layout:
+            count, size_bytes, total = self._session.rows(
+                f"SELECT COUNT(*), SUM({layout.row_bytes}),"
+                f" SUM(CAST(CONV({layout.row_hash}, 16, 10) AS UNSIGNED)) {layout.source(within)}"
+            )[0]
         return Digest(count, int(size_bytes or 0), f"{int(total or 0) % (1 << 64):016x}")
 
     def rows(self, within: Range) -> RowHashes | None:
         if within.table == DEFINITIONS:
             listed = self._definitions(within)
-        elif not (layout := layout_of(self._session, within.table)).key:
-            return None
         else:
-            rows = self._session.rows(
-                f"SELECT {layout.key_values}, CAST({layout.row_hash} AS CHAR)"
-                f" {layout.source(within)} LIMIT {LISTED_ROWS_MAX + 1}"
-            )
+            with held_layout(self._session, within.table) as layout:
+                if not layout.key:
+                    return None
+                rows = self._session.rows(
+                    f"SELECT {layout.key_values}, CAST({layout.row_hash} AS CHAR)"
+                    f" {layout.source(within)} LIMIT {LISTED_ROWS_MAX + 1}"
+                )
             listed = [(show_key(row[:-1]), row[-1]) for row in rows]
         return frozenset(listed) if len(listed) <= LISTED_ROWS_MAX else None
 
@@ -147,8 +160,9 @@ class MySqlReader:
         table = within.table
         if table == DEFINITIONS:
             return self.digest(within).hash
-        created = self._session.rows(_CREATED, table.schema, table.name)
-        return f"{layout_of(self._session, table).declarations} {created}"
+        with held_layout(self._session, table) as layout:
+            created = self._session.rows(_CREATED, table.schema, table.name)
+        return f"{layout.declarations} {created}"
 
     def begin(self, database: str = "") -> None:
         del database
@@ -212,8 +226,12 @@ class MySqlReader:
             else:
                 holder.rows("LOCK INSTANCE FOR BACKUP")
             return
-        layout = layout_of(self._session, within.table)
-        if layout.index != "PRIMARY" or not layout.key or self.boundary(within, LOCKED_ROWS_MAX):
+        with held_layout(self._session, within.table) as layout:
+            self._lock_rows(holder, layout, within)
+
+    def _lock_rows(self, holder: Session, layout: Layout, within: Range) -> None:
+        has_key = layout.index == "PRIMARY" and layout.key
+        if not has_key or self._boundary(layout, within, LOCKED_ROWS_MAX):
             holder.rows(f"LOCK TABLES {layout.table} READ")
             return
         mode = "LOCK IN SHARE MODE" if holder.is_mariadb else "FOR SHARE"
@@ -234,4 +252,5 @@ class MySqlReader:
         """Also keep DDL off the table, since a snapshot would show its effect."""
         self.begin()
         if table != DEFINITIONS:
-            self._session.rows(f"SELECT 1 FROM {quoted(table.schema)}.{quoted(table.name)} LIMIT 1")
+            with self._session.holding(table):
+                self._session.rows(f"SELECT 1 FROM {qualified(table)} LIMIT 1")

@@ -1,14 +1,16 @@
 """A connection whose results do not depend on the server's defaults."""
 
 import re
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pymysql
 import pymysql.cursors
 
+from primacy.engines.mariadb.base_tables import frozen_name, held_table
 from primacy.errors import Corrupt, Unavailable
+from primacy.verification.model import TableGone, TableName
 
 Connect = Callable[[], "pymysql.connections.Connection[Any]"]
 """Connects with all privileges."""
@@ -32,6 +34,7 @@ class Session:
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self._connection: pymysql.connections.Connection[Any] | None = None
+        self._freezer: Session | None = None
 
     def rows(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         """Run one statement. `%s` is substituted only if there are values."""
@@ -51,7 +54,24 @@ class Session:
             self.rows("DO 0")
         return "MariaDB" in vars(self._connection)["server_version"]
 
+    @contextmanager
+    def holding(self, table: TableName) -> Iterator[None]:
+        """Every statement on a table needs this. Raises `TableGone` if the name is a view's."""
+        with self._connected() as connection, held_table(connection, qualified(table)) as is_table:
+            if not is_table:
+                raise TableGone(table)
+            yield
+
+    @contextmanager
+    def freezing(self, table: TableName) -> Iterator[None]:
+        """On MariaDB, keep a definition as it is. Another connection spares the snapshot."""
+        freezer = self._freezer = self._freezer or Session(self._connect)
+        with freezer._connected() as connection, frozen_name(connection, qualified(table)):  # noqa: SLF001 - of this class.
+            yield
+
     def close(self) -> None:
+        if self._freezer is not None:
+            self._freezer.close()
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(pymysql.MySQLError, OSError):
@@ -60,20 +80,28 @@ class Session:
     def _run(
         self, statement: str, values: tuple[object, ...]
     ) -> tuple[list[str], list[tuple[Any, ...]]]:
+        with self._connected() as connection, connection.cursor(pymysql.cursors.Cursor) as cursor:
+            cursor.execute(statement, values or None)
+            names = [column[0].upper() for column in cursor.description or ()]
+            return names, list(cursor.fetchall())
+
+    @contextmanager
+    def _connected(self) -> Iterator["pymysql.connections.Connection[Any]"]:
         try:
             if self._connection is None:
                 self._connection = self._connect()
                 self.rows(_SETTINGS)
                 self.rows("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-            with self._connection.cursor(pymysql.cursors.Cursor) as cursor:
-                cursor.execute(statement, values or None)
-                names = [column[0].upper() for column in cursor.description or ()]
-                return names, list(cursor.fetchall())
+            yield self._connection
         except (pymysql.MySQLError, OSError, UnicodeError) as error:
             what = f"server error {': '.join(map(str, error.args))}"
             if (error.args and error.args[0] in _DAMAGE) or _DAMAGE_IN_ENGINE.match(what):
                 raise Corrupt(what, hint="See `primacy status`.") from error
             raise Unavailable(what, hint="Try again.") from error
+
+
+def qualified(table: TableName) -> str:
+    return f"{quoted(table.schema)}.{quoted(table.name)}"
 
 
 def quoted(name: str) -> str:

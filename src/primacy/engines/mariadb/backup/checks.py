@@ -2,11 +2,13 @@
 
 import re
 from collections.abc import Sequence
+from contextlib import nullcontext
 
 import pymysql
 
 from primacy.engines.archiving import Checked, Fault, Presence
-from primacy.engines.mariadb.connection import Connection, integer, rows
+from primacy.engines.mariadb.base_tables import frozen_name, held_table
+from primacy.engines.mariadb.connection import Connection, integer, is_mariadb, rows
 from primacy.engines.programs import is_lack_of_host
 from primacy.engines.seed import Report
 from primacy.errors import Corrupt, Unavailable
@@ -24,14 +26,14 @@ _DAMAGED_PAGES = re.compile(r"[BR]-tree of")
 _WRONG_INDEX = re.compile(
     r"Index ['`]?(.*?)['`]? (?:contains \d+ entries, should be|is marked as corrupt)"
 )
-_INDEX_CORRUPT, _NO_TABLE, _NO_INDEX, _NO_DATABASE = 1712, 1146, 1176, 1049
+_INDEX_CORRUPT, _NO_INDEX = 1712, 1176
 _LOCKED = "Lock wait timeout"
 _MISSING = re.compile(r"doesn't exist$|Unknown database")
 
 
 def check_tables(sql: Connection, report: Report) -> Checked:
     """Raises `Corrupt` if the pages of a table are damaged."""
-    names = [_quoted(table["db"], table["name"]) for table in rows(sql, _TABLES)]
+    names = _table_names(sql)
     skipped, faults = [], []
     for name in names:
         report(f"checking {name}")
@@ -56,6 +58,10 @@ def check_tables(sql: Connection, report: Report) -> Checked:
     return Checked(summary, tuple(faults))
 
 
+def _table_names(sql: Connection) -> list[str]:
+    return [_quoted(table["db"], table["name"]) for table in rows(sql, _TABLES)]
+
+
 def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:
     return [_presence(sql, *each.subject) for each in faults]
 
@@ -63,7 +69,10 @@ def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:
 def _presence(sql: Connection, table: str, index: str = "") -> Presence:
     if index:
         return _count_entries(sql, table, index)
-    complaints = _complaints(sql, table)
+    with frozen_name(sql, table) if is_mariadb(sql) else nullcontext():
+        if table not in _table_names(sql):  # MariaDB would call the functions of a view.
+            return Presence.REPLACED
+        complaints = _complaints(sql, table)
     if any(_LOCKED in each for each in complaints):
         raise Unavailable("that table is locked", hint="Try again.")
     if any(map(_MISSING.search, complaints)):
@@ -75,9 +84,13 @@ def _count_entries(sql: Connection, table: str, index: str) -> Presence:
     """CHECK TABLE would disable a wrong index, and the application's queries would then fail."""
     count = f"SELECT COALESCE(SUM(1), 0) FROM {table}"  # MySQL ignores hints for COUNT(*).
     try:
-        differs = integer(sql, f"SELECT ({count} FORCE INDEX ({index})) <> ({count} USE INDEX ())")
+        with held_table(sql, table) as is_table:
+            if not is_table:
+                return Presence.REPLACED
+            query = f"SELECT ({count} FORCE INDEX ({index})) <> ({count} USE INDEX ())"
+            differs = integer(sql, query)
     except pymysql.Error as error:
-        if error.args[0] in (_NO_TABLE, _NO_INDEX, _NO_DATABASE):
+        if error.args[0] == _NO_INDEX:
             return Presence.REPLACED
         if error.args[0] == _INDEX_CORRUPT:
             return Presence.PRESENT

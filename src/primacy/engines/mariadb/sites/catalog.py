@@ -20,12 +20,13 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from primacy.engines.mariadb.accounts import Login
+from primacy.engines.mariadb.base_tables import held_table
 from primacy.engines.mariadb.blockers import kill
-from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.connection import Connection, Row, rows, value
 from primacy.engines.mariadb.gtid import DOMAIN, parse_list
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.sites.identity import SITES_MAX, Identity
-from primacy.errors import Rejected
+from primacy.errors import Rejected, Unavailable
 
 DATABASE = "primacy_site"
 ACCOUNT = "primacy_link"
@@ -126,10 +127,10 @@ def create_tables(sql: Connection) -> None:
 def set_baseline(sql: Connection) -> None:
     """Sites get the same baseline only if they have no rows and the same tables."""
     tables = _tables(sql).values()
-    if positions(sql) or any(rows(sql, f"SELECT 1 FROM {each} LIMIT 1") for each in tables):
+    if positions(sql) or any(_read(sql, "SELECT 1 FROM {} LIMIT 1", each) for each in tables):
         start = secrets.token_hex(8)
     else:
-        schema = [(each, rows(sql, f"SHOW COLUMNS FROM {each}")) for each in tables]
+        schema = [(each, _read(sql, "SHOW COLUMNS FROM {}", each)) for each in tables]
         start = blake2b(repr(schema).encode(), digest_size=8).hexdigest()
     rows(sql, "INSERT INTO primacy_site.local VALUES (0, '', 0, %s)", start)
 
@@ -173,11 +174,18 @@ def drop_accounts(sql: Connection, *, keep: Collection[str]) -> None:
 def checksums(sql: Connection) -> dict[str, tuple[int, str]]:
     return {
         name: (
-            integer(sql, f"SELECT COUNT(*) FROM {table}"),
+            int(str(_read(sql, "SELECT COUNT(*) AS n FROM {}", table)[0]["n"])),
             str(rows(sql, f"CHECKSUM TABLE {table} EXTENDED")[0]["Checksum"]),
         )
         for name, table in _tables(sql).items()
     }
+
+
+def _read(sql: Connection, statement: str, table: str) -> list[Row]:
+    with held_table(sql, table) as is_table:
+        if not is_table:
+            raise Unavailable(f"the table {table} was dropped meanwhile", hint="Try again.")
+        return rows(sql, statement.format(table))
 
 
 def _tables(sql: Connection) -> dict[str, str]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 import pymysql
 
+from primacy.engines.mariadb.base_tables import held_table
 from primacy.engines.mariadb.connection import Connection, Row, rows, value
 from primacy.engines.mariadb.sites.catalog import DATABASE, quoted
 from primacy.engines.mariadb.sites.log_stream import Server, Transaction
@@ -157,7 +158,8 @@ def _shape(sql: Connection, table: Table) -> Shape | None:
     names = table.database, table.name
     if table.database == DATABASE or not rows(sql, _HAS_PLAIN_ROWS, *names):
         return None
-    columns = rows(sql, _COLUMNS, *names)
+    with held_table(sql, quoted(*names)) as is_table:
+        columns = rows(sql, _COLUMNS, *names) if is_table else []
     stored = [at for at, each in enumerate(columns[: table.width]) if not each["is_virtual"]]
     key = [at for at in stored if columns[at]["is_key"]]
     if not key:
