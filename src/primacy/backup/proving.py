@@ -5,7 +5,7 @@ archive, beside the record of the verification.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ from primacy.backup.faults import LookUp, judge, record
 from primacy.backup.inspection import recording_failure
 from primacy.backup.restoring import plan_restore, replay
 from primacy.backup.workspace import scratch_directory
-from primacy.engines.archiving import ComparableRestorer, Target
+from primacy.engines.archiving import ComparableRestorer, Target, abridged
 from primacy.engines.programs import is_lack_of_host
 from primacy.engines.seed import Report
 from primacy.errors import Corrupt, Unavailable
@@ -60,17 +60,23 @@ class Prover:
             plan = plan_restore(catalog, Target(taken.position.sequence), base.id)
             engine.keep_own_tables()
             replay(archive, plan, engine, scratch / "data", self.report)
-            self._compare(base, taken, scratch / "data")
+            withheld = self._compare(base, taken, scratch / "data")
             verdict = judge(engine.check(scratch / "data", self.report), self.look_up)
+        if withheld:
+            summary = f"{verdict.summary}, not compared: {abridged(withheld)}"
+            verdict = replace(verdict, summary=summary)
         record(archive, base.id, verdict, self.feature_level)
         return verdict.summary
 
-    def _compare(self, base: Base, taken: ArchivedSample, data: Path) -> None:
+    def _compare(self, base: Base, taken: ArchivedSample, data: Path) -> list[str]:
+        """Return the tables that could not be read with their owners' rights."""
         if taken.sample is None:
-            return
+            return []
         self.report("comparing the restored data")
         with self.engine.opened(base.info, data) as access:
             mismatches = check_sample(self.reader(access), taken.sample)
+        withheld = sorted({each.table for each in mismatches if each.is_withheld})
+        mismatches = [each for each in mismatches if not each.is_withheld]
         if lack := next((each for each in mismatches if is_lack_of_host(each.reason)), None):
             raise Unavailable(f"the comparison failed at {lack}", hint="It is tried again.")
         if mismatches:
@@ -80,3 +86,4 @@ class Prover:
                 f" {len(mismatches)} of {len(taken.sample.ranges)} ranges: {listed}",
                 hint="Compare the nodes with `primacy verify`.",
             )
+        return withheld

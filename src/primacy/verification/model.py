@@ -81,6 +81,10 @@ class TableGone(Unavailable):
         super().__init__(f"there is no table {table}", hint="Try again.")
 
 
+class Withheld(Unavailable):
+    """The table cannot be read with its owner's rights, which says nothing about its data."""
+
+
 class Certainty(Enum):
     """How an engine tells a difference between copies from a write that is on its way."""
 

@@ -15,7 +15,15 @@ import msgspec
 
 from primacy.clock import Clock, SystemClock
 from primacy.errors import Corrupt, Unavailable
-from primacy.verification.model import DEFINITIONS, Digest, Range, Reader, Table, TableName
+from primacy.verification.model import (
+    DEFINITIONS,
+    Digest,
+    Range,
+    Reader,
+    Table,
+    TableName,
+    Withheld,
+)
 from primacy.verification.ranges import scan
 
 TABLES_MAX = 200
@@ -44,6 +52,8 @@ class Mismatch(msgspec.Struct, frozen=True):
     table: str
     range: str
     reason: str
+    is_withheld: bool = False
+    """The range was not compared, so it may be equal."""
 
     def __str__(self) -> str:
         return f"{self.table}, {self.range}: {self.reason}"
@@ -110,17 +120,18 @@ def check_sample(reader: Reader, sample: Sample) -> list[Mismatch]:
                 hint="Use a newer sample.",
             )
         for part, expected in sample.ranges:
-            if reason := _difference(reader, part, expected):
-                mismatches.append(Mismatch(str(part.table), reader.describe(part), reason))
+            where = (str(part.table), reader.describe(part))
+            try:
+                if reason := _difference(reader.digest(part), expected):
+                    mismatches.append(Mismatch(*where, reason))
+            except (Corrupt, Unavailable) as error:
+                reader.version()  # A server that has gone away proves nothing about its data.
+                reason = f"it cannot be read: {error.what}"
+                mismatches.append(Mismatch(*where, reason, isinstance(error, Withheld)))
     return mismatches
 
 
-def _difference(reader: Reader, part: Range, expected: Digest) -> str:
-    try:
-        digest = reader.digest(part)
-    except (Corrupt, Unavailable) as error:
-        reader.version()  # A server that has gone away proves nothing about its data.
-        return f"it cannot be read: {error.what}"
+def _difference(digest: Digest, expected: Digest) -> str:
     if digest.rows != expected.rows:
         return f"it has {digest.rows} rows instead of {expected.rows}"
     return "" if digest.hash == expected.hash else "its rows have other values"

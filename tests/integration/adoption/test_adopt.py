@@ -118,6 +118,10 @@ def test_adopt_under_load_and_leave(source):
     is_postgres = source.engine == "postgresql"
     table = "UNLOGGED TABLE odd (id int)" if is_postgres else "TABLE odd (id int) ENGINE = MyISAM"
     source.query(f"CREATE {table}")
+    if is_postgres:  # It fits a call in the checks better than the built-in function does.
+        source.query(
+            "CREATE FUNCTION format(text, name, text) RETURNS text RETURN 'ran as ' || current_user"
+        )
     (finding,) = begin(source, "--dry-run", code=2)["must_change"]
     assert finding["problem"].endswith("odd")
     assert list(source.root.parent.iterdir()) == [source.root]

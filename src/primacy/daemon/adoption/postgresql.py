@@ -36,11 +36,13 @@ from primacy.engines.postgresql.config_file import (
     write_files,
     write_owned,
 )
+from primacy.engines.postgresql.connection import PINNED_NAMES
 from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED, STANDBY_MINIMUMS
 from primacy.engines.postgresql.programs import VERSION_MIN, Programs, data_version, find_bin_dir
+from primacy.engines.postgresql.seed import remove_epoch_comments
 from primacy.engines.postgresql.server import START_S, Server
 from primacy.engines.postgresql.settings import PostgresSettings
-from primacy.engines.postgresql.timelines import EPOCH_COMMENT, History
+from primacy.engines.postgresql.timelines import History
 from primacy.engines.postgresql.wal import Wal
 from primacy.engines.postgresql.wal_tail import WalTail
 from primacy.engines.seed import Report
@@ -49,15 +51,20 @@ from primacy.model import Incarnation, NodeId
 from primacy.net.keepalive import (
     libpq_keepalive,
 )
-from primacy.runtime.files import replace_file
 from primacy.runtime.threads import to_its_end
 
 POLL_S = 0.02
+_CONFIGURED_PATH = "FROM pg_file_settings WHERE lower(name) = 'search_path' AND applied"
+"""The session itself shows only the path that it has pinned."""
 _CHANGED_SETTINGS = (
     "SELECT name || '=' || current_setting(name) FROM pg_settings WHERE setting <> boot_val"
     " AND source IN ('configuration file', 'command line') AND name !~ '^(log_|ssl_)'"
+    f" UNION ALL SELECT name || '=' || setting {_CONFIGURED_PATH}"
 )
-_OVERRIDDEN_SETTINGS = "SELECT lower(name) FROM pg_settings WHERE sourcefile ~ 'auto.conf$'"
+_OVERRIDDEN_SETTINGS = (
+    "SELECT lower(name) FROM pg_settings WHERE sourcefile ~ 'auto.conf$'"
+    f" UNION ALL SELECT lower(name) {_CONFIGURED_PATH} AND sourcefile ~ 'auto.conf$'"
+)
 _AT_SHUTDOWN = (  # Only a shutdown checkpoint has no active transaction id.
     "SELECT oldest_active_xid::text = '0' AND redo_lsn = checkpoint_lsn AND redo_lsn >= %s::pg_lsn"
     " AND pg_last_wal_replay_lsn() - checkpoint_lsn < 200 FROM pg_control_checkpoint()"
@@ -85,7 +92,7 @@ class PostgresSource(Source):
 
     @contextmanager
     def _connected(self, database: str = "postgres") -> Iterator[psycopg.Connection]:
-        login = _login(self.url, dbname=database, client_encoding="UTF8")
+        login = _login(self.url, dbname=database, client_encoding="UTF8", options=PINNED_NAMES)
         try:
             with psycopg.connect(login, autocommit=True) as connection:
                 yield connection
@@ -240,7 +247,9 @@ class PostgresSource(Source):
             for statement in catalog.creations(settings):
                 with suppress(psycopg.errors.DuplicateObject):
                     connection.execute(statement.encode())
-            changes = (*catalog.CREATE_HEARTBEAT, catalog.SECURE_SUBSCRIPTIONS, "CHECKPOINT")
+            with suppress(psycopg.errors.DivisionByZero):  # The agent reports another's table.
+                connection.execute("; ".join(catalog.CREATE_HEARTBEAT).encode())
+            changes = (catalog.SECURE_SUBSCRIPTIONS, "CHECKPOINT")
             for statement in (*catalog.alterations(settings), *changes):
                 connection.execute(statement.encode())
 
@@ -386,9 +395,7 @@ class PostgresReplica(Replica):
         return await to_its_end(self._install_files)
 
     def _install_files(self) -> Incarnation:
-        for path in self._pgdata.glob("pg_wal/*.history"):  # The source may have left a cluster.
-            text = EPOCH_COMMENT.sub("", path.read_text())
-            replace_file(path, [text.encode()], owner=self._settings.owner)
+        remove_epoch_comments(self._pgdata, self._settings.owner)  # It may have left a cluster.
         os.chown(self._layout.incoming, os.geteuid(), os.getegid())
         self._layout.incoming.chmod(0o711)
         own = self._settings.data_directory()

@@ -34,15 +34,30 @@ CLIENTS = (
 """A condition for the sessions and workers in a database, other than those of agents."""
 
 CREATE_DATABASE = "CREATE DATABASE postgres TEMPLATE template0"
-CREATE_HEARTBEAT = (
+_HEARTBEAT_OWNERS = (
+    "FROM pg_namespace n LEFT JOIN pg_class ON relnamespace = n.oid AND relname = 'heartbeat'"
+    " JOIN pg_authid a ON a.oid IN (nspowner, relowner) WHERE nspname = 'primacy'"
+)
+IS_HEARTBEAT_FOREIGN = f"EXISTS (SELECT {_HEARTBEAT_OWNERS} AND NOT rolsuper)"
+"""Whether an ordinary role owns the table or its schema, and could have the agent run its code."""
+_REQUIRE_OWN_HEARTBEAT = (
+    f"SELECT 1 / (bool_and(rolsuper) AND count(relname) > 0)::int {_HEARTBEAT_OWNERS}"
+)
+"""Unless the table exists and is a superuser's, this fails and cancels the rest of its message."""
+_DEFINE_HEARTBEAT = (
     "CREATE SCHEMA IF NOT EXISTS primacy",
     "CREATE TABLE IF NOT EXISTS primacy.heartbeat (id int PRIMARY KEY, number bigint NOT NULL)"
     " WITH (autovacuum_enabled = false)",
-    "INSERT INTO primacy.heartbeat VALUES (1, 0) ON CONFLICT DO NOTHING",
 )
+ADD_HEARTBEAT_ROW = (
+    f"{_REQUIRE_OWN_HEARTBEAT}; INSERT INTO primacy.heartbeat (id, number)"
+    " SELECT 1, 0 WHERE NOT EXISTS (SELECT FROM primacy.heartbeat)"
+)
+CREATE_HEARTBEAT = (*_DEFINE_HEARTBEAT, ADD_HEARTBEAT_ROW)
 RENUMBER_HEARTBEAT = f"""
-DO $$ BEGIN IF to_regclass('primacy.heartbeat')::oid < 16384 THEN
-  SET LOCAL lock_timeout = '10s'; DROP TABLE primacy.heartbeat; {"; ".join(CREATE_HEARTBEAT)};
+DO $$ BEGIN IF to_regclass('primacy.heartbeat')::oid < 16384 AND NOT {IS_HEARTBEAT_FOREIGN} THEN
+  SET LOCAL lock_timeout = '10s'; DROP TABLE primacy.heartbeat; {"; ".join(_DEFINE_HEARTBEAT)};
+  INSERT INTO primacy.heartbeat VALUES (1, 0);
 END IF; END $$
 """
 """Single-user mode assigns OIDs from the system's range, which a later version may use itself."""
@@ -63,7 +78,7 @@ def heartbeat(level: str, *, has_table: bool) -> str:
         return marker
     return (
         "SET LOCAL lock_timeout = '50ms'; SET LOCAL statement_timeout = '2s';"
-        " UPDATE primacy.heartbeat SET number = number + 1 WHERE id = 1;"
+        f" {_REQUIRE_OWN_HEARTBEAT}; UPDATE primacy.heartbeat SET number = number + 1 WHERE id = 1;"
         f" {marker}"
     )
 

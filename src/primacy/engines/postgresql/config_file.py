@@ -13,7 +13,7 @@ import msgspec
 
 from primacy.engines.postgresql.initial_settings import initial_settings
 from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED
-from primacy.engines.postgresql.settings import AGENT_ROLE, PostgresSettings, node_role
+from primacy.engines.postgresql.settings import AGENT_ROLE, READERS, PostgresSettings, node_role
 from primacy.model import Epoch, NodeId
 from primacy.replication.pull.acks import AckOn
 from primacy.runtime.files import new_file, replace_file
@@ -196,6 +196,7 @@ def render_hba(settings: PostgresSettings, role: Role) -> str:
         rules.append(f"host all,replication {_quoted(name)} all reject")
     roles = ",".join([AGENT_ROLE, *map(node_role, settings.others)])
     rules.append(f"{kind} all,replication {roles} all {method}")
+    rules += [f"local all +{READERS} trust", f"host all +{READERS} all reject"]
     if role.is_open or not role.is_primary:
         rules += settings.hba
     return HEADER + "".join(f"{rule}\n" for rule in rules)

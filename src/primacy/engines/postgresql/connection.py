@@ -1,6 +1,7 @@
-"""The agent's SQL connections, which survive what an administrator does to roles and databases.
+"""Opens primacy's own connections, with settings that the owner of a database cannot override.
 
-Their deadlines hold even if the server is frozen.
+The agent's pools survive what an administrator does to roles and databases, and their deadlines
+hold even if the server is frozen.
 """
 
 import asyncio
@@ -25,20 +26,25 @@ from primacy.model import NodeId
 
 IDLE_MAX = 3
 QUERY_S = 10.0
+PINNED_NAMES = "-c search_path=pg_catalog,pg_temp -c role=none"
+"""Without these, the owner of a database could put its functions in the place of built-in ones."""
+_ANY_ROLES_OPTIONS = (
+    f"{PINNED_NAMES} -c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0"
+    " -c default_transaction_read_only=off -c jit=off -c local_preload_libraries="
+    " -c post_auth_delay=0 -c standard_conforming_strings=on -c exit_on_error=off"
+    r" -c idle_in_transaction_session_timeout=0 -c default_transaction_isolation=read\ committed"
+)
 SESSION = {
     "application_name": APPLICATION,
     "client_encoding": "UTF8",
     "target_session_attrs": "any",
-    "options": "-c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0"
-    " -c search_path=pg_catalog -c default_transaction_read_only=off -c jit=off -c role=none"
-    " -c session_preload_libraries= -c local_preload_libraries= -c post_auth_delay=0"
-    " -c lc_messages=C -c standard_conforming_strings=on -c exit_on_error=off"
-    r" -c idle_in_transaction_session_timeout=0 -c default_transaction_isolation=read\ committed",
+    "options": f"{_ANY_ROLES_OPTIONS} -c session_preload_libraries= -c lc_messages=C",
 }
 """Options at login take precedence over the defaults of roles and databases."""
 
 LOGIN_TRIGGERS_VERSION = 17
-_NEWER_OPTIONS = " -c event_triggers=off -c transaction_timeout=0"
+_ANY_ROLES_NEWER_OPTIONS = " -c transaction_timeout=0"
+_NEWER_OPTIONS = f"{_ANY_ROLES_NEWER_OPTIONS} -c event_triggers=off"
 _AGENT_OPTIONS = (
     " -c lock_timeout=500ms -c client_connection_check_interval=1s -c track_activities=on"
     " -c session_replication_role=replica"
@@ -55,6 +61,7 @@ _NO_DATABASE = ('FATAL:  database "', "invalid database")
 _NO_ROLE = ('FATAL:  role "', "permission denied", "must be superuser", "too many connections")
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+BlockingConnection = psycopg.Connection[tuple[Any, ...]]
 Login = Callable[[], AbstractContextManager[Mapping[str, str]]]
 
 
@@ -83,6 +90,23 @@ def socket_login(settings: PostgresSettings) -> Iterator[dict[str, str]]:
         }
     finally:
         os.close(fd)
+
+
+def connect_blocking(
+    login: Mapping[str, str], version: int = 0, *, role: str = "", options: str = ""
+) -> BlockingConnection:
+    """Log in as the superuser of `login`, or else as the ordinary `role`.
+
+    `version` is the server's, if it is known. `options` are added to those of `SESSION`.
+    """
+    is_newer = version >= LOGIN_TRIGGERS_VERSION
+    if role:
+        usual = _ANY_ROLES_OPTIONS + _ANY_ROLES_NEWER_OPTIONS * is_newer
+    else:
+        usual = SESSION["options"] + _NEWER_OPTIONS * is_newer
+    own = {"user": role or login["user"], "options": f"{usual} {options}"}
+    parameters = {"connect_timeout": "10", **login, **SESSION, **own}
+    return psycopg.connect(conninfo(parameters), autocommit=True, prepare_threshold=None)
 
 
 class Pool:
@@ -244,6 +268,15 @@ def peer_pool(settings: PostgresSettings, node: NodeId, database: str = "") -> I
         yield pool
     finally:
         pool.close()
+
+
+async def find_primary(settings: PostgresSettings) -> NodeId:
+    """Ask the servers, for a process that has no access to the store."""
+    for node in (settings.node, *settings.others):
+        with suppress(Unavailable), peer_pool(settings, node) as sql:
+            if not await sql.value("SELECT pg_is_in_recovery()"):
+                return node
+    raise Unavailable("no primary answers", hint="See `primacy status`.")
 
 
 async def _connect(parameters: Mapping[str, str]) -> Connection:

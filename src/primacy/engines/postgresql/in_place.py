@@ -2,8 +2,7 @@
 
 import psycopg
 
-from primacy.engines.postgresql.config_file import conninfo
-from primacy.engines.postgresql.connection import SESSION, socket_login
+from primacy.engines.postgresql.connection import connect_blocking, socket_login
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.errors import Unavailable
 
@@ -17,10 +16,11 @@ def is_shard(settings: PostgresSettings) -> bool:
 
 def _column(settings: PostgresSettings, query: str, **database: str) -> list[str]:
     try:
-        with socket_login(settings) as login:
-            options = login | SESSION | database | {"connect_timeout": "10"}
-            with psycopg.connect(conninfo(options), autocommit=True) as connection:
-                return [value for (value,) in connection.execute(query)]
+        with (
+            socket_login(settings) as login,
+            connect_blocking(login | database, settings.layout.version) as connection,
+        ):
+            return [value for (value,) in connection.execute(query)]
     except psycopg.Error as error:
         reason = " ".join(str(error).split())
         raise Unavailable(f"PostgreSQL: {reason}", hint="Check the server log.") from error

@@ -36,18 +36,15 @@ SELECT EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE {catalog.CLIENTS}
   AND query ~* '^\s*(drop|create|alter)\s' AND (application_name = 'pg_restore'
    OR state_change > now() - interval '3 s' OR query ~* '^\s*\w+\s+database' AND state = 'active'))
 """
-_HEARTBEAT = """
-SELECT coalesce((SELECT CASE
+_HEARTBEAT = f"""
+SELECT coalesce((SELECT 'altered' WHERE {catalog.IS_HEARTBEAT_FOREIGN}), (SELECT CASE
   WHEN relkind = 'r' AND 2 = (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid
     AND (attname, atttypid) IN (('id', 'int'::regtype), ('number', 'bigint'::regtype)))
   THEN CASE WHEN relhasindex THEN 'present' ELSE 'loading' END ELSE 'altered' END
   FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
   WHERE (nspname, relname) = ('primacy', 'heartbeat')), 'missing')
 """
-_ADD_ROW = (
-    "SET LOCAL lock_timeout = '50ms'; INSERT INTO primacy.heartbeat (id, number)"
-    " SELECT 1, 0 WHERE NOT EXISTS (SELECT FROM primacy.heartbeat)"
-)
+_ADD_ROW = f"SET LOCAL lock_timeout = '50ms'; {catalog.ADD_HEARTBEAT_ROW}"
 _LEAVE = "Nothing is needed. Leave primacy's own objects out of such changes."
 
 

@@ -19,6 +19,11 @@ from primacy.runtime.features import FeatureGate, Level
 AGENT_ROLE = "primacy_agent"
 """The superuser with which agents copy, rewind and inspect each other's servers."""
 NODE_PREFIX = "primacy_node_"
+READER_PREFIX = f"{NODE_PREFIX}reader-"
+"""Every release leaves roles of this form out of a shard's catalog, and none takes them for the
+role of a node, which has no hyphen."""
+READERS = f"{READER_PREFIX}group"
+"""A role without rights, by which `pg_hba.conf` knows the roles of `readers.py`."""
 APPLICATION = "primacy-agent"
 DATABASES = ("postgres", "template1")
 """Agents connect to the first of these that accepts them."""

@@ -35,15 +35,31 @@ outer condition from being evaluated for other relations.
 """
 
 
+_REQUIRE_TRUSTED_OWNERS = """
+SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_database,
+  unnest(ARRAY[relowner, nspowner]) AS owner
+WHERE c.oid = {oid}::oid AND datname = current_database()
+HAVING 1 / coalesce(bool_and(pg_has_role(
+  CASE WHEN owner = 'pg_database_owner'::regrole THEN datdba ELSE owner END, current_user, 'MEMBER'
+)), false)::int = 0
+"""
+"""It fails unless the owners of a table and its schema have this session's rights anyway."""
+
+
 def has_rows(oid: int, name: str, *, is_superuser: bool) -> list[str]:
     """Return statements for one transaction, of which only the last returns a row: a boolean.
 
     `name` is as `RELATIONS` has quoted it. Planning a query can run functions of the table's owner,
     such as those in an index, so a superuser counts the rows that COPY reads instead. Rows
-    that the same session has read a moment ago may count as well.
+    that the same session has read a moment ago may count as well. For other roles, the statements
+    fail if such a function would gain rights.
     """
     if not is_superuser:
-        return ["SET LOCAL row_security = off", f"SELECT EXISTS (SELECT FROM ONLY {name})"]
+        return [
+            _REQUIRE_TRUSTED_OWNERS.format(oid=oid),
+            "SET LOCAL row_security = off",
+            f"SELECT EXISTS (SELECT FROM ONLY {name})",
+        ]
     return [
         "SET LOCAL track_counts = on",
         f"COPY {name} TO '/dev/null'",

@@ -1,23 +1,23 @@
 """Checks tables and indexes with the library of PostgreSQL's extension amcheck.
 
-Its functions are declared as temporary ones, so that a live database is left as it was.
+Its functions are declared as temporary ones, so that a live database is left as it was. amcheck
+runs the functions of an index as the table's owner, and nothing that they do counts as damage.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from primacy.engines.archiving import Fault, Presence, encodable
 from primacy.engines.postgresql.backup.scratch import ScratchServer
-from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.connection import find_primary, peer_pool
 from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.programs import ProgramFailed
 from primacy.errors import Unavailable
-from primacy.model import NodeId
 
 FAULTS_MAX = 20
 
 _IS_AVAILABLE = "SELECT count(*) AS result FROM pg_available_extensions WHERE name = 'amcheck'"
-_FUNCTIONS = """
+_FUNCTIONS = r"""
 SET check_function_bodies = off;
 CREATE FUNCTION pg_temp.bt_index_check(regclass, bool) RETURNS void
 LANGUAGE c STRICT AS '$libdir/amcheck';
@@ -30,24 +30,33 @@ DO $$ BEGIN
   END IF;
 END $$;
 CREATE FUNCTION pg_temp.fault(relation regclass, method name, with_toast bool) RETURNS text
-LANGUAGE plpgsql SET exit_on_error = off AS $$
-DECLARE fault text;
+LANGUAGE plpgsql SET exit_on_error = off SET log_min_messages = fatal AS $$
+DECLARE fault text; context text;
 BEGIN
   CASE method
   WHEN 'btree' THEN PERFORM pg_temp.bt_index_check(relation, true);
   WHEN 'gin' THEN PERFORM pg_temp.gin_index_check(relation);
-  WHEN 'values' THEN EXECUTE format('SELECT max(length(ROW(t.*)::text)) FROM ONLY %s t', relation);
+  WHEN 'values' THEN
+    EXECUTE format('COPY %s TO %L', relation, '/dev/null');
+    IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = relation AND attgenerated = 's')
+    THEN RETURN NULL; END IF;
   ELSE SELECT msg INTO fault
-    FROM pg_temp.verify_heapam(relation, true, with_toast, 'none', NULL, NULL);
+    FROM pg_temp.verify_heapam(relation, true, with_toast, 'none'::text, NULL::int8, NULL::int8);
   END CASE;
   RETURN coalesce(fault, '');
 EXCEPTION
-  WHEN data_corrupted OR index_corrupted THEN RETURN SQLERRM;
-  WHEN OTHERS THEN RETURN NULL;
+  WHEN data_corrupted OR index_corrupted THEN
+    GET STACKED DIAGNOSTICS context = PG_EXCEPTION_CONTEXT;
+    RETURN CASE WHEN method = 'values' OR context !~ '\n.*\n' THEN SQLERRM END;
+  WHEN OTHERS OR query_canceled OR assert_failure THEN RETURN NULL;
 END $$;
 """
 """The fault is NULL after an error that is no damage, such as a missing library or the lock of a
-prepared transaction. With `exit_on_error`, no error could be caught."""
+prepared transaction. An error of a user's function has more than these two lines of context. With
+`exit_on_error`, no error could be caught, and a function's messages could pass for results.
+
+COPY plans no query, which would run such functions as the superuser. It leaves out generated
+columns, so it cannot show that a table with those is intact."""
 
 _SORTS_DIFFERENTLY = """
 EXISTS (SELECT FROM pg_collation WHERE oid = ANY (indcollation::oid[])
@@ -63,7 +72,8 @@ SET lock_timeout = '1s';
 {_FUNCTIONS}
 WITH results AS MATERIALIZED (
   SELECT c.oid, relfilenode, relkind, c.oid::regclass::text AS name,
-    CASE WHEN {_SORTS_DIFFERENTLY} THEN NULL ELSE pg_temp.fault(c.oid, amname, true) END AS fault
+    CASE WHEN {_SORTS_DIFFERENTLY} OR {{is_left_out}} THEN NULL
+    ELSE pg_temp.fault(c.oid, amname, true) END AS fault
   FROM pg_class c JOIN pg_am ON pg_am.oid = relam LEFT JOIN pg_index ON indexrelid = c.oid
   WHERE c.oid >= 16384 AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'primacy'
     AND (relkind IN ('r', 'm') AND amname = 'heap' OR relkind = 'i' AND indisvalid
@@ -72,7 +82,8 @@ WITH results AS MATERIALIZED (
 faults AS (
   SELECT *, CASE WHEN relkind <> 'i' THEN 'table'
     WHEN fault ~ 'lacks matching index tuple' AND EXISTS (SELECT FROM pg_depend
-      WHERE (classid, objid, refclassid) = ('pg_class'::regclass, oid, 'pg_proc'::regclass))
+      WHERE (classid, objid) = ('pg_class'::regclass, oid)
+        AND refclassid::regclass::text IN ('pg_proc', 'pg_operator', 'pg_type'))
     THEN 'outdated' ELSE 'index' END AS kind
   FROM results WHERE fault <> ''),
 lines (line) AS MATERIALIZED (
@@ -87,6 +98,8 @@ SELECT concat(line) AS result FROM lines
 """
 """An index is `outdated` if a function of the user's no longer gives the values that it holds.
 Single-user mode prints the name `result` only for a column that the last step computes."""
+
+_HAS_EXPRESSIONS = "coalesce(indexprs, indpred) IS NOT NULL"
 
 _LOOK_UP = f"""
 BEGIN;
@@ -126,7 +139,14 @@ class Outcome:
 def check(server: ScratchServer, database: str) -> Outcome:
     if server.query(database, _IS_AVAILABLE) == ["0"]:
         return Outcome(is_available=False)
-    rows = [each.split("_") for each in server.query(database, " ".join(_CHECK.split()))]
+    query = " ".join(_CHECK.split())
+    try:
+        lines = server.query(database, query.format(is_left_out="false"))
+    except ProgramFailed as error:  # A user's function can end the session.
+        if error.is_fault_of_host:
+            raise
+        lines = server.query(database, query.format(is_left_out=_HAS_EXPRESSIONS))
+    rows = [each.split("_") for each in lines]
     [(_, indexes, skipped, name)] = [each for each in rows if each[0] == "counts"]
     return Outcome(
         int(indexes),
@@ -162,7 +182,7 @@ def _fault(database: str, row: Sequence[str]) -> Fault:
 
 async def look_up(settings: PostgresSettings, faults: Sequence[Fault]) -> list[Presence]:
     """Ask the primary, because a standby cannot declare a function."""
-    primary = await _primary(settings)
+    primary = await find_primary(settings)
     presences = []
     for fault in faults:
         database, oid, file_node, *part = fault.subject
@@ -177,11 +197,3 @@ async def look_up(settings: PostgresSettings, faults: Sequence[Fault]) -> list[P
         else:
             presences.append(Presence.PRESENT if results[0] else Presence.ABSENT)
     return presences
-
-
-async def _primary(settings: PostgresSettings) -> NodeId:
-    for node in (settings.node, *settings.others):
-        with suppress(Unavailable), peer_pool(settings, node) as sql:
-            if not await sql.value("SELECT pg_is_in_recovery()"):
-                return node
-    raise Unavailable("no primary answers", hint="See `primacy status`.")

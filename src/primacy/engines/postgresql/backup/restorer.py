@@ -31,7 +31,7 @@ from primacy.engines.postgresql.backup import tablespaces
 from primacy.engines.postgresql.backup.chunks import WalChunk
 from primacy.engines.postgresql.backup.names import decoded_name
 from primacy.engines.postgresql.backup.records import PAGE_BYTES, WalRange
-from primacy.engines.postgresql.backup.scratch import Connect, ScratchServer
+from primacy.engines.postgresql.backup.scratch import ScratchServer
 from primacy.engines.postgresql.backup.summary import Summariser
 from primacy.engines.postgresql.programs import data_version, find_bin_dir
 from primacy.engines.postgresql.timelines import History, format_lsn, history_name
@@ -52,15 +52,34 @@ _PREPARED_WITH_DATABASES = (
     " FROM pg_prepared_xacts"
 )
 _PREPARED_OUTCOME = "they hold their locks until you run COMMIT PREPARED or ROLLBACK PREPARED"
-_READ_TABLES = (
-    "SET enable_indexscan = off; SET enable_bitmapscan = off;"
-    " SELECT count(query_to_xml(format('SELECT count(*) FROM ONLY %s', oid::regclass),"
-    " true, true, '')) AS result FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't'"
-    " AND oid >= 16384 AND relnamespace::regnamespace::text <> 'primacy'"
-    # A prepared transaction's exclusive lock would block the check forever.
-    " AND NOT EXISTS (SELECT FROM pg_locks WHERE relation = pg_class.oid"
-    " AND mode = 'AccessExclusiveLock')"
-)
+_READ_TABLES = """
+CREATE FUNCTION pg_temp.failure(relation regclass) RETURNS text
+LANGUAGE plpgsql SET exit_on_error = off AS $$
+BEGIN
+  EXECUTE format('COPY %s %s TO %L', relation, (
+    SELECT format('(%I)', attname) FROM pg_attribute
+    WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+    ORDER BY atttypid >= 16384, attlen < 0, attnum LIMIT 1), '/dev/null');
+  RETURN NULL;
+EXCEPTION WHEN data_corrupted THEN
+  IF SQLERRM ~ 'toast|compressed' THEN RETURN NULL; END IF;
+  RETURN SQLERRM;
+WHEN OTHERS THEN RETURN SQLERRM;
+END $$;
+CREATE FUNCTION pg_temp.read(relation regclass) RETURNS bool LANGUAGE plpgsql AS $$
+DECLARE failure text := pg_temp.failure(relation);
+BEGIN
+  IF failure IS NOT NULL THEN RAISE '%', failure; END IF;
+  RETURN true;
+END $$;
+SELECT count(pg_temp.read(oid)) AS result FROM pg_class WHERE relkind = 'r'
+  AND relpersistence <> 't' AND oid >= 16384 AND relnamespace::regnamespace::text <> 'primacy'
+  AND NOT EXISTS (SELECT FROM pg_locks WHERE relation = pg_class.oid
+    AND mode = 'AccessExclusiveLock')
+"""
+"""COPY plans no query, so it runs no function of a table's owner. One column is enough to visit
+every row. A damaged value is left to amcheck, because the live database may have it too. A
+prepared transaction's exclusive lock would block the check forever."""
 _UNLOGGED = (
     "SELECT pg_char_to_encoding(getdatabaseencoding()) || '_' || encode(textsend(name), 'hex')"
     " AS result"
@@ -144,7 +163,7 @@ class PostgresRestorer:
                 server.run("pg_checksums", "--check", DIRECTORY)
             for database in server.names(None, _DATABASES):
                 report(f"reading the tables of {database}")
-                tables += int(server.query(database, _READ_TABLES)[0])
+                tables += int(server.query(database, " ".join(_READ_TABLES.split()))[0])
                 report(f"checking the tables and indexes of {database}")
                 checked += amcheck.check(server, database)
         except ProgramFailed as error:
@@ -157,7 +176,7 @@ class PostgresRestorer:
     def keep_own_tables(self) -> None:
         """A restore leaves them in any case."""
 
-    def opened(self, info: BaseInfo, output: Path) -> AbstractContextManager[Connect]:
+    def opened(self, info: BaseInfo, output: Path) -> AbstractContextManager[object]:
         return self._server(output).serving(info.details["superuser"])
 
     def commits(self, chunks: Iterator[Chunk]) -> Iterator[LogPoint]:

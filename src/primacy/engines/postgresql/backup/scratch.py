@@ -10,21 +10,21 @@ import re
 import signal
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from primacy.engines.archiving import Settings, library_hint
 from primacy.engines.postgresql.backup import parameters
-from primacy.engines.postgresql.config_file import OVERRIDES_NAME, conninfo
+from primacy.engines.postgresql.config_file import OVERRIDES_NAME
 from primacy.engines.postgresql.programs import data_version
 from primacy.engines.programs import DIRECTORY, Sandbox, run_blocking, start_blocking
 from primacy.errors import Rejected, Unavailable
 
 if TYPE_CHECKING:  # Importing the driver would take a tenth of a small restore.
-    import psycopg
+    from primacy.engines.postgresql.readers import Access
 
 _OPTIONS = (
     "--config-file=/dev/null",
@@ -35,7 +35,7 @@ _OPTIONS = (
     "--hot-standby=off",
     "--jit=off",
     "--log-min-messages=warning",
-    "--search-path=pg_catalog",
+    "--search-path=pg_catalog,pg_temp",
     "--shared-buffers=32MB",
 )
 _NEEDS_LIBRARY = re.compile(r"resource manager with ID \d+ not registered|shared_preload_libraries")
@@ -45,8 +45,6 @@ _NO_WORKERS = (
     *("--max-worker-processes=0", "--max-logical-replication-workers=0", "--exit-on-error=off"),
 )
 POLL_S = 0.1
-
-Connect = Callable[[str], "psycopg.Connection[Any]"]
 
 
 def _is_ready(pid_file: Path) -> bool:
@@ -94,11 +92,9 @@ class ScratchServer:
         return self._query(database or "template0", sql, options)
 
     @contextmanager
-    def serving(self, superuser: str) -> Iterator[Connect]:
+    def serving(self, superuser: str) -> Iterator["Access"]:
         """Run a server with several connections, on a socket that only this user can reach."""
-        import psycopg
-
-        from primacy.engines.postgresql.connection import LOGIN_TRIGGERS_VERSION, SESSION
+        from primacy.engines.postgresql.readers import Access
 
         with ExitStack() as stack:
             private = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-")))
@@ -115,12 +111,8 @@ class ScratchServer:
                 with suppress(subprocess.TimeoutExpired):
                     server.process.wait(POLL_S)
                     raise server.failure()
-            login = SESSION | {"host": str(private), "port": _PORT, "user": superuser}
-            if data_version(self.pgdata) >= LOGIN_TRIGGERS_VERSION:
-                login["options"] += " -c event_triggers=off -c transaction_timeout=0"
-            yield lambda database: psycopg.connect(
-                conninfo(login | {"dbname": database or "postgres"}), autocommit=True
-            )
+            login = {"host": str(private), "port": _PORT, "user": superuser, "dbname": "postgres"}
+            yield Access(lambda: nullcontext(login), lambda: data_version(self.pgdata))
             server.process.send_signal(signal.SIGINT)
             server.wait()
 

@@ -28,8 +28,8 @@ from primacy.engines.postgresql.backup.base_stream import BaseStream
 from primacy.engines.postgresql.backup.chunks import Header, WalChunk
 from primacy.engines.postgresql.backup.names import CATALOG_QUERY
 from primacy.engines.postgresql.backup.records import HEAP, PAGE_BYTES, TRANSACTION, WalRange
-from primacy.engines.postgresql.config_file import Role, conninfo
-from primacy.engines.postgresql.connection import SESSION, socket_login
+from primacy.engines.postgresql.config_file import Role
+from primacy.engines.postgresql.connection import connect_blocking, socket_login
 from primacy.engines.postgresql.programs import Programs, data_version
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.engines.postgresql.timelines import History, format_lsn, parse_lsn
@@ -249,10 +249,11 @@ class PostgresBackupSource:
     @contextmanager
     def _connect(self, **parameters: str) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
         try:
-            with socket_login(self._settings) as login:
-                options = login | SESSION | {"connect_timeout": "10"} | parameters
-                with psycopg.connect(conninfo(options), autocommit=True) as connection:
-                    yield connection
+            with (
+                socket_login(self._settings) as login,
+                connect_blocking(login | parameters, self._settings.layout.version) as connection,
+            ):
+                yield connection
         except psycopg.Error as error:
             reason = " ".join(str(error).split())
             raise Unavailable(f"PostgreSQL: {reason}", hint="Check the server log.") from error

@@ -23,15 +23,21 @@ _TRY_AS_REPLICA = "SELECT pg_catalog.set_config('session_replication_role', 'rep
 _OWN_ROLE = """
 SELECT rolname, rolsuper OR rolbypassrls, current_setting('server_version_num')::int
 FROM pg_roles WHERE rolname = current_user"""
-_FORCED = """
+_FORCED = qualified("""
 SELECT nspname || '.' || relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
-WHERE relrowsecurity AND relforcerowsecurity"""
+WHERE relrowsecurity AND relforcerowsecurity""")
 _PRIVATE = "ENABLE ROW LEVEL SECURITY"
 """Default privileges and `pg_read_all_data` would otherwise let other users in."""
-_INHERITANCE = """
+_INHERITANCE = qualified("""
 SELECT nspname || '.' || c.relname FROM pg_inherits
   JOIN pg_class parent ON parent.oid = inhparent AND parent.relkind = 'r'
-  JOIN pg_class c ON c.oid IN (inhparent, inhrelid) JOIN pg_namespace n ON n.oid = c.relnamespace"""
+  JOIN pg_class c ON c.oid = inhparent OR c.oid = inhrelid
+  JOIN pg_namespace n ON n.oid = c.relnamespace""")
+_LEFTOVERS = qualified(f"""
+SELECT concat('DROP FUNCTION IF EXISTS ', oid::regprocedure, ' CASCADE') FROM pg_proc
+WHERE starts_with(proname, '{MOVE_PREFIX}') UNION ALL
+SELECT concat('DROP TABLE IF EXISTS ', oid::regclass) FROM pg_class
+WHERE starts_with(relname, '{MOVE_PREFIX}') AND relkind = 'r' ORDER BY 1""")
 
 
 class PostgresRows(TriggerRows):
@@ -45,8 +51,8 @@ class PostgresRows(TriggerRows):
             f" SET idle_in_transaction_session_timeout = '{IDLE_LIMIT_S}s'"
         ),
     )
-    _random = "random()"
-    _size = "SELECT pg_database_size(current_database())"
+    _random = "pg_catalog.random()::numeric"
+    _size = qualified("SELECT pg_database_size(current_database())")
     _insert_new = "INSERT INTO {} {} ON CONFLICT DO NOTHING"
 
     def name(self, table: Table) -> str:
@@ -79,9 +85,9 @@ class PostgresRows(TriggerRows):
 
     def _values(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
         names = [f"c{n}" for n in range(len(columns))]
-        arrays = ", ".join(f"%s::{_carrier(each.type)}[]" for each in columns)
+        arrays = ", ".join(f"pg_catalog.unnest(%s::{_carrier(each.type)}[])" for each in columns)
         casts = ", ".join(map(_cast, names, columns))
-        sql = f"SELECT {casts} FROM unnest({arrays}) AS u ({', '.join(names)})"
+        sql = f"SELECT {casts} FROM ROWS FROM ({arrays}) AS u ({', '.join(names)})"
         return sql, [list(each) for each in zip(*rows, strict=True)]
 
     def missing_privileges(self, catalog: Catalog, tables: Sequence[Table]) -> list[str]:
@@ -176,13 +182,7 @@ class PostgresRows(TriggerRows):
         ]
 
     def leftovers(self) -> list[str]:
-        rows = self.session.query(
-            "SELECT 'DROP FUNCTION IF EXISTS ' || oid::regprocedure || ' CASCADE' FROM pg_proc"
-            f" WHERE starts_with(proname, '{MOVE_PREFIX}') UNION ALL"
-            " SELECT 'DROP TABLE IF EXISTS ' || oid::regclass FROM pg_class"
-            f" WHERE starts_with(relname, '{MOVE_PREFIX}') AND relkind = 'r' ORDER BY 1"
-        )
-        return [sql for (sql,) in rows]
+        return [sql for (sql,) in self.session.query(_LEFTOVERS)]
 
 
 def _carrier(declared: str) -> str:

@@ -2,17 +2,19 @@
 
 A physical copy has each row version at the same place and with the same `xmin`, so the hash of a
 row includes both, and tables need no key. Definitions are the rows of the system catalogs.
+
+A superuser reads those catalogs, and every other table is read with the rights of its owner.
 """
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Collection
+from contextlib import AbstractContextManager
 from hashlib import sha256
 from typing import Any
 
-import psycopg
 from psycopg import sql
 
-from primacy.errors import Corrupt, Unavailable
+from primacy.engines.postgresql import readers
+from primacy.errors import Unavailable
 from primacy.verification.model import (
     Certainty,
     Digest,
@@ -25,24 +27,17 @@ from primacy.verification.model import (
     key_of,
     values_of,
 )
+from primacy.verification.postgresql.owners import OWNERSHIP, Owner, Owners
+from primacy.verification.postgresql.session import BEGIN, Session
+from primacy.verification.postgresql.table_query import IS_EXPECTED_TABLE, TableQuery
 from primacy.verification.waiting import attempts
-
-Connect = Callable[[str], psycopg.Connection[Any]]
-"""Connects as a superuser to the named database, or to any if the name is empty."""
 
 IDLE_WITHIN_S = 2.0
 """How long to wait for a moment in which a standby has nothing to replay, before pausing it."""
 COMMITS_WITHIN_S = 5.0
 
-_SESSION = """
-SELECT pg_catalog.set_config(name, value, false) FROM (VALUES
-  ('search_path', 'pg_catalog, pg_temp'), ('TimeZone', 'UTC'), ('DateStyle', 'ISO, YMD'),
-  ('IntervalStyle', 'postgres'), ('extra_float_digits', '3'), ('bytea_output', 'hex'),
-  ('lc_monetary', 'C'), ('quote_all_identifiers', 'off'), ('row_security', 'off'),
-  ('lock_timeout', '1s'), ('statement_timeout', '0'), ('jit', 'off'),
-  ('max_parallel_workers_per_gather', '0'), ('enable_seqscan', 'off'), ('enable_tidscan', 'on'),
-  ('idle_in_transaction_session_timeout', '10min'), ('client_connection_check_interval', '1s')
-) AS settings (name, value)"""
+_SYSTEM_SCHEMAS = ("pg_catalog", "information_schema")
+_FIRST_USER_OID = 16384
 _DATABASES = """
 SELECT datname, datallowconn FROM pg_database
 WHERE datconnlimit <> -2 AND datname <> 'template0' ORDER BY datname"""
@@ -53,13 +48,18 @@ FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace,
   pg_stat_file(pg_relation_filepath(pg_class.oid), true)
 WHERE relkind IN ('r', 'm') AND relispopulated AND relpersistence <> 't'"""
 """The size is read from the file, because `pg_relation_size` would wait for a lock."""
-_COLUMNS = """
+_IS_STORED = "attgenerated <> 'v' AND (attnum > 0 OR attname = 'ctid')"
+_COLUMNS = f"""
 SELECT pg_relation_filenode(attrelid), attname, attisdropped, xmin::text FROM pg_attribute
-WHERE attrelid = to_regclass(%s) AND attgenerated <> 'v'
-  AND (attnum > 0 OR attname = 'ctid') ORDER BY attnum"""
+WHERE attrelid = to_regclass(%s) AND {_IS_STORED} ORDER BY attnum"""
+_TABLE = f"""
+SELECT c.oid::int8, typarray::int8, pg_relation_filenode(c.oid)::int8, ARRAY(
+    SELECT attname::text FROM pg_attribute
+    WHERE attrelid = c.oid AND {_IS_STORED} AND NOT attisdropped ORDER BY attnum), {OWNERSHIP}
+FROM pg_class c JOIN pg_type t ON t.oid = reltype JOIN {readers.OWNER}
+WHERE c.oid = to_regclass(%s) AND pg_relation_filenode(c.oid) IS NOT NULL"""
 _PAGES = "SELECT pg_relation_size(to_regclass(%s)) / current_setting('block_size')::int"
 _WAITING_COMMITS = "SELECT pid, query_start FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-_BEGIN = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 _BEGIN_PAUSED = f"""
 DO $$ BEGIN
   PERFORM pg_wal_replay_pause();
@@ -70,7 +70,7 @@ DO $$ BEGIN
 EXCEPTION WHEN query_canceled THEN NULL;
 END $$;
 COMMIT;
-{_BEGIN};
+{BEGIN};
 SELECT pg_get_wal_replay_pause_state(), pg_last_wal_replay_lsn()::text, pg_wal_replay_resume()"""
 """One message, so that the server resumes replay even if this process dies."""
 
@@ -83,10 +83,6 @@ _UPDATED_IN_PLACE = {
 }
 """These columns change without a new row version."""
 _CHANGED_BY_RESTORES = ("pg_statistic", "pg_subscription", "pg_replication_origin")
-_DAMAGE = ("XX001", "XX002")
-_UNREADABLE = ("58P01", "58030", "XX000")
-_DATA_FILE_READERS = ("md.c", "slru.c")
-"""The server's sources that read tables and commit logs. A missing library has the same codes."""
 
 
 class PostgresReader:
@@ -94,11 +90,10 @@ class PostgresReader:
 
     certainty = Certainty.VERSIONS
 
-    def __init__(self, connect: Connect) -> None:
-        self._connect = connect
-        self._connection: psycopg.Connection[Any] | None = None
-        self._database = ""
-        self._has_snapshot = False
+    def __init__(self, access: readers.Access) -> None:
+        self._session = Session(access)
+        self._query = self._session.rows
+        self._owners = Owners(access, self._session)
 
     def version(self) -> str:
         return str(int(self._query("SHOW server_version_num")[0][0]) // 10_000)
@@ -119,7 +114,7 @@ class PostgresReader:
                     obstacle = "unlogged tables are not replicated" if is_unlogged else ""
                     is_volatile = schema == "pg_catalog" and name.startswith(_CHANGED_BY_RESTORES)
                     table = TableName(database, schema, name)
-                    is_system = schema in ("pg_catalog", "information_schema")
+                    is_system = schema in _SYSTEM_SCHEMAS
                     tables.append(Table(table, size_bytes, obstacle, not is_volatile, is_system))
             has_shared = True
         return sorted(tables, key=lambda each: each.name)
@@ -147,7 +142,7 @@ class PostgresReader:
     def digest(self, within: Range) -> Digest:
         totals = "count(*), coalesce(sum(octet_length(line)), 0), coalesce(sum({hash}), 0)"
         count, size_bytes, total = self._select(totals, within)[0]
-        return Digest(count, size_bytes, f"{int(total) % (1 << 64):016x}")
+        return Digest(int(count), int(size_bytes), f"{int(total) % (1 << 64):016x}")
 
     def rows(self, within: Range) -> RowHashes | None:
         """List the first page only, so that all copies list the same rows."""
@@ -156,25 +151,36 @@ class PostgresReader:
         return frozenset((f"ctid {place}", hashed) for place, hashed in listed)
 
     def _select(self, outputs: str, within: Range) -> list[tuple[Any, ...]]:
-        """Only the output functions of types run, which users cannot write in SQL.
+        """The file's number seeds the hash, because a rewrite moves rows without changing `xmin`.
 
-        The file's number seeds the hash, because a rewrite moves rows without changing `xmin`.
+        The output functions of types run as well, but users cannot write those in SQL.
         """
         table = within.table
-        described = self._columns(table)
+        described = self._query(_TABLE, _relation(table), database=table.database, is_frequent=True)
+        if not described:
+            raise TableGone(table)
+        [(oid, array_type, file_number, stored, *owner)] = described
         ignored = _UPDATED_IN_PLACE.get(table.name, ()) if table.schema == "pg_catalog" else ()
-        stored = (name for _, name, is_dropped, _ in described if not is_dropped)
         names = ["xmin", *(name for name in stored if name not in ignored)]
         columns = ", ".join(f"t.{_quoted(name)}" for name in names)
         first, end = _pages_of(within)
         pages = f"ctid >= '({first},0)'" + ("" if end is None else f" AND ctid < '({end},0)'")
-        hashed = f'hashtextextended(line COLLATE "C", {described[0][0]:d})'
-        return self._query(
-            f"SELECT {outputs.format(hash=hashed)} FROM ("
-            f"SELECT ctid AS place, textin(record_out(ROW({columns}))) AS line"
-            f" FROM ONLY {_relation(table)} AS t WHERE {pages} OFFSET 0) AS lines",
-            database=table.database,
+        hashed = f'hashtextextended(line COLLATE "C", {file_number:d})'
+        inner = (
+            f"ctid AS place, textin(record_out(ROW({columns}))) AS line"
+            f" FROM ONLY {_relation(table)} AS t WHERE {pages} OFFSET 0"
         )
+        outer = f"SELECT {outputs.format(hash=hashed)} FROM"
+        if table.schema in _SYSTEM_SCHEMAS and oid < _FIRST_USER_OID:
+            return self._query(f"{outer} (SELECT {inner}) AS lines")
+        query = TableQuery(
+            table=table,
+            oid=oid,
+            text=f"{outer} (SELECT {IS_EXPECTED_TABLE}, {inner}) AS lines",
+            array_type=array_type,
+            snapshot=self._session.exported_snapshot(),
+        )
+        return self._owners.select(query, Owner(*owner))
 
     def describe(self, within: Range) -> str:
         first, end = _pages_of(within)
@@ -184,50 +190,47 @@ class PostgresReader:
 
     def shape(self, within: Range) -> str:
         """Dropped columns count too, so that an earlier shape never returns."""
-        return sha256(ascii(self._columns(within.table)).encode()).hexdigest()[:16]
-
-    def _columns(self, table: TableName) -> list[tuple[Any, ...]]:
+        table = within.table
         described = self._query(_COLUMNS, _relation(table), database=table.database)
         if not described or described[0][0] is None:
             raise TableGone(table)
-        return described
+        return sha256(ascii(described).encode()).hexdigest()[:16]
 
     def _page_count(self, table: TableName) -> int:
         return int(self._query(_PAGES, _relation(table), database=table.database)[0][0] or 0)
 
     def begin(self, database: str = "") -> None:
-        self._query(f"{_BEGIN}; SELECT 1", database=database)
-        self._has_snapshot = True
+        self._query(f"{BEGIN}; SELECT 1", database=database)
+        self._session.has_snapshot = True
 
     def begin_at_position(self, database: str = "") -> str:
         if not self._query("SELECT pg_is_in_recovery()", database=database)[0][0]:
             what = "only a standby can tell the position of a snapshot"
             raise Unavailable(what, hint="Use a replica.")
+        self._owners.provide_roles(database)  # A copy restored to this position will need them.
         state = "pg_get_wal_replay_pause_state()"
         after = ""
         for _ in attempts(IDLE_WITHIN_S):
             replayed, before = self._query(f"SELECT pg_last_wal_replay_lsn()::text, {state}")[0]
             received, after = self._query(
-                f"{_BEGIN}; SELECT CASE {state} WHEN 'paused' THEN pg_last_wal_replay_lsn()"
+                f"{BEGIN}; SELECT CASE {state} WHEN 'paused' THEN pg_last_wal_replay_lsn()"
                 f" ELSE pg_last_wal_receive_lsn() END::text, {state}"
             )[0]
             if (received, after) == (replayed, before):
-                self._has_snapshot = True
+                self._session.has_snapshot = True
                 return str(replayed)
             self._query("ROLLBACK")
         if after == "not paused":
             paused, replayed, _ = self._query(_BEGIN_PAUSED)[0]
             if paused == "paused":
-                self._has_snapshot = True
+                self._session.has_snapshot = True
                 return str(replayed)
         self.close()
         raise Unavailable("the standby did not pause its replay", hint="Try again.")
 
     def close(self) -> None:
-        connection, self._connection = self._connection, None
-        self._has_snapshot = False
-        if connection is not None:
-            connection.close()
+        self._owners.close()
+        self._session.close()
 
     def position(self, *, is_strict: bool) -> str:
         if not is_strict:
@@ -254,49 +257,6 @@ class PostgresReader:
     def join(self, within: Range, position: str) -> None:
         del within, position
         raise _needs_no_snapshot()
-
-    def _query(self, statement: str, *values: object, database: str = "") -> list[tuple[Any, ...]]:
-        """Return the rows of the last statement. An error does not end the snapshot."""
-        with self._connected(database) as connection:
-            if not self._has_snapshot:
-                return _fetch(connection, statement, values)
-            with connection.transaction():
-                return _fetch(connection, statement, values)
-
-    @contextmanager
-    def _connected(self, database: str) -> Iterator[psycopg.Connection[Any]]:
-        try:
-            is_lost = self._connection is not None and self._connection.closed
-            if is_lost or database not in ("", self._database):
-                if self._has_snapshot:
-                    raise Unavailable("the snapshot is no longer open", hint="Try again.")
-                self.close()
-            if self._connection is None:
-                self._connection = self._connect(database)
-                self._database = database
-                self._connection.autocommit = True
-                self._connection.prepare_threshold = None
-                self._connection.execute(_SESSION)
-            yield self._connection
-        except (psycopg.Error, OSError, UnicodeError) as error:
-            what = f"PostgreSQL: {' '.join(str(error).partition('LINE 1:')[0].split())}"
-            if isinstance(error, psycopg.Error) and _is_damage(error):
-                raise Corrupt(what, hint="See `primacy status`.") from error
-            raise Unavailable(what, hint="Try again.") from error
-
-
-def _is_damage(error: psycopg.Error) -> bool:
-    is_about_data = error.diag.source_file in _DATA_FILE_READERS
-    return error.sqlstate in _DAMAGE or (error.sqlstate in _UNREADABLE and is_about_data)
-
-
-def _fetch(
-    connection: psycopg.Connection[Any], statement: str, values: tuple[object, ...]
-) -> list[tuple[Any, ...]]:
-    cursor = connection.execute(statement.encode(connection.info.encoding), values or None)
-    while cursor.nextset():
-        pass
-    return cursor.fetchall() if cursor.description else []
 
 
 def _end_of_record(inserted: int) -> str:

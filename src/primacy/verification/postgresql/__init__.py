@@ -1,0 +1,1 @@
+"""Fingerprints of a PostgreSQL server. Start at `reader.py`."""
