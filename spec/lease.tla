@@ -14,6 +14,10 @@ Leases: the holder's deadline passes before the store can end the lease.
 The store is Raft with full logs but no messages. Entries reach members one by one, a
 deposed leader may not know it, and uncommitted entries can be replaced. The log contains
 no times: each member timestamps an entry when it appends it.
+
+With InMemory, a leader may also confirm a renewal through a round of heartbeats. It chooses
+freely between both ways, which covers a cluster that reaches the feature level at any moment.
+Changes of the membership are not modelled.
 *)
 EXTENDS Naturals, Sequences, FiniteSets
 
@@ -22,6 +26,8 @@ CONSTANTS
     Ttl, Trust,
     EntryMax, TermMax, RestartMax, AskMax,
     MayRelease, \* whether the holder may release its lease early
+    MayAdopt,   \* whether a restarted holder may renew the lease after its old deadline
+    InMemory,   \* whether renewals may be confirmed without a log entry
     Broken      \* rules that are disabled
 
 VARIABLES
@@ -35,9 +41,13 @@ VARIABLES
     answers,    \* confirmations of renewals that have not reached the holder
     left,       \* the time for which the holder may still act
     released,   \* the state of the release: "no", "asked" or "done"
-    restarts
+    restarts,
+    noted,      \* member -> how long ago it learned of a renewal in memory
+    rounds      \* renewals that heartbeats are confirming: [leader, term, ask, heard]
 
-vars == <<log, ages, seen, leads, committed, asks, arriving, answers, left, released, restarts>>
+memory == <<noted, rounds>>
+vars == <<log, ages, seen, leads, committed, asks, arriving, answers, left, released, restarts,
+          noted, rounds>>
 
 On(rule) == rule \notin Broken
 Max(a, b) == IF a > b THEN a ELSE b
@@ -76,23 +86,26 @@ Init ==
     /\ left = Trust
     /\ released = "no"
     /\ restarts = 0
+    /\ noted = [m \in Member |-> Ttl]
+    /\ rounds = {}
 
 Older(age) == IF age < Ttl THEN age + 1 ELSE age
 
-\* Time passes only until the holder's deadline, since the holder never acts again after it.
+\* Time passes only until the holder's deadline, since the holder does not act after it.
 Tick ==
     /\ left > 0
     /\ ages' = [m \in Member |-> [i \in 1..Len(ages[m]) |-> Older(ages[m][i])]]
     /\ asks' = [i \in 1..Len(asks) |-> Older(asks[i])]
     /\ left' = left - 1
-    /\ UNCHANGED <<log, seen, leads, committed, arriving, answers, released, restarts>>
+    /\ noted' = [m \in Member |-> Older(noted[m])]
+    /\ UNCHANGED <<log, seen, leads, committed, arriving, answers, released, restarts, rounds>>
 
 -------------------------------------------------------------------------------
 \* The holder
 
 \* Every attempt, a retry included, is a new renewal.
 Ask ==
-    /\ left > 0 /\ released = "no" /\ Len(asks) < AskMax
+    /\ (left > 0 \/ MayAdopt) /\ released = "no" /\ Len(asks) < AskMax
     /\ asks' = Append(asks, 0)
     /\ arriving' = arriving \cup {Len(asks) + 1}
     /\ UNCHANGED <<log, ages, seen, leads, committed, answers, left, released, restarts>>
@@ -101,7 +114,7 @@ Ask ==
 Hear == \E ask \in answers :
     LET share == Trust + (IF On("fence-comes-before-the-end") THEN 0 ELSE 1)
         mine == IF On("counts-from-the-send") THEN Minus(share, asks[ask]) ELSE share
-        isIgnored == IF released = "no" THEN left = 0 ELSE On("release-is-final")
+        isIgnored == IF released = "no" THEN left = 0 /\ ~MayAdopt ELSE On("release-is-final")
     IN
     /\ answers' = answers \ {ask}
     /\ left' = IF isIgnored THEN left ELSE Max(left, mine)
@@ -141,7 +154,7 @@ Revoke(m) ==
 Expire(m) == \E applied \in 1..Len(committed) :
     LET renewal == LastRenewal(log[m], applied) IN
     /\ leads[m] # 0 /\ applied <= Len(log[m])
-    /\ ages[m][renewal] >= Ttl
+    /\ ages[m][renewal] >= Ttl /\ noted[m] >= Ttl
     /\ AppendTo(m, Entry(leads[m], "expire", 0, renewal))
     /\ UNCHANGED <<seen, leads, committed, asks, arriving, answers, left, released, restarts>>
 
@@ -169,35 +182,79 @@ Commit(l) == \E i \in 2..Len(log[l]) :
     /\ committed' # committed \/ answers' # answers
     /\ UNCHANGED <<log, ages, seen, leads, asks, arriving, left, released, restarts>>
 
+\* A leader begins its term with an empty entry. Only renewals in memory depend on that.
+Begin(m) ==
+    /\ InMemory /\ leads[m] > log[m][Len(log[m])].term
+    /\ AppendTo(m, Entry(leads[m], "empty", 0, 0))
+    /\ UNCHANGED <<seen, leads, committed, asks, arriving, answers, left, released, restarts>>
+
+\* The leader notes a renewal and starts a round of heartbeats, unless an expiry is in its log.
+Note(m) == \E ask \in arriving :
+    /\ InMemory /\ leads[m] # 0
+    /\ On("noted-after-own-entry") => \E i \in 1..Len(committed) : committed[i].term = leads[m]
+    /\ On("expiry-orders-renewals") =>
+            \A i \in 1..Len(log[m]) : log[m][i].kind = "expire" => ~Ends(log[m], i)
+    /\ noted' = [noted EXCEPT ![m] = 0]
+    /\ rounds' = rounds \cup {[leader |-> m, term |-> leads[m], ask |-> ask, heard |-> {m}]}
+    /\ arriving' = arriving \ {ask}
+    /\ UNCHANGED <<log, ages, seen, leads, committed, asks, answers, left, released, restarts>>
+
+\* A member notes the renewal before it answers the heartbeat. Its log may be behind.
+Beat(m) == \E round \in rounds :
+    /\ m \notin round.heard /\ seen[m] <= round.term
+    /\ noted' = [noted EXCEPT ![m] = IF On("noted-before-answered") THEN 0 ELSE @]
+    /\ rounds' = (rounds \ {round}) \cup {[round EXCEPT !.heard = @ \cup {m}]}
+    /\ seen' = [seen EXCEPT ![m] = round.term]
+    /\ leads' = [leads EXCEPT ![m] = IF round.term > seen[m] THEN 0 ELSE @]
+    /\ UNCHANGED <<log, ages, committed, asks, arriving, answers, left, released, restarts>>
+
+Confirm == \E round \in rounds :
+    /\ leads[round.leader] = round.term
+    /\ On("confirmed-by-a-majority") => IsMajority(round.heard)
+    /\ answers' = answers \cup {round.ask}
+    /\ rounds' = rounds \ {round}
+    /\ UNCHANGED <<log, ages, seen, leads, committed, asks, arriving, left, released, restarts, noted>>
+
 IsUpToDate(m, than) ==
     LET last(n) == log[n][Len(log[n])].term IN
     \/ last(m) > last(than)
     \/ last(m) = last(than) /\ Len(log[m]) >= Len(log[than])
 
-\* The old leader does not learn of the election unless it votes.
+\* The old leader does not learn of the election unless it votes. Votes carry the ages of notes.
 Elect(m) == \E voters \in SUBSET Member :
-    LET term == seen[m] + 1 IN
+    LET term == seen[m] + 1
+        youngest == CHOOSE v \in voters : \A w \in voters : noted[v] <= noted[w]
+    IN
     /\ term <= TermMax
     /\ m \in voters /\ IsMajority(voters)
     /\ \A v \in voters : seen[v] < term /\ IsUpToDate(m, v)
     /\ seen' = [v \in Member |-> IF v \in voters THEN term ELSE seen[v]]
     /\ leads' = [v \in Member |-> IF v = m THEN term ELSE IF v \in voters THEN 0 ELSE leads[v]]
-    /\ UNCHANGED <<log, ages, committed, asks, arriving, answers, left, released, restarts>>
+    /\ noted' = [noted EXCEPT ![m] = IF On("votes-carry-ages") THEN noted[youngest] ELSE @]
+    /\ UNCHANGED <<log, ages, committed, asks, arriving, answers, left, released, restarts, rounds>>
 
-\* Timestamps are only in memory. After a restart, every entry counts as just appended.
+\* Timestamps are only in memory. After a restart, every entry counts as just appended, and every
+\* lease as just noted.
 Restart(m) ==
     /\ restarts < RestartMax
     /\ restarts' = restarts + 1
     /\ leads' = [leads EXCEPT ![m] = 0]
     /\ ages' = [ages EXCEPT ![m] =
                     [i \in 1..Len(@) |-> IF On("restart-stamps-anew") THEN 0 ELSE Ttl]]
-    /\ UNCHANGED <<log, seen, committed, asks, arriving, answers, left, released>>
+    /\ noted' = [noted EXCEPT ![m] = IF InMemory /\ On("restart-notes-anew") THEN 0 ELSE Ttl]
+    /\ UNCHANGED <<log, seen, committed, asks, arriving, answers, left, released, rounds>>
+
+\* The steps that leave the renewals in memory alone.
+Step ==
+    \/ Ask \/ Hear \/ Release
+    \/ \E m \in Member :
+        \/ Renew(m) \/ Revoke(m) \/ Expire(m) \/ Commit(m) \/ Begin(m)
+        \/ \E l \in Member : Replicate(l, m)
 
 Next ==
-    \/ Tick \/ Ask \/ Hear \/ Release
-    \/ \E m \in Member :
-        \/ Renew(m) \/ Revoke(m) \/ Expire(m) \/ Commit(m) \/ Elect(m) \/ Restart(m)
-        \/ \E l \in Member : Replicate(l, m)
+    \/ Step /\ UNCHANGED memory
+    \/ Tick \/ Confirm
+    \/ \E m \in Member : Note(m) \/ Beat(m) \/ Elect(m) \/ Restart(m)
 
 Spec == Init /\ [][Next]_vars
 
@@ -209,6 +266,6 @@ FencedBeforeReplaced == HasEnded(committed, Len(committed)) => left = 0
 CommittedStands == \A m \in Member :
     leads[m] # 0 /\ (\A n \in Member : seen[n] <= leads[m]) => Holds(m, committed)
 
-\* Prunes the search: a holder whose deadline passed without a release never acts again.
-IsWorthALook == left > 0 \/ released # "no"
+\* Prunes the search: a holder whose deadline passed without a release acts again only if it adopts.
+IsWorthALook == left > 0 \/ released # "no" \/ MayAdopt
 ===============================================================================

@@ -5,6 +5,10 @@ of the same kind, and after those with all from 1.
 """
 
 FOUND_AT: dict[str, int] = {
+    "heartbeat-names-no-lease": 2,
+    "leader-leaves-a-stall": 3_500_002,
+    "leader-stays-hung": 3_500_002,
+    "stall-taken-for-a-hang": 3_500_004,
     "ack-before-fsync": 1,
     "ack-before-recorded": 1,
     "applied-uncompared": 1,

@@ -31,6 +31,7 @@ from tests.sim import planted_raft as raft
 from tests.sim import planted_restore as restore
 from tests.sim import planted_server as server
 from tests.sim import planted_sqlite as sqlite
+from tests.sim import planted_stalls as stalls
 from tests.sim import planted_store as store
 from tests.sim.found_at import FOUND_AT
 
@@ -112,6 +113,13 @@ FORKS: dict[str, Assembly] = {
 }
 """Mutants that only the seeds with torn records and rewinds detect."""
 
+STALLS: dict[str, Assembly] = {
+    "leader-leaves-a-stall": with_store(raft=stalls.LeavesAnyStall, level=Level.V7),
+    "leader-stays-hung": with_store(raft=stalls.NeverLeavesItsDisk, level=Level.V7),
+    "stall-taken-for-a-hang": with_parts(agent=stalls.CountsStalls, level=Level.V7),
+}
+"""Mutants that only the seeds with stalled disks detect."""
+
 SURROUNDINGS: dict[str, dict[str, Any]] = {"sent-swap-given-up": {"client": cluster.DelaysSwaps}}
 """Parts without a bug that bring a mutant's to light. The run without the mutant has them too."""
 
@@ -148,6 +156,7 @@ MUTANTS: dict[str, Assembly] = {
     "key-of-an-old-lease": with_store(member=raft.MemberThatKeepsKeys),
     "lease-cut-by-new-leader": with_store(member=store.CutsLeases),
     "lease-cut-by-restart": with_store(member=store.CutsLeasesAfterRestarts),
+    "heartbeat-names-no-lease": with_store(member=stalls.NamesNoLease, level=Level.V7),
     "watch-skips": with_parts(client=store.SkippingClient),
     "lease-from-the-reply": with_parts(holding=store.TrustsTheReply),
     "fence-after-the-lease": with_parts(holding=store.HoldsTooLong),
@@ -214,6 +223,7 @@ MUTANTS: dict[str, Assembly] = {
     **DAMAGE,
     **PARTIAL,
     **FORKS,
+    **STALLS,
 }
 
 

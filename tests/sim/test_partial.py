@@ -5,7 +5,7 @@ from tests.sim.found_at import FOUND_AT
 from tests.sim.mutants import DURATION_S, MUTANTS, PARTIAL
 
 from primacy.sim.run import run_seed
-from primacy.sim.settings import PARTIAL_SEEDS
+from primacy.sim.settings import PARTIAL_SEEDS, STALL_SEEDS
 
 
 @pytest.mark.parametrize(
@@ -38,3 +38,12 @@ def test_mutant_is_detected(mutant, invariant):
     broken = run_seed(FOUND_AT[mutant], DURATION_S, assembly=MUTANTS[mutant]).broken
     assert broken is not None
     assert broken.name == invariant
+
+
+@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
+@pytest.mark.parametrize("seed", [STALL_SEEDS[21], *STALL_SEEDS[:8]])
+@pytest.mark.soak_on("mariadb", *STALL_SEEDS[:8])
+def test_only_a_stall_of_one_host_moves_the_primary(engine, seed):
+    verdict = run_seed(seed, DURATION_S, engine=engine)
+    assert verdict.broken is None, verdict
+    assert verdict.counters["partial failure"] > 0

@@ -51,6 +51,8 @@ DEFAULTS: dict[str, dict[str, Value]] = {
         "RestartMax": 0,
         "AskMax": 1,
         "MayRelease": False,
+        "MayAdopt": False,
+        "InMemory": False,
     },
     "lock": {"Client": "{p, q, r}", "RevisionMax": 3, "WriteMax": 2},
 }
@@ -94,6 +96,8 @@ def lock(**constants: Value) -> Bounds:
 def soaked(bounds: Bounds, **larger: Value) -> Bounds:
     return replace(bounds, soak=larger)
 
+
+_ADOPTING = lease(InMemory=True, MayAdopt=True, TermMax=3, Ttl=1, Trust=1)
 
 PASSES: dict[str, Bounds] = {
     "failover: sealing, claims, openings": soaked(
@@ -149,6 +153,8 @@ PASSES: dict[str, Bounds] = {
     "lease: restarts and releases": soaked(
         lease(RestartMax=1, MayRelease=True), EntryMax=4, AskMax=2, RestartMax=2
     ),
+    "lease: renewals in memory": soaked(lease(InMemory=True, RestartMax=1), AskMax=2),
+    "lease: adoption in memory": _ADOPTING,
     "lock: three clients": soaked(lock(), RevisionMax=4, WriteMax=3),
 }
 
@@ -214,6 +220,12 @@ VARIANTS: dict[str, tuple[str, Bounds]] = {
     "restart-stamps-anew": (_UNFENCED, _RESTARTING),
     "closed-before-it-is-released": (_UNFENCED, _RELEASING),
     "release-is-final": (_UNFENCED, _RELEASING),
+    "confirmed-by-a-majority": (_UNFENCED, lease(InMemory=True)),
+    "noted-before-answered": (_UNFENCED, lease(InMemory=True)),
+    "votes-carry-ages": (_UNFENCED, lease(InMemory=True)),
+    "restart-notes-anew": (_UNFENCED, lease(InMemory=True, RestartMax=1)),
+    "expiry-orders-renewals": (_UNFENCED, _ADOPTING),
+    "noted-after-own-entry": (_UNFENCED, _ADOPTING),
     # The lock.
     "oldest-holds": ("OneHolder", lock()),
     "token-is-a-revision": ("TokensGrow", lock()),

@@ -47,6 +47,7 @@ from primacy.cluster.primary_lease import PrimaryLease
 from primacy.cluster.publisher import Activity, Publisher
 from primacy.cluster.roles import RoleSeen, role_of
 from primacy.cluster.snapshot import AgentSnapshot
+from primacy.cluster.stalls import StoreStalls
 from primacy.cluster.upgrade import live_attempt
 from primacy.cluster.view import HostView, PageView, View
 from primacy.cluster.view_builder import Records, ViewBuilder
@@ -57,6 +58,7 @@ from primacy.errors import Compacted, PrimacyError
 from primacy.model import NodeId, Revision
 from primacy.replication.records import HANDOVER_KEY, PREFIX, PRIMARY_KEY, SWITCHOVER_KEY
 from primacy.replication.suspicion import REACHED_PREFIX
+from primacy.runtime.features import Level
 from primacy.runtime.tasks import watched
 from primacy.telemetry import Event, Sink
 
@@ -146,7 +148,10 @@ class Agent:
             restart=restart,
             restore_dir=restore_dir,
         )
-        self._publisher = Publisher(node=node, store=store, clock=clock, events=events)
+        self._stalls = StoreStalls(policy.lease_ttl_s)
+        self._publisher = Publisher(
+            node=node, store=store, clock=clock, events=events, stalls=self._stalls
+        )
         self._wake = asyncio.Event()
         self._poll_now = asyncio.Event()
         self._poll_lock = asyncio.Lock()
@@ -220,6 +225,8 @@ class Agent:
                 now_s = self._clock.now_s()
                 self._log_unreadable(self._records.apply(batch.changes, batch.revision, now_s))
                 self._records_changed.set()
+                if batch.changes:
+                    self._stalls.note_change(now_s)
                 if any(change.key not in own_keys for change in batch.changes):
                     self._wake.set()
                 keys = {change.key: change.after for change in batch.changes}
@@ -339,7 +346,7 @@ class Agent:
         now_s = self._clock.now_s()
         store = self._records.view(now_s, self._clock.wall_s())
         age_s = now_s - max(self._confirmed_at_s, self._publisher.confirmed_at_s)
-        return self._builder.view(
+        view = self._builder.view(
             store,
             now_s,
             lease=self._lease.view(store),
@@ -348,6 +355,7 @@ class Agent:
             wall_s=self._clock.wall_s(),
             failing=self._failures,
         )
+        return self._stalls.discounted(view, now_s) if store.level >= Level.V7 else view
 
     def _snapshot(self) -> AgentSnapshot:
         return AgentSnapshot(

@@ -18,13 +18,16 @@ from primacy.cluster.fault_findings import fault_findings
 from primacy.cluster.lag import LagMeter
 from primacy.cluster.older_copies import newly_reached
 from primacy.cluster.planner.plan_sync_set import BLOCKED_SHOWN_AFTER_S
+from primacy.cluster.stalls import StoreStalls
 from primacy.cluster.transactions import decision_txn, status_txn
 from primacy.cluster.view import View
-from primacy.coordination.api import Store
+from primacy.coordination.api import Store, Txn
 from primacy.coordination.records import read_prefix
+from primacy.engines.api import ServerState
 from primacy.errors import PrimacyError
 from primacy.model import ORIGIN, NodeId, Position, Revision
 from primacy.replication.records import DECISIONS_PREFIX, Decision, NodeStatus
+from primacy.runtime.features import Level
 from primacy.telemetry import Event, Sink
 
 PUBLISH_AT_MOST_EVERY_S = 0.25
@@ -52,7 +55,10 @@ class Activity:
 
 
 class Publisher:
-    def __init__(self, *, node: NodeId, store: Store, clock: Clock, events: Sink) -> None:
+    def __init__(
+        self, *, node: NodeId, store: Store, clock: Clock, events: Sink, stalls: StoreStalls
+    ) -> None:
+        self._stalls = stalls
         self._node = node
         self._store = store
         self._clock = clock
@@ -120,10 +126,12 @@ class Publisher:
                 status_of(view, activity), lag_s=lag_s, is_lag_growing=is_growing
             )
             age_s = self._clock.now_s() - published_at_s
-            if _is_due(status, published, age_s=age_s, is_urgent=is_urgent()):
+            # Before a hung database is given up, `StoreStalls` must know whether the store works.
+            is_probing = view.engine.state is ServerState.HUNG and view.store.level >= Level.V7
+            if is_probing or _is_due(status, published, age_s=age_s, is_urgent=is_urgent()):
                 try:
                     sent_at_s = self._clock.now_s()
-                    await self._store.txn(status_txn(status, newly_reached(view)))
+                    await self._write(status_txn(status, newly_reached(view)))
                     self.confirmed_at_s = sent_at_s
                     published = status
                     published_at_s = self._clock.now_s()
@@ -135,7 +143,12 @@ class Publisher:
             left_s = (
                 published_at_s + MEAN_INTERVAL_MIN_S - self._clock.now_s() if is_idle() else 0.0
             )
-            await self._pause(max(left_s, PUBLISH_AT_MOST_EVERY_S))
+            await self._pause(max(0.0 if is_probing else left_s, PUBLISH_AT_MOST_EVERY_S))
+
+    async def _write(self, txn: Txn) -> None:
+        self._stalls.note_write(self._clock.now_s())
+        await self._store.txn(txn)
+        self._stalls.note_commit(self._clock.now_s())
 
     async def _pause(self, seconds: float) -> None:
         try:
@@ -153,7 +166,7 @@ class Publisher:
                     self._number = await self._last_number()
                 waiting = enumerate(islice(self._decisions, DECISIONS_PER_WRITE), self._number + 1)
                 batch = [msgspec.structs.replace(each, number=number) for number, each in waiting]
-                await self._store.txn(decision_txn(*batch))
+                await self._write(decision_txn(*batch))
             except PrimacyError as error:
                 self._events(Event("publish-failed", {"reason": error.what}))
                 return

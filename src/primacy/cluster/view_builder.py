@@ -132,9 +132,9 @@ class Records:
 
         Those keep their old value and revision, so a transaction based on them fails.
         """
-        self._detector.arrived(now_s)
         unreadable: list[str] = []
         for change in changes:
+            self._detector.arrived(now_s)  # A store that cannot commit still sends empty batches.
             try:
                 self._apply_one(change, now_s)
             except msgspec.DecodeError:  # This includes `ValidationError`.

@@ -48,6 +48,7 @@ class Parts:
             self.store.limits,
             doubts_own_disk=self.level >= Level.V5,
             bridges_cut_links=self.level >= Level.V6,
+            waits_out_stalls=self.level >= Level.V7,
         )
         return replace(self.store, limits=limits)
 

@@ -24,7 +24,7 @@ from primacy.sim.faults.damage import DAMAGE_FAULTS
 from primacy.sim.faults.forks import FORK_FAULTS
 from primacy.sim.faults.injector import FAULTS, STORE_FAULTS
 from primacy.sim.faults.membership import MEMBERSHIP_FAULTS
-from primacy.sim.faults.partial import PARTIAL_FAULTS
+from primacy.sim.faults.partial import PARTIAL_FAULTS, STALL_FAULTS
 from primacy.sim.parameters import EngineName, Setup
 
 PARTS = ("network", "disk")
@@ -118,6 +118,9 @@ REGION_SEEDS = range(9_000_000, 10_000_000)
 DAMAGE_SEEDS = range(5_000_000, 6_000_000)
 """These seeds damage, shorten and roll back the disks of three data nodes, one at a time."""
 
+STALL_SEEDS = range(3_500_000, 4_000_000)
+"""On Raft, these seeds stall the disks of one host or of all, including those of the store."""
+
 PARTIAL_SEEDS = range(4_000_000, 4_500_000)
 """These seeds give one of three data nodes a partial failure or a heavy load at a time."""
 
@@ -141,7 +144,8 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
     """Derive a setup. Engine features use separate streams, so the rest is the same for all."""
     if seed in DAMAGE_SEEDS and consensus == "raft":
         return _of_damage(seed, engine)
-    if seed in PARTIAL_SEEDS or (seed in FORK_SEEDS and engine == "mariadb"):
+    has_stalls = seed in STALL_SEEDS and consensus == "raft"
+    if has_stalls or seed in PARTIAL_SEEDS or (seed in FORK_SEEDS and engine == "mariadb"):
         return replace(_of_partial_failures(seed, engine), consensus=consensus)
     setup = _drawn(seed)
     if engine != "mariadb":
@@ -198,7 +202,8 @@ def _of_partial_failures(seed: int, engine: EngineName) -> Setup:
     policy = Policy(data_nodes=setup.nodes, position_unit="bytes" if seed % 2 else "transactions")
     timing = Timing.for_lease(policy.lease_ttl_s)
     has_forks = seed in FORK_SEEDS
-    faults = tuple((FORK_FAULTS if has_forks else PARTIAL_FAULTS).items())
+    kinds = STALL_FAULTS if seed in STALL_SEEDS else PARTIAL_FAULTS
+    faults = tuple((FORK_FAULTS if has_forks else kinds).items())
     return replace(setup, policy=policy, timing=timing, faults=faults, has_forks=has_forks)
 
 

@@ -3,15 +3,16 @@
 import random
 import signal
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
 from tests.integration.crash.schedule import CRASHES, PHASES, Fault
 from tests.integration.crash.testbed import WITHIN_S, Testbed
 from tests.integration.crash.work import Work
-from tests.power import cut_power
+from tests.power import Disk, cut_power
 
 from primacy.daemon.adapter import adapter_for
 from primacy.local.cluster import run_blocking
@@ -36,6 +37,20 @@ class Causes:
     reinitialised: set[str] = field(default_factory=set)
     interrupted: set[str] = field(default_factory=set)
     """The nodes that were being rewound when a fault struck anywhere."""
+
+
+@contextmanager
+def frozen(disks: Iterable[Disk]) -> Iterator[None]:
+    """A freeze first writes back what is dirty, so the disks begin it at the same time."""
+    with ExitStack() as stack:
+
+        def freeze(disk: Disk) -> None:
+            disk.control(FIFREEZE)
+            stack.callback(disk.control, FITHAW)
+
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(freeze, disks))
+        yield
 
 
 class Faults:
@@ -145,7 +160,7 @@ class Faults:
             for action in set(actions.values()) - {"Wait"}:
                 bed.report.count("Crashes during an agent's action", action)
         causes.interrupted |= {node for node, action in actions.items() if action == "Rewind"}
-        if fault.kind not in ("kill-router", "reinit"):
+        if fault.kind not in ("kill-router", "reinit", "stall-disks"):
             causes.stopped.update(victims)
             ends_majority = fault.kind != "kill-database" and len(causes.stopped) > 1
             is_electing = causes.elections > 0
@@ -191,10 +206,7 @@ class Faults:
         time.sleep(self._rng.uniform(0.2, 1.5) * self._lease_s)
 
     def _stall_disks(self, victims: Sequence[str]) -> None:
-        with ExitStack() as frozen:
-            for node in victims:
-                self._bed.disks[node].control(FIFREEZE)
-                frozen.callback(self._bed.disks[node].control, FITHAW)
+        with frozen(self._bed.disks[node] for node in victims):
             time.sleep(self._rng.uniform(1, 10))
 
     def _clean_restart(self, victims: Sequence[str]) -> None:

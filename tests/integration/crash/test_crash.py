@@ -10,11 +10,12 @@ from tests.integration.crash.report import Report
 from tests.integration.crash.run import play
 from tests.integration.crash.schedule import Fault, Setup
 from tests.integration.partial.syncs import Syncs
-from tests.loops import why_no_loop
 
-from primacy.local.network import why_no_namespaces
-
-pytestmark = [pytest.mark.integration, pytest.mark.servers]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.servers,
+    pytest.mark.usefixtures("_disks_and_namespaces"),
+]
 
 LEASE_S = 10.0
 SETUP = Setup(
@@ -26,12 +27,6 @@ SETUP = Setup(
     backup_every_s=86400.0,
 )
 ONLY_REPLICAS_RETURN = [Fault("power-cut", "all", stays_away=True)]
-
-
-@pytest.fixture(autouse=True)
-def _needs_disks_and_namespaces() -> None:
-    if reason := why_no_loop() or why_no_namespaces():
-        pytest.skip(f"unavailable: {reason}")
 
 
 @pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb", "mysql"])

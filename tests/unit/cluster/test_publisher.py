@@ -7,6 +7,7 @@ from tests.unit.cluster.situations import A, B, C, primary, seen
 
 from primacy.clock import SystemClock
 from primacy.cluster.publisher import DECISIONS_HELD_S, Activity, Publisher, status_of
+from primacy.cluster.stalls import StoreStalls
 from primacy.coordination.memory import MemoryStore
 from primacy.engines.api import Sending
 from primacy.replication.records import DECISIONS_PREFIX, Decision, decoded
@@ -32,7 +33,7 @@ async def told_of(decisions: list[tuple[str, str, bool]]) -> list[str]:
     """Publish the decisions and return those in the store once the last has arrived."""
     clock = SystemClock()
     store = MemoryStore(clock)
-    publisher = Publisher(node=A, store=store, clock=clock, events=ignore)
+    publisher = Publisher(node=A, store=store, clock=clock, events=ignore, stalls=StoreStalls(3.0))
     for action, reason, is_retry in decisions:
         publisher.decide(action, reason, primary(), {}, is_retry=is_retry)
     publishing = asyncio.get_running_loop().create_task(
@@ -74,7 +75,7 @@ def test_decision_made_again_is_published_again() -> None:
 async def test_decisions_of_a_promotion_wait_and_share_one_write() -> None:
     clock = SystemClock()
     store = MemoryStore(clock)
-    publisher = Publisher(node=A, store=store, clock=clock, events=ignore)
+    publisher = Publisher(node=A, store=store, clock=clock, events=ignore, stalls=StoreStalls(3.0))
     began_s = clock.now_s()
     publishing = asyncio.get_running_loop().create_task(
         publisher.run(lambda: (primary(), Activity()), lambda: True)

@@ -304,6 +304,8 @@ def shown(message: Message | SnapshotUnderWay) -> str:
     if type(message).__name__ in ("PreVoteReply", "HeartbeatReply"):
         for name in ("last_index", "last_term", "is_unmatched"):  # See `test_recollection.py`.
             fields.pop(name, None)
+    for name in ("renewed", "noted_for_s", "renewal_ages_s"):  # Only the store fills them in.
+        fields.pop(name, None)
     if "entries" in fields:
         fields["entries"] = [f"{entry.index}:{entry.term}" for entry in fields["entries"]]
     if "meta" in fields:

@@ -200,12 +200,12 @@ def test_a_leader_counts_itself_only_after_its_write() -> None:
     assert raft.commit_index == 2
 
 
-def test_a_majority_of_followers_commits_without_the_leaders_disk_but_nothing_is_applied() -> None:
+def test_leader_commits_only_what_its_own_disk_has_too() -> None:
     raft = leader()
     raft.step(5.0, Propose((b"x",), 1))
     hear(raft, B, AppendReply(Term(2), "b-1", LogIndex(2)), at_s=5.0)
     hear(raft, C, AppendReply(Term(2), "c-1", LogIndex(2)), at_s=5.0)
-    assert (raft.commit_index, raft.applied_index) == (2, 1)
+    assert (raft.commit_index, raft.applied_index) == (1, 1)
     effects = raft.step(5.0, Persisted(3))
     assert [effect for effect in effects if isinstance(effect, Apply)] != []
 
@@ -294,10 +294,28 @@ def test_leader_with_hung_disk_transfers_to_most_advanced_follower() -> None:
         hear(raft, C, AppendReply(Term(2), "c-1", LogIndex(2)), at_s=at_s)
         hear(raft, B, AppendReply(Term(2), "b-1", LogIndex(1)), at_s=at_s)
         assert raft.state is State.LEADER
-    effects = raft.step(16.0, Tick())
+    raft.step(16.0, Tick())
+    raft.step(16.0, Propose((b"y",), 2))
+    hear(raft, C, AppendReply(Term(2), "c-1", LogIndex(4)), at_s=16.5)
+    assert raft.state is State.LEADER
+    effects = hear(raft, B, AppendReply(Term(2), "b-1", LogIndex(3)), at_s=16.5)
     assert sent(effects) == [TimeoutNow(Term(2), "a-1")]
     assert Send(C, TimeoutNow(Term(2), "a-1")) in effects
     assert (raft.state, raft.leader) == (State.FOLLOWER, None)
+
+
+def test_leader_with_hung_disk_leaves_to_slow_disks_only_in_the_end() -> None:
+    raft = leader()
+    raft.step(6.0, Propose((b"x",), 1))
+    synced = {}
+    for at_s in range(7, 70):
+        synced[at_s + 5] = raft.last_index
+        for peer in (B, C):
+            reply = AppendReply(Term(2), f"{peer}-1", synced.get(at_s, LogIndex(1)))
+            hear(raft, peer, reply, at_s=at_s)
+        if raft.state is not State.LEADER:
+            break
+    assert 46 <= at_s < 60
 
 
 def test_snapshot_covered_by_log_only_advances_commit_index() -> None:

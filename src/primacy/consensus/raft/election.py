@@ -10,6 +10,7 @@ import math
 from primacy.consensus.raft.bridging import ABSTAIN_TIMEOUTS, Bridging
 from primacy.consensus.raft.core import Core, State
 from primacy.consensus.raft.disk_lag import DiskLag
+from primacy.consensus.raft.hung_disk import HungDisk
 from primacy.consensus.raft.messages import (
     PreVoteReply,
     PreVoteRequest,
@@ -34,6 +35,7 @@ class Election:
         self._is_timeout_now_sent = False
         self._bridging = Bridging(core.timing)
         self._disk_lag = DiskLag(core.timing)
+        self._hung_disk = HungDisk(core, replication)
 
     # ---- candidate ----------------------------------------------------------------------
 
@@ -115,6 +117,7 @@ class Election:
             core.election_due_s = math.inf
             self.transfer_to = None
             self._disk_lag = DiskLag(core.timing)
+            self._hung_disk = HungDisk(core, self._replication)
             self._recollection.on_caught_up()
             self._replication.lead()
 
@@ -220,9 +223,13 @@ class Election:
         core = self._core
         if core.state is not State.LEADER or not core.limits.bridges_cut_links:
             return
-        last, committed, durable = core.log.last_index, core.commit_index, core.stable_index
-        if self._disk_lag.is_lasting(core.now_s, last=last, committed=committed, durable=durable):
+        last, synced = core.log.last_index, self._replication.synced_index
+        if self._disk_lag.is_lasting(
+            core.now_s, last=last, committed=synced, durable=core.stable_index
+        ):
             self._leave_and_abstain()
+        elif core.limits.waits_out_stalls and self._hung_disk.should_leave():
+            self.leave_to_another()
 
     def _leave_and_abstain(self) -> None:
         core = self._core

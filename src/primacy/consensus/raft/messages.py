@@ -4,6 +4,8 @@ Each carries the sender's term and incarnation. They are encoded as arrays, so a
 last and have a default. Earlier releases ignore such fields.
 """
 
+import math
+
 import msgspec
 
 from primacy.consensus.machine import Entry
@@ -80,6 +82,10 @@ class VoteReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
     term: Term
     incarnation: str
     is_granted: bool
+    noted_for_s: float = math.inf
+    renewal_ages_s: tuple[tuple[int, float], ...] = ()
+    """The store's leases with the time since their last renewal in memory, as far as the sender
+    has noted those, and for how long it has missed none. Raft itself ignores both fields."""
 
 
 class Append(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -131,6 +137,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag=True, array_like=True):
     round: int
     to_incarnation: str = ""
     """The receiver's disk according to the stored configuration, if there is one."""
+    renewed: tuple[int, ...] = ()
+    """The store's leases whose renewals the reply confirms. Raft itself ignores them."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -32,6 +32,8 @@ class Replication:
         self.term_start_index = LogIndex(0)
         """The index of this term's no-op. Reads are served only once it is committed."""
         self.uncommitted_bytes = 0
+        self.synced_index = LogIndex(0)
+        """The last entry of this term that a quorum has on disk, with or without the leader."""
         self.round = 0
         self.heartbeat_due_s = 0.0
         self.recollection = Recollection(core)
@@ -48,8 +50,9 @@ class Replication:
         tail = core.log.slice(core.commit_index + 1, core.log.last_index)
         self.uncommitted_bytes = sum(len(entry.data) for entry in tail)
         self.term_start_index = next_index
+        self.synced_index = core.commit_index
         self.round = 0
-        self._append_own((Entry(core.term, next_index, b""),))
+        self.append_empty()
         self.heartbeat_due_s = core.now_s + core.timing.heartbeat_s
 
     def propose(self, proposal: Propose) -> None:
@@ -74,6 +77,11 @@ class Replication:
                     for index, data in enumerate(proposal.commands, first)
                 )
             )
+
+    def append_empty(self) -> LogIndex:
+        index = LogIndex(self._core.log.last_index + 1)
+        self._append_own((Entry(self._core.term, index, b""),))
+        return index
 
     def configure(self, membership: Membership) -> None:
         """Append a configuration, which takes effect at once."""
@@ -199,7 +207,12 @@ class Replication:
         core = self._core
         reached = {peer: progress.match_index for peer, progress in core.progress.items()}
         reached[core.node] = core.stable_index
-        index = core.membership.reached(reached)
+        index = LogIndex(core.membership.reached(reached))
+        if index >= self.term_start_index:
+            self.synced_index = max(self.synced_index, index)
+        if core.limits.waits_out_stalls:
+            # The leader applies only what it has synced, and reads wait for all that is committed.
+            index = min(index, core.stable_index)
         if index <= core.commit_index or index < self.term_start_index:
             return
         newly = core.log.slice(core.commit_index + 1, index)

@@ -19,7 +19,8 @@ class Timing:
     def disk_silence_max_s(self) -> float:
         """How long a leader waits for its own disk before it steps down.
 
-        It can serve no writes meanwhile, so this wait and the next election must fit in a lease.
+        It can serve no writes meanwhile. If renewals are logged, this wait and the next election
+        must fit in a lease.
         """
         return self.election_timeout_min_s + self.election_timeout_max_s
 
@@ -63,6 +64,8 @@ class Limits:
     """Whether the member allows for its disk being an older copy. See `recollection`."""
     bridges_cut_links: bool = True
     """See `bridging` and `disk_lag`. The simulator turns it off to replay earlier releases."""
+    waits_out_stalls: bool = True
+    """See `hung_disk`. The simulator turns it off to replay earlier releases."""
     trailing_entries: int = 5_000
     """Entries kept after compaction, so that a slow follower does not need a snapshot."""
     trailing_bytes: int = 64 * 1024 * 1024

@@ -184,16 +184,12 @@ class Kv:
         return Applied(Granted(Lease(lease, ttl_s)), renewed=(lease,))
 
     def _renew(self, index: LogIndex, leases: tuple[LeaseId, ...]) -> Applied:
-        replies: list[Renewed | Failure] = []
-        renewed: dict[LeaseId, None] = {}
-        for lease in leases:
-            record = self.leases.renew(lease, index)
-            if record is None:
-                replies.append(_lease_lost(lease))
-            else:
-                renewed[lease] = None
-                replies.append(Renewed(Lease(lease, record.ttl_s)))
-        return Applied(tuple(replies), renewed=tuple(renewed))
+        renewed = tuple(each for each in dict.fromkeys(leases) if self.leases.renew(each, index))
+        return Applied(tuple(map(self.renewal_reply, leases)), renewed=renewed)
+
+    def renewal_reply(self, lease: LeaseId) -> Renewed | Failure:
+        record = self.leases.get(lease)
+        return _lease_lost(lease) if record is None else Renewed(Lease(lease, record.ttl_s))
 
     def _expire(self, lease: LeaseId, renewal: LogIndex) -> Applied:
         record = self.leases.get(lease)

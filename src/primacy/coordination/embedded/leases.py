@@ -1,8 +1,8 @@
 """The replicated lease table, and each member's local renewal times.
 
-A lease may expire one ttl after the leader appended its last applied renewal. An election, restart
-or snapshot can delay that but never advance it. This module only finds expired leases; an `Expire`
-entry ends them. See docs/protocols/lease.md.
+A lease may expire one ttl after the leader appended its last applied renewal, or noted a later one
+in memory. An election, restart or snapshot can delay that but never advance it. This module only
+finds expired leases; an `Expire` entry ends them. See docs/protocols/lease.md.
 """
 
 import heapq
@@ -11,8 +11,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import msgspec
 
 from primacy.consensus.machine import Entry
+from primacy.consensus.membership import membership_in
 from primacy.coordination.api import LeaseId
 from primacy.coordination.embedded.commands import Expire
+from primacy.coordination.embedded.renewals import NotedRenewals
 from primacy.model import LogIndex
 
 LEASES_MAX = 10_000
@@ -88,6 +90,9 @@ class LeaseStamps:
         self._renewed_s: dict[LeaseId, float] = {}
         self._heap: list[tuple[float, LeaseId, LogIndex]] = []
         self._proposed: dict[LeaseId, LogIndex] = {}
+        self._ending: dict[LeaseId, LogIndex] = {}
+        """Like `_proposed`, but for every expiry of this term that may be in the log."""
+        self.noted = NotedRenewals(now_s)
         self._table = table
         self.installed(now_s, table)
         self.appended(now_s, entries)
@@ -103,6 +108,8 @@ class LeaseStamps:
         """Timestamp new entries, including those that replace an earlier one."""
         for entry in entries:
             self._appended_s[entry.index] = now_s
+            if membership_in(entry.data) is not None:  # Its majorities may have missed renewals.
+                self.noted.unknown_until_s = now_s
 
     def applied(self, now_s: float, index: LogIndex, renewed: Sequence[LeaseId]) -> None:
         """Record that entry `index` was applied and renewed the leases in `renewed`."""
@@ -110,15 +117,30 @@ class LeaseStamps:
         for lease in renewed:
             self._renewed_s[lease] = stamp_s
             self._push(lease)
-        if len(self._heap) > 2 * len(self._table) + HEAP_SLACK:
+        if max(len(self._heap), len(self._ending)) > 2 * len(self._table) + HEAP_SLACK:
             self._rebuild()
+        if len(self.noted) > len(self._table) + HEAP_SLACK:
+            self.noted.forget(lambda lease: lease <= index and self._table.get(lease) is None)
+
+    def lead(self, *, has_renewals_in_memory: bool) -> None:
+        """Begin to end leases, now that all entries of earlier terms have been applied."""
+        if has_renewals_in_memory:
+            unknown_s = self.noted.unknown_until_s
+            self._renewed_s = {each: max(unknown_s, at_s) for each, at_s in self._renewed_s.items()}
+        self._ending.clear()
+        self.propose_again()
+
+    def may_renew_in_memory(self, lease: LeaseId) -> bool:
+        """Whether the lease exists and no expiry is on its way, which only the log can order."""
+        record = self._table.get(lease)
+        return record is not None and self._ending.get(lease) != record.renewal
 
     def ended(self, now_s: float) -> list[Expire]:
         """Return expiries for the leader to propose, each only once until `propose_again`."""
         due: list[Expire] = []
         while (end := self.next_end_s) is not None and end <= now_s:
             _, lease, renewal = heapq.heappop(self._heap)
-            self._proposed[lease] = renewal
+            self._proposed[lease] = self._ending[lease] = renewal
             due.append(Expire(lease, renewal))
         return due
 
@@ -133,31 +155,37 @@ class LeaseStamps:
         while self._heap:
             end_s, lease, renewal = self._heap[0]
             record = self._table.get(lease)
-            if record is not None and record.renewal == renewal:
+            is_current = record is not None and record.renewal == renewal
+            if record is not None and is_current and end_s >= self._end_s(record):
                 return end_s
             heapq.heappop(self._heap)
+            if is_current:
+                self._push(lease)  # It has been renewed in memory since.
         return None
 
     def left_s(self, now_s: float) -> Mapping[int, float]:
         """Return the time left on each lease. It is negative while an expiry is pending."""
-        return {
-            record.lease: self._renewed_s[record.lease] + record.ttl_s - now_s
-            for record in self._table
-        }
+        return {record.lease: self._end_s(record) - now_s for record in self._table}
+
+    def _end_s(self, record: LeaseRecord) -> float:
+        return max(self._renewed_s[record.lease], self.noted.noted_s(record.lease)) + record.ttl_s
 
     def _push(self, lease: LeaseId) -> None:
         record = self._table.get(lease)
         if record is not None and self._proposed.get(lease) != record.renewal:
-            end_s = self._renewed_s[lease] + record.ttl_s
-            heapq.heappush(self._heap, (end_s, lease, record.renewal))
+            heapq.heappush(self._heap, (self._end_s(record), lease, record.renewal))
 
     def _rebuild(self) -> None:
         self._renewed_s = {record.lease: self._renewed_s[record.lease] for record in self._table}
-        self._proposed = {
-            lease: renewal
-            for lease, renewal in self._proposed.items()
-            if (record := self._table.get(lease)) is not None and record.renewal == renewal
-        }
+        self._proposed = self._still_valid(self._proposed)
+        self._ending = self._still_valid(self._ending)
         self._heap.clear()
         for record in self._table:
             self._push(record.lease)
+
+    def _still_valid(self, expiries: Mapping[LeaseId, LogIndex]) -> dict[LeaseId, LogIndex]:
+        return {
+            lease: renewal
+            for lease, renewal in expiries.items()
+            if (record := self._table.get(lease)) is not None and record.renewal == renewal
+        }

@@ -24,12 +24,17 @@ FIRST = Limits(VALUE_BYTES_MAX, LEASE_KEYS_MAX)
 RAISED = Limits(3 << 19, DELETE_KEYS_MAX)
 """What kube-apiserver needs: etcd's 1.5 MiB, and more than 1,000 keys on a lease."""
 RAISED_AT_LEVEL = 4
+RENEWED_IN_MEMORY_AT_LEVEL = 7
 
 
 def limits_at(level: KeyValue | None) -> Limits:
     """Return the limits in force, given the item at `LEVEL_KEY`."""
+    return RAISED if level_in(level) >= RAISED_AT_LEVEL else FIRST
+
+
+def level_in(item: KeyValue | None) -> int:
+    """Return the level that the item at `LEVEL_KEY` records, or 0."""
     try:
-        is_raised = level and msgspec.msgpack.decode(level.value, type=int) >= RAISED_AT_LEVEL
+        return msgspec.msgpack.decode(item.value, type=int) if item else 0
     except msgspec.DecodeError:
-        return FIRST
-    return RAISED if is_raised else FIRST
+        return 0

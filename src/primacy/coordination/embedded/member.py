@@ -1,8 +1,8 @@
 """One member of the store as a pure state machine: consensus, keys, leases and open requests.
 
 Every request is answered once. A write is answered when it is applied, and a linearizable read
-after leadership is confirmed. If leadership is lost, appended writes fail as UNKNOWN. Requests that
-arrive between two ticks share one proposal and one read confirmation.
+or a renewal in memory after leadership is confirmed. If leadership is lost, appended writes fail as
+UNKNOWN. Requests that arrive between two ticks share one proposal and one read confirmation.
 
 The host writes a snapshot on `SnapshotDue`. After `Install`, nothing is applied until it calls
 `install`.
@@ -26,13 +26,15 @@ from primacy.consensus.machine import (
     Propose,
     ReadIndex,
     ReadReady,
+    Received,
     Refused,
+    Send,
     SnapshotMeta,
     Tick,
 )
 from primacy.consensus.membership import Target
 from primacy.consensus.raft.core import Restored, State
-from primacy.consensus.raft.messages import Message
+from primacy.consensus.raft.messages import Heartbeat, Message, VoteReply
 from primacy.consensus.raft.node import Raft
 from primacy.coordination.api import LeaseId, StoreStatus
 from primacy.coordination.embedded.commands import (
@@ -50,6 +52,7 @@ from primacy.coordination.embedded.commands import (
 )
 from primacy.coordination.embedded.kv import Kv
 from primacy.coordination.embedded.leases import LeaseStamps
+from primacy.coordination.embedded.limits import LEVEL_KEY, RENEWED_IN_MEMORY_AT_LEVEL, level_in
 from primacy.coordination.embedded.requests import (
     Changes,
     ClientRequest,
@@ -202,6 +205,9 @@ class StoreMember:
                     self._raft.set_target(self._target())
                 self._drive(event)
                 self._flush()
+            case Received(_, message):
+                self._stamps.noted.learn(now_s, message)
+                self._drive(event)
             case _:
                 self._drive(event)
         return self._finished()
@@ -237,6 +243,10 @@ class StoreMember:
             return None if item is None else msgspec.msgpack.decode(item.value, type=Target)
         except msgspec.DecodeError:
             return None
+
+    def _has_renewals_in_memory(self) -> bool:
+        level = level_in(self.kv.get(LEVEL_KEY))
+        return isinstance(self._raft, Raft) and level >= RENEWED_IN_MEMORY_AT_LEVEL
 
     def _finished(self) -> list[MemberEffect]:
         effects, self._effects = self._effects, []
@@ -304,6 +314,8 @@ class StoreMember:
         if self._raft.state is not State.LEADER:
             self._refuse_queued()
             return
+        if self._renewals and self.is_ready_leader and self._has_renewals_in_memory():
+            self._renew_in_memory()
         slots = [_Slot((request_id,)) for request_id, _ in self._writes]
         commands = [command for _, command in self._writes]
         if self._renewals:
@@ -318,6 +330,16 @@ class StoreMember:
             self._confirming[self._next_id()] = reads
             self._drive(ReadIndex(self._last_id))
         self._propose_ends()
+
+    def _renew_in_memory(self) -> None:
+        """Note the queued renewals that need no entry, and confirm them together with the reads."""
+        queued, self._renewals = self._renewals, []
+        for request_id, lease in queued:
+            if self._stamps.may_renew_in_memory(lease):
+                self._stamps.noted.note(self._now_s, (lease,))
+                self._reads.append(ClientRequest(request_id, RenewLease(lease)))
+            else:
+                self._renewals.append((request_id, lease))
 
     def _refuse_queued(self) -> None:
         refused = [request_id for request_id, _ in (*self._writes, *self._renewals)]
@@ -380,7 +402,19 @@ class StoreMember:
                 self._excluded = effect
                 self._effects.append(effect)
             case _:
-                self._effects.append(effect)
+                self._effects.append(self._with_renewals(effect))
+
+    def _with_renewals(self, effect: MemberEffect) -> MemberEffect:
+        """A later round of heartbeats also confirms a read, so each names all open renewals."""
+        match effect:
+            case Send(to, Heartbeat() as heartbeat) if self._confirming:
+                bodies = (each.body for group in self._confirming.values() for each in group)
+                leases = {body.lease for body in bodies if isinstance(body, RenewLease)}
+                return Send(to, msgspec.structs.replace(heartbeat, renewed=tuple(sorted(leases))))
+            case Send(to, VoteReply(is_granted=True) as vote):
+                return Send(to, self._stamps.noted.added_to(vote, self._now_s))
+            case _:
+                return effect
 
     def _refused(self, number: int, reason: str) -> None:
         """Fail the requests of a refused proposal or read. They can safely be retried."""
@@ -423,7 +457,7 @@ class StoreMember:
             self._grown_bytes += len(entry.data)
             if entry.term == self._raft.term and entry.term != self._ready_term:
                 self._ready_term = entry.term
-                self._stamps.propose_again()
+                self._stamps.lead(has_renewals_in_memory=self._has_renewals_in_memory())
         self._answer_reads()
         if (
             self._grown_entries >= self._limits.snapshot_entries
@@ -461,4 +495,6 @@ class StoreMember:
             for request in requests:
                 if isinstance(request.body, Read):
                     self._answer(request.request_id, self.kv.range(request.body.op))
+                elif isinstance(request.body, RenewLease):
+                    self._answer(request.request_id, self.kv.renewal_reply(request.body.lease))
         self._confirmed = waiting

@@ -5,6 +5,7 @@ This module checks consensus, the store, leases and fencing; `ledger` checks the
 proportional to what the step changed.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Any, Protocol, TypeVar
 
@@ -16,7 +17,7 @@ from primacy.consensus.invariants import RaftHistory
 from primacy.consensus.machine import Appended, Effect, Entry, Event
 from primacy.consensus.paxos.invariants import PaxosHistory
 from primacy.consensus.raft.node import State
-from primacy.coordination.api import Change, Put, Txn, WatchBatch
+from primacy.coordination.api import Change, Lease, LeaseId, Put, Txn, WatchBatch
 from primacy.coordination.embedded.commands import Write
 from primacy.coordination.embedded.leases import LeaseRecord
 from primacy.errors import InvariantBroken
@@ -94,6 +95,9 @@ class Invariants:
         self._newest_epoch = Epoch(0)
         self._appended: dict[tuple[LogIndex, Term], float] = {}
         """When each entry of the store's log was first appended, by the leader of its term."""
+        self._renewed_s: dict[LeaseId, float] = {}
+        """When the latest confirmed renewal of each lease reached the store."""
+        self._expired_s: dict[LeaseId, float] = {}
         self._written_at: dict[tuple[int, int], LogIndex] = {}
         """The log index at which each write took effect, by session and sequence."""
 
@@ -141,7 +145,14 @@ class Invariants:
         """Check that an expired lease lasted for its full TTL after its last renewal."""
         # Use the applied term: an entry of a later term may have had this index and been lost.
         term = self._history.applied_term(lease.renewal)
-        lived_s = self.world.now_s - self._appended[lease.renewal, term]
+        self._expired_s.setdefault(lease.lease, self.world.now_s)
+        self.on_renewed(Lease(lease.lease, lease.ttl_s), self._appended[lease.renewal, term])
+
+    def on_renewed(self, lease: Lease, asked_s: float) -> None:
+        """Record a confirmed renewal, which may have no entry, and compare it with any expiry."""
+        renewed_s = max(asked_s, self._renewed_s.get(lease.lease, asked_s))
+        self._renewed_s[lease.lease] = renewed_s
+        lived_s = self._expired_s.get(lease.lease, math.inf) - renewed_s
         if lived_s < lease.ttl_s / (1.0 + CLOCK_SKEW_MAX) - CLOCK_SLACK_S:
             self.fail(
                 "a-lease-lives-its-ttl",

@@ -24,11 +24,15 @@ PARTIAL_FAULTS: dict[str, float] = {
     "locked-heartbeat": 1,
 }
 
+STALL_FAULTS: dict[str, float] = {"shared-stall": 2, "frozen-host": 1}
+"""These also stop the disks of the store."""
+
 RESUME_WITHIN_S = 15.0
 LAST_WRITE_S = 2.0
 """Writes have resumed if one was acknowledged this shortly before the limit."""
 QUIET_S = 3.0
 CRASH_EVERY_S = 0.7
+STAGGER_S = 0.3
 
 
 def expect_writes(context: FaultContext, within_s: float, what: str) -> None:
@@ -45,7 +49,7 @@ def expect_writes(context: FaultContext, within_s: float, what: str) -> None:
 
 
 class PartialFaults:
-    """The faults of `PARTIAL_FAULTS`, by name."""
+    """The faults of `PARTIAL_FAULTS` and `STALL_FAULTS`, by name."""
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
@@ -54,6 +58,7 @@ class PartialFaults:
         failures = {
             "black-hole": self._black_hole,
             "frozen-disk": self._frozen_disk,
+            "frozen-host": self._frozen_host,
             "unkillable-server": self._unkillable_server,
             "refused-writes": self._refused_writes,
             "crash-loop": self._crash_loop,
@@ -61,6 +66,7 @@ class PartialFaults:
         loads = {
             "large-transaction": self._large_transaction,
             "locked-heartbeat": self._locked_heartbeat,
+            "shared-stall": self._shared_stall,
         }
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             kind: partial(self._strike, kind, begin, is_load=kind in loads)
@@ -96,7 +102,7 @@ class PartialFaults:
     def _repair(self) -> None:
         for node in self._context.nodes.values():
             engine = node.engine
-            engine.disk.frozen_at_s = None
+            engine.disk.frozen_at_s = node.member.disk.frozen_at_s = None
             engine.is_unkillable = engine.refuses_writes = False
             engine.heartbeat_error = ""
             engine.sender.held.clear()
@@ -122,6 +128,26 @@ class PartialFaults:
         if context.rng.random() < 0.5:
             link = (engine.node, context.other_than(engine.node))
             context.cut_flows([link], ("log",), low_s=3.0, high_s=4.0)
+
+    def _frozen_host(self, engine: ModelEngine) -> None:
+        self._frozen_disk(engine)
+        self._context.nodes[engine.node].member.disk.frozen_at_s = engine.world.now_s
+
+    def _shared_stall(self, _primary: ModelEngine) -> None:
+        """The disks stop and resume at slightly different moments. Servers may stop answering."""
+        context = self._context
+        stall_s = context.rng.uniform(1.0, RESUME_WITHIN_S - QUIET_S)
+        do_servers_hang = context.rng.random() < 0.7
+
+        def freeze(name: NodeId) -> None:
+            node = context.nodes[name]
+            node.engine.disk.frozen_at_s = node.member.disk.frozen_at_s = context.world.now_s
+            if do_servers_hang:
+                context.pause(name, [node.engine.process], stall_s, low_s=stall_s)
+
+        for name in context.nodes:
+            context.later(0.0, STAGGER_S, partial(freeze, name))
+        context.after(stall_s, self._repair)
 
     def _unkillable_server(self, engine: ModelEngine) -> None:
         engine.is_unkillable = True

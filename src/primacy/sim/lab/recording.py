@@ -188,13 +188,18 @@ class _Recorder:
         self._recording.frames.append(frame)
 
 
+_OF_LEASES = ("renewed", "noted_for_s", "renewal_ages_s")
+"""The fields of Raft's messages that only the store fills in."""
+
+
 def _format(value: object) -> str:
     match value:
         case Entry():
             return f"{_format(value.data)}@{value.term}"
         case msgspec.Struct():
             fields = msgspec.structs.asdict(value).items()
-            return " ".join(f"{k}={_format(v)}" for k, v in fields if "incarnation" not in k)
+            shown = ((k, v) for k, v in fields if "incarnation" not in k and k not in _OF_LEASES)
+            return " ".join(f"{k}={_format(v)}" for k, v in shown)
         case tuple():
             return f"[{', '.join(map(_format, value))}]"
         case bytes():

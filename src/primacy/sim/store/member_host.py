@@ -31,7 +31,7 @@ from primacy.consensus.raft.core import State
 from primacy.consensus.raft.messages import Message, VoteReply
 from primacy.consensus.raft.node import Limits, Raft, Timing
 from primacy.coordination.api import WatchBatch
-from primacy.coordination.embedded.commands import Answer
+from primacy.coordination.embedded.commands import Answer, Renewed
 from primacy.coordination.embedded.member import MemberLimits, StoreMember
 from primacy.coordination.embedded.requests import (
     Changes,
@@ -208,8 +208,15 @@ class MemberHost:
         """Handle a client's request. `answer` is called at most once."""
         if self.member is None:
             return
+        asked_s = self._world.now_s
+
+        def checked(reply: Answer) -> None:
+            if isinstance(reply, Renewed):
+                self._witness.on_renewed(reply.lease, asked_s)
+            answer(reply)
+
         self._request_id += 1
-        self._replies[self._request_id] = answer
+        self._replies[self._request_id] = checked
         self.step(ClientRequest(self._request_id, body))
 
     # ---- stepping

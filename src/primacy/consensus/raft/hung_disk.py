@@ -1,0 +1,40 @@
+"""Decides whether a leader whose disk hangs should step down.
+
+An election needs syncs, so during a stall that the other disks share, it would only end the
+confirmation of reads and renewals. The leader therefore tests those disks with an empty entry.
+"""
+
+from primacy.consensus.raft.core import Core
+from primacy.consensus.raft.replication import Replication
+
+SHARED_STALL_MAX_S = 40.0
+"""After this long, the leader also leaves to disks that may be too slow for an election."""
+
+
+class HungDisk:
+    """A member creates a new one each time it is elected."""
+
+    def __init__(self, core: Core, replication: Replication) -> None:
+        self._core = core
+        self._replication = replication
+        self._probe: tuple[int, float] | None = None
+        """The index of the empty entry that the others have yet to sync, and its time."""
+        self._next_probe_s = 0.0
+
+    def should_leave(self) -> bool:
+        """Call this after each step of the leader."""
+        core, timing = self._core, self._core.timing
+        if core.is_sole_voter or core.disk_silent_s < timing.disk_silence_max_s:
+            self._probe = None
+            return False
+        if self._probe is None:
+            if core.now_s >= self._next_probe_s:
+                self._probe = self._replication.append_empty(), core.now_s
+            return False
+        index, appended_s = self._probe
+        if self._replication.synced_index < index:
+            return False
+        self._probe = None
+        self._next_probe_s = core.now_s + timing.election_timeout_max_s
+        is_quick = core.now_s - appended_s <= timing.election_timeout_min_s
+        return is_quick or core.disk_silent_s >= SHARED_STALL_MAX_S
