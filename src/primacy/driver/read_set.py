@@ -56,7 +56,10 @@ class ReadSet:
     def __init__(self) -> None:
         self.is_over_limit = False
         self._results: list[tuple[_Query, ReceivedRows]] = []
-        self._latest: dict[_Query, ReceivedRows] = {}
+        self._latest: dict[_Query, tuple[_Query, ReceivedRows]] = {}
+        """The key is repeated so that all results of a query share one copy of its text."""
+        self._repeated: ReceivedRows | None = None
+        """The previous result of the last query, if that has run before."""
         self._size_bytes = 0
         self._fetching: ReceivedRows | None = None
 
@@ -69,17 +72,20 @@ class ReadSet:
     ) -> None:
         """An error such as "no such table" tells the program something too."""
         self._fetching = None
+        self._drop_repeated_result()
         if self.is_over_limit or request.is_internal or request.describe:
             return
         if not reads_data(request.statements[-1].sql):
             return
         query = _Query(_encode(request.statements[-1]), request.functions, _flags_of(state))
-        if query in self._latest and self._latest[query].is_complete:
-            return
-        self._size_bytes += len(query.statement)
-        if len(self._results) >= QUERIES_MAX or self._size_bytes > QUERY_BYTES_MAX:
+        known_query, self._repeated = self._latest.get(query, (None, None))
+        if known_query is None:
+            self._size_bytes += len(query.statement)
+        query = known_query or query
+        results_max = QUERIES_MAX + (known_query is not None)  # A repetition is probably dropped.
+        if len(self._results) >= results_max or self._size_bytes > QUERY_BYTES_MAX:
             self.is_over_limit = True
-            self._results, self._latest = [], {}
+            self._results, self._latest, self._repeated = [], {}, None
             return
         if isinstance(outcome, Done):
             result = self._fetching = ReceivedRows(outcome.columns)
@@ -87,7 +93,19 @@ class ReadSet:
         else:
             result = ReceivedRows(outcome.what)
         self._results.append((query, result))
-        self._latest[query] = result
+        self._latest[query] = query, result
+
+    def _drop_repeated_result(self) -> None:
+        """A query can give another result on the same snapshot, for example if it reads a clock.
+
+        Both are kept then, so that any check fails.
+        """
+        earlier, self._repeated = self._repeated, None
+        if earlier is not None:
+            query, result = self._results[-1]
+            if (result.digest, result.is_complete) == (earlier.digest, earlier.is_complete):
+                self._results.pop()
+                self._latest[query] = query, earlier
 
     def add_page(self, page: Done) -> None:
         """Add further rows of the latest query."""

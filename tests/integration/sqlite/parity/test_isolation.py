@@ -206,6 +206,28 @@ def test_beyond_the_limit_on_queries_any_commit_counts(pair, url, monkeypatch, c
     assert outcome(own, WITHDRAW) == expected
 
 
+def test_every_result_of_a_repeated_query_is_checked(pair, url):
+    """The check alone would give the first result again, although the second no longer holds."""
+    own, other = pair(url)
+    wanted = [0]
+    own.create_function("wanted", 0, lambda: wanted[0])
+    unclaimed = "SELECT n FROM log WHERE rowid = wanted()"
+    assert own.execute(unclaimed).fetchall() == []
+    wanted[0] = 1
+    assert own.execute(unclaimed).fetchall() == [(1,)]
+    other.execute("DELETE FROM log WHERE rowid = 1")
+    assert outcome(own, WITHDRAW) == LOCKED
+
+
+def test_repetitions_with_one_result_count_as_one_query(pair, url, monkeypatch):
+    monkeypatch.setattr(read_set, "QUERIES_MAX", 2)
+    own, other = pair(url)
+    for number in (0, 1, 0, 1, 1):
+        own.execute("SELECT ? FROM account", [number]).fetchall()
+    other.execute(UNRELATED)
+    assert outcome(own, WITHDRAW) == []
+
+
 def test_concurrent_withdrawals_all_count_and_those_after_begin_never_fail(pair, url):
     _, other = pair(url)
 
