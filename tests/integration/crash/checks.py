@@ -8,7 +8,7 @@ from functools import partial
 from tests.integration.crash.dialects import query
 from tests.integration.crash.faults import Causes
 from tests.integration.crash.ledger import COMMITS, read_tables
-from tests.integration.crash.logs import Decision
+from tests.integration.crash.logs import UNLOGGED, Decision
 from tests.integration.crash.testbed import WITHIN_S, Testbed
 from tests.integration.crash.work import commit_row
 from tests.integration.partial.clients import ERRORS
@@ -58,7 +58,9 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
         elif each.action == "Open" and each.node in claimants:
             claimants.clear()
             elected.append(each.node)
-    assert len(elected) <= causes.elections, (
+    handovers = {it.node for it in decisions if it.action == "AskSwitchover"}
+    doubted = {it.node for it in decisions if UNLOGGED.search(it.reason)} & causes.stopped
+    assert len(elected) <= causes.elections + len(handovers & doubted), (
         f"the faults explain {causes.elections} election(s), but {elected} were elected"
     )
     first_clones = {each.node: each for each in reversed(decisions) if each.action == "Clone"}
@@ -78,6 +80,8 @@ def _explain(bed: Testbed, clone: Decision, causes: Causes) -> str:
         return "interrupted rewind"
     if causes.elections and re.search(bed.dialect.irreversible, clone.reason):
         return "irreversible divergence"
+    if clone.node in causes.stopped and (change := UNLOGGED.search(clone.reason)):
+        return f"crash near {change[1]}"
     has_short_log = bed.setup.log_file_bytes and clone.node in causes.stopped
     if has_short_log and re.search(bed.dialect.log_is_gone, clone.reason):
         return "log expired"

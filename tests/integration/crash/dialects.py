@@ -39,7 +39,6 @@ class Sqlite:
     tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB '_primacy*'"
     indexes = "SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name = '{table}'"
     partitions = ""
-    logs_partitions_late = False
     hold = ("BEGIN", "SELECT count(*) FROM commits")
     """What a reader runs on a replica."""
     conflict: tuple[str, ...] = ()
@@ -160,7 +159,6 @@ class MariaDb(Sqlite):
     partitions = f"""SELECT 1 FROM information_schema.partitions
         WHERE {_of_table} AND partition_name IS NOT NULL"""
     add_partition = "ALTER TABLE {table} ADD PARTITION (PARTITION p{low} VALUES LESS THAN ({high}))"
-    logs_partitions_late = True
     commit_prepared = "XA COMMIT '{name}'"
     hold = ("LOCK TABLES commits READ",)
     log_files = "data/binlog.[0-9]*"
@@ -205,7 +203,6 @@ class MariaDb(Sqlite):
 
 class MySql(MariaDb):
     irreversible = "diverged: "
-    logs_partitions_late = False
     series = Sqlite.series
 
     def settings(self, server: str, log_file_bytes: int | None) -> dict:

@@ -44,10 +44,7 @@ class Job:
         count = self._table.partitions
         self._next_id = low = count * PARTITION_IDS
         add = self._dialect.add_partition.format(table=self.name, low=low, high=low + PARTITION_IDS)
-        if self._dialect.logs_partitions_late:
-            self._ledger.may_differ.add(self.name)
         self._run([add], replace(self._table, partitions=count + 1))
-        self._ledger.may_differ.discard(self.name)
 
     def load(self) -> None:
         statement, rows = self._insertion(*self._shape())

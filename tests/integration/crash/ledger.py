@@ -48,8 +48,6 @@ class Ledger:
     def __init__(self) -> None:
         self.tables: dict[str, list[Table | None]] = {}
         """The possible states of each table, where None means that it does not exist."""
-        self.may_differ: set[str] = set()
-        """The tables on whose unknown transaction the guarantees allow the copies to disagree."""
         self.commits: dict[int, tuple] = {}
         self.unknown_commits: dict[int, tuple] = {}
 
@@ -77,7 +75,7 @@ class Ledger:
         self.unknown_commits.clear()
         outcomes = []
         for name, states in self.tables.items():
-            if len(states) > 1 and copy.get(name) in states and name not in self.may_differ:
+            if len(states) > 1 and copy.get(name) in states:
                 outcomes.append(copy.get(name) == states[-1])
                 states[:] = [copy.get(name)]
         return outcomes

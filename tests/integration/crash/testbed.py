@@ -103,6 +103,7 @@ class Testbed:
             async with store_of(self.config) as store:
                 view = await read_view(store, SystemClock())
             problems[:] = cluster_problems(self.config, view, self.nodes, since_s)
+            problems.extend(f"{node} is suspected" for node in view.suspects)
             return not problems
 
         try:

@@ -47,8 +47,9 @@ class Work:
         self._names = map(f"t{number}_{{}}".format, itertools.count())
         self._is_over = threading.Event()
         self._is_busy = threading.Event()
-        kept = {"report", *bed.ledger.may_differ}
-        old = sorted({name for name, states in bed.ledger.tables.items() if any(states)} - kept)
+        old = sorted(
+            {name for name, states in bed.ledger.tables.items() if any(states)} - {"report"}
+        )
         self._rng.shuffle(old)
         self._unwanted = old[TABLES_KEPT:]
         self._unwanted_lock = threading.Lock()

@@ -18,6 +18,7 @@ from primacy.engines.capabilities import MARIADB
 from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.engines.mariadb.binlog.files import has_crashed
 from primacy.engines.mariadb.binlog.transactions import last_logged
+from primacy.engines.mariadb.catalog_watch import CatalogWatch
 from primacy.engines.mariadb.clone import fetch
 from primacy.engines.mariadb.definition_files import keep_synced
 from primacy.engines.mariadb.diverged import Remembered, save_diverged
@@ -50,17 +51,18 @@ class MariaDbEngine(BinlogEngine):
         self._schema_lock = SchemaLock(settings, self._notices)
         self._xa = XaRecovery(settings, self._receiver.client, self.damage.report)
         self._unfinished = UnfinishedTable(settings)
+        self.catalog = CatalogWatch(settings, self._seals, self._notices, self.damage.report)
         self._repairing = asyncio.Lock()
         self._other_domains: set[Gtid] | None = None
 
     async def attach(self) -> bool:
         is_found = await super().attach()
-        self.damage.report(await self.damage.check_definitions())
+        self.damage.report(self.catalog.finding or await self.damage.check_definitions())
         return is_found
 
     def _background(self) -> list[Coroutine[None, None, None]]:
         syncing = keep_synced(self._settings.layout.data, self._server.clock, self._events)
-        return [*super()._background(), syncing]
+        return [*super()._background(), syncing, self.catalog.run(self._server.clock)]
 
     async def observe(self) -> Observation:
         return self._with_loss(await super().observe())
@@ -111,6 +113,7 @@ class MariaDbEngine(BinlogEngine):
         await super().follow(primary, epoch, acknowledge=acknowledge, upstream=upstream)
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        await self.catalog.examine()
         if self._loss() is not None:
             await self._settle_loss(await self._server.status())
             self._seals.refuse_torn()
@@ -129,6 +132,8 @@ class MariaDbEngine(BinlogEngine):
         is_recovering = not self._process.is_alive() and await asyncio.to_thread(has_crashed, data)
         if is_recovering:
             await to_its_end(self._xa.note_crash)
+        elif not self._process.is_alive():
+            await self.catalog.note_clean_stop()
         await super().start(as_primary=as_primary)
         self.damage.report(await self.damage.check_definitions())
         if is_recovering and self._needs_salvage:
@@ -150,6 +155,7 @@ class MariaDbEngine(BinlogEngine):
             self.damage.report("its server crashed during an EXCHANGE PARTITION")
 
     async def _repair_data(self) -> None:
+        await self.catalog.examine()
         async with self._repairing:
             if count := await self._xa.repair():
                 self._emit("xa-recovered", count=count)
@@ -157,10 +163,12 @@ class MariaDbEngine(BinlogEngine):
     async def enable_writes(self) -> None:
         await self._repair_data()
         await self._schema_lock.check(is_primary=True)
+        await self.catalog.renew()
         await super().enable_writes()
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
         self._seals.check_not_refused(epoch)
+        await self.catalog.examine()
         rewind = await self._rewinder.prepare(found)
         self._seals.mark_rewinding(epoch)
         await self._rewinder.reverse(rewind)

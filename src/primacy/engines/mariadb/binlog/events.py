@@ -42,6 +42,8 @@ MARIADB_GTID_BODY = struct.Struct("<QI")
 MARIADB_GTID_FLAGS_OFFSET = 12
 STANDALONE = 0x01
 """A flag of MariaDB's GTID event: the transaction is one statement, without a closing event."""
+GROUP_COMMIT = 0x02
+"""A flag of MariaDB's GTID event: the ID of a group of commits follows the flags."""
 
 QUERY_BYTES_MAX = 1 << 16
 """How much of a statement's event is read."""

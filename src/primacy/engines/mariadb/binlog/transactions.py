@@ -65,6 +65,8 @@ class Transaction:
     pieces: list[Piece] = field(default_factory=list)
     statement: LoggedStatement | None = None
     """Its first statement that does more than control the transaction."""
+    tables: set[bytes] = field(default_factory=set)
+    """The tables whose rows it changes, each as `schema.table` in lower case."""
     xid: int = 0
     has_epoch_row: bool = False
     is_complete: bool = False
@@ -77,6 +79,14 @@ class Transaction:
     @property
     def is_standalone(self) -> bool:
         return bool(self.flags & events.STANDALONE)
+
+    @property
+    def group(self) -> int:
+        """Transactions that were committed together have the same value."""
+        if not self.flags & events.GROUP_COMMIT:
+            return -self.gtid.sequence
+        start = events.MARIADB_GTID_FLAGS_OFFSET + 1
+        return int.from_bytes(self.gtid_body[start : start + 8], "little")
 
     @property
     def place(self) -> Place:
@@ -211,6 +221,8 @@ def _add_event(transaction: Transaction, piece: Piece, kind: int, body: bytes) -
         transaction.xid = int.from_bytes(body[:8], "little") if kind == events.XID else 0
     elif kind == events.TABLE_MAP:
         transaction.has_epoch_row |= body.startswith(_EPOCH_TABLE, _TABLE_NAME_OFFSET)
+        schema, table, _ = body[_TABLE_NAME_OFFSET:].split(b"\0", 2)
+        transaction.tables.add(b".".join((schema[1:], table[1:])).lower())
     elif kind in QUERIES:
         statement = logged_statement(kind, body, "mariadb")
         transaction.is_rolled_back = statement.text == b"ROLLBACK"

@@ -1,0 +1,232 @@
+"""Keeps a record of a primary's catalog that is known to be in its log, and uses it after a crash.
+
+A copy whose data may differ from its log is reported as damaged. Its log is still right, so it can
+serve the other nodes until it is replaced. `unlogged_changes.py` has the rules.
+"""
+
+import asyncio
+import hashlib
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+import pymysql
+
+from primacy.clock import Clock
+from primacy.engines.mariadb.base_tables import held_table
+from primacy.engines.mariadb.binlog.files import binary_logs, log_number
+from primacy.engines.mariadb.binlog.transactions import transactions
+from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.gtid import DOMAIN, sequence_of
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import unless_missing
+from primacy.engines.mariadb.server import maintenance_session
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.unlogged_changes import (
+    Catalog,
+    Kind,
+    LogTail,
+    doubts,
+    kind_of,
+    read_tail,
+)
+from primacy.engines.node_state import replace_durably
+from primacy.engines.seals import Seals
+from primacy.errors import PrimacyError
+from primacy.runtime.files import sync_directory
+from primacy.runtime.threads import to_its_end
+from primacy.sqlwire.lexer import tokens
+from primacy.sqlwire.volatile_defaults import TableName
+
+NOTE_NAME = "logged-catalog.json"
+EVERY_S = 0.5
+REST_FACTOR = 20.0
+"""With many tables, the pause is this many times as long as the reading."""
+SAVE_EVERY_S = 10.0
+"""Bounds the part of the log that is read after a crash."""
+HEAD_CHARS = 4096
+
+_TABLES = "information_schema.INNODB_SYS_TABLES WHERE NOT LOCATE('#sql', NAME)"
+_NOT_OWN = "WHERE LEFT(User, 8) <> 'primacy_'"
+_OBJECTS = {
+    "SCHEMA_NAME, DEFAULT_COLLATION_NAME": "information_schema.SCHEMATA",
+    "db, name, body": "mysql.event",
+    "Host, User, Priv": f"mysql.global_priv {_NOT_OWN}",
+}
+_GRANTS = (
+    f"SELECT * FROM mysql.db {_NOT_OWN}",
+    "CHECKSUM TABLE mysql.tables_priv, mysql.columns_priv, mysql.procs_priv, mysql.proxies_priv,"
+    " mysql.roles_mapping, mysql.proc",
+)
+_RUNNING = (
+    f"SELECT LEFT(INFO, {HEAD_CHARS}) AS head FROM information_schema.PROCESSLIST"
+    " WHERE INFO IS NOT NULL"
+)
+_FIRST_CLIENT_ERROR = 2000
+_FINDING = "its server crashed during or just after {}, so the data may differ from the log"
+
+
+class Record(msgspec.Struct, frozen=True):
+    incarnation: str
+    epoch: int
+    starts: int
+    """The run of the server in which the catalog was read."""
+    log_number: int
+    sequence: int
+    """The log ended in this file or a later one, at this sequence, before the catalog was read."""
+    catalog: Catalog
+    finding: str = ""
+
+
+class CatalogWatch:
+    def __init__(
+        self,
+        settings: MariaDbSettings,
+        seals: Seals,
+        notices: Notices,
+        report_damage: Callable[[str], None],
+    ) -> None:
+        self._settings = settings
+        self._seals = seals
+        self._notices = notices
+        self._report_damage = report_damage
+        self._path = settings.layout.notes / NOTE_NAME
+        self._session = maintenance_session(settings, "catalog", read_s=settings.timing.start_s)
+        self._lock = asyncio.Lock()
+        self._record: Record | None = None
+        with suppress(OSError, msgspec.DecodeError):
+            self._record = msgspec.json.decode(self._path.read_bytes(), type=Record)
+
+    @property
+    def _current(self) -> Record | None:
+        """A finding lasts as long as the copy, and a catalog as long as the node leads."""
+        record, notes = self._record, self._seals.notes
+        if record is None or record.incarnation != notes.incarnation:
+            return None
+        return record if record.finding or record.epoch == notes.led_epoch else None
+
+    @property
+    def finding(self) -> str:
+        return self._current.finding if self._current else ""
+
+    async def note_clean_stop(self) -> None:
+        """Every statement has ended, so there is nothing to examine."""
+        async with self._lock:
+            if self._current is not None and not self.finding:
+                self._record = None
+                await to_its_end(self._path.unlink)
+                await to_its_end(sync_directory, self._path.parent)
+
+    async def examine(self) -> None:
+        """Judge the data if the server has crashed since the last record. Nothing may write yet."""
+        if not self._is_unexamined():
+            return
+        async with self._lock:
+            if (record := self._current) is None or not self._is_unexamined():
+                return
+            tail = await asyncio.to_thread(self._read_tail, record)
+            doubt = await self._session.run(
+                lambda connection: _first_doubt(connection, record.catalog, tail),
+                within_s=self._settings.timing.start_s,
+            )
+            finding = doubt and _FINDING.format(doubt)
+            if finding and len(self._settings.peers) > 1:
+                await self._save(msgspec.structs.replace(record, finding=finding))
+                self._report_damage(finding)
+                return
+            if finding:
+                self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
+            await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
+
+    def _is_unexamined(self) -> bool:
+        record = self._current
+        return bool(record and not record.finding and record.starts != self._seals.notes.starts)
+
+    def _read_tail(self, record: Record) -> LogTail:
+        files = binary_logs(self._settings.layout.data)
+        newer = [each for each in files if log_number(each) >= record.log_number]
+        return read_tail(transactions(newer, after={DOMAIN: record.sequence}))
+
+    async def renew(self, *, even_if_equal: bool = False) -> None:
+        """Record the catalog, unless a statement is running that could leave the log behind."""
+        async with self._lock:
+            notes = self._seals.notes
+            if not notes.led_epoch or self.finding or self._is_unexamined():
+                return
+            with suppress(PrimacyError, OSError):  # An older record only makes a doubt more likely.
+                known = self._current
+                files = await asyncio.to_thread(binary_logs, self._settings.layout.data)
+                within_s = self._settings.timing.health_s
+                if (logged := await self._session.run(_read_logged, within_s=within_s)) is None:
+                    return
+                sequence, catalog = logged
+                if even_if_equal or known is None or known.catalog != catalog:
+                    run = (notes.incarnation, notes.led_epoch, notes.starts)
+                    number = max(map(log_number, files), default=0)
+                    await self._save(Record(*run, number, sequence, catalog))
+
+    async def _save(self, record: Record) -> None:
+        await to_its_end(replace_durably, self._path, msgspec.json.encode(record))
+        self._record = record
+
+    async def run(self, clock: Clock) -> None:
+        save_at_s = clock.now_s()
+        while True:
+            began_s = clock.now_s()
+            if is_due := began_s >= save_at_s:
+                save_at_s = began_s + SAVE_EVERY_S
+            await self.renew(even_if_equal=is_due)
+            rest_s = REST_FACTOR * (clock.now_s() - began_s)
+            await clock.sleep(min(max(EVERY_S, rest_s), SAVE_EVERY_S))
+
+
+def _read_logged(connection: Connection) -> tuple[int, Catalog] | None:
+    """A statement that has changed the catalog is either still running afterwards, or logged."""
+    rows(connection, "SET SESSION lock_wait_timeout = 0")
+    sequence = sequence_of(str(value(connection, "SELECT @@gtid_binlog_pos")))
+    catalog = _read_catalog(connection)
+    for row in rows(connection, _RUNNING):
+        head = str(row["head"])
+        kind = kind_of(tokens(head, "mariadb"))
+        if kind is not Kind.ATOMIC and (kind is not None or len(head) >= HEAD_CHARS):
+            return None
+    return sequence, catalog
+
+
+def _read_catalog(connection: Connection) -> Catalog:
+    def checksum(*queries: str) -> str:
+        results = (unless_missing(partial(rows, connection, each)) or () for each in queries)
+        lines = sorted(repr(row) for result in results for row in result)
+        return hashlib.sha256("\n".join(lines).encode()).hexdigest()
+
+    def summed(columns: str, source: str) -> str:
+        return f"SELECT SUM(CRC32(CONCAT_WS(0x00, {columns}))) FROM {source}"
+
+    return Catalog(
+        last_table_id=integer(connection, f"SELECT MAX(TABLE_ID) FROM {_TABLES}"),
+        partitions=checksum(summed("NAME, TABLE_ID", f"{_TABLES} AND LOCATE('#P#', NAME)")),
+        objects=checksum(*(summed(*each) for each in _OBJECTS.items()), *_GRANTS),
+    )
+
+
+def _first_doubt(connection: Connection, before: Catalog, tail: LogTail) -> str:
+    rows(connection, "SET SESSION lock_wait_timeout = DEFAULT")
+    parts = (f"SUBSTRING_INDEX(NAME, '/', {side})" for side in (1, -1))
+    names = (f"CONVERT(CONVERT(BINARY {each} USING filename) USING utf8mb4)" for each in parts)
+    is_new = f"NOT LOCATE('#', NAME) AND TABLE_ID > {before.last_table_id}"
+    listed = rows(connection, f"SELECT {', '.join(names)} FROM {_TABLES} AND {is_new}")
+    new = (TableName(*map(str, row.values())) for row in listed)
+    empty = (table for table in new if _is_empty(connection, table))
+    return next(doubts(before, _read_catalog(connection), tail, empty), "")
+
+
+def _is_empty(connection: Connection, table: TableName) -> bool:
+    """InnoDB also lists tables of its own, and a table without a tablespace cannot be read."""
+    try:
+        with held_table(connection, table.quoted) as is_table:
+            return is_table and not rows(connection, f"SELECT 1 FROM {table.quoted} LIMIT 1")
+    except pymysql.MySQLError as error:
+        if error.args[0] >= _FIRST_CLIENT_ERROR:
+            raise
+        return False

@@ -1,0 +1,132 @@
+"""Decides whether a crash has left a primary's data out of step with its own log. No I/O.
+
+MariaDB commits a `TRUNCATE`, a change of partitions, of a database or of an event before it logs
+the statement, and its recovery does not know of them. It commits a change of accounts or routines
+only after the acknowledgement. Both gaps last for as long as commits wait for a replica.
+
+The data after the recovery is compared with a `Catalog` that is known to have been in the log, and
+with what was logged since. Where that leaves a doubt, the answer is that the two may differ.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+import msgspec
+
+from primacy.engines.mariadb.binlog.transactions import Transaction
+from primacy.sqlwire.lexer import Token
+from primacy.sqlwire.volatile_defaults import TableName, leading_name
+
+WAITING_GROUPS_MAX = 2
+"""At most one group of commits is logged behind the one that waits for its acknowledgement."""
+
+
+class Kind(Enum):
+    """What a statement changes."""
+
+    ATOMIC = auto()
+    """Anything that the server's own recovery keeps in step with the log."""
+    TRUNCATION = auto()
+    PARTITIONS = auto()
+    DATABASE_OR_EVENT = auto()
+    ACCOUNT_OR_ROUTINE = auto()
+
+
+_WORDS = {
+    Kind.ATOMIC: "SELECT INSERT UPDATE DELETE LOAD SHOW CALL INDEX VIEW TRIGGER SEQUENCE",
+    Kind.TRUNCATION: "TRUNCATE",
+    Kind.DATABASE_OR_EVENT: "DATABASE SCHEMA EVENT",
+    Kind.ACCOUNT_OR_ROUTINE: "GRANT REVOKE USER ROLE PASSWORD PROCEDURE FUNCTION PACKAGE",
+}
+_KINDS = {word: kind for kind, words in _WORDS.items() for word in words.split()}
+_PARTITION_WORDS = frozenset({"PARTITION", "PARTITIONING"})
+
+
+def kind_of(code: Iterable[Token]) -> Kind | None:
+    """The first word that names an action or an object decides. Return None if there is none."""
+    words = (each.keyword for each in code)
+    for word in words:
+        if word == "TABLE":
+            return Kind.ATOMIC if _PARTITION_WORDS.isdisjoint(words) else Kind.PARTITIONS
+        if word in _KINDS:
+            return _KINDS[word]
+    return None
+
+
+class Catalog(msgspec.Struct, frozen=True):
+    """What the statements that are not atomic can change."""
+
+    last_table_id: int
+    """InnoDB gives a truncated table a new ID."""
+    partitions: str
+    objects: str
+    """These two are checksums. The objects are databases, events, accounts and routines."""
+
+
+@dataclass
+class LogTail:
+    """What was logged since a `Catalog` was read."""
+
+    empty_tables: set[TableName] = field(default_factory=set)
+    """The tables that have had no rows since they were created or truncated."""
+    object_changes: int = 0
+    may_be_waiting: bool = False
+    """Whether a change of accounts or routines is so near the end that it may have been waiting."""
+
+
+def read_tail(log: Iterable[Transaction]) -> LogTail:
+    tail = LogTail()
+    author, groups = 0, set[int]()
+    for each in log:
+        code = each.statement.head() if each.statement else []
+        kind = kind_of(code)
+        if each.statement is not None:
+            _note_statement(tail.empty_tables, code, each.statement.schema, kind)
+        tail.empty_tables -= {it for it in tail.empty_tables if _lowered(it) in each.tables}
+        tail.object_changes += kind in (Kind.DATABASE_OR_EVENT, Kind.ACCOUNT_OR_ROUTINE)
+        if kind is Kind.ACCOUNT_OR_ROUTINE:
+            author, groups = each.gtid.server_id, set()
+        # The recovery logs under another ID.
+        if each.gtid.server_id == author and len(groups) <= WAITING_GROUPS_MAX:
+            groups.add(each.group)
+    tail.may_be_waiting = 0 < len(groups) <= WAITING_GROUPS_MAX
+    return tail
+
+
+def _note_statement(
+    empty: set[TableName], code: list[Token], schema: str, kind: Kind | None
+) -> None:
+    words = [each.keyword for each in code]
+    is_definition = words[:1] in (["CREATE"], ["ALTER"], ["DROP"], ["GRANT"], ["REVOKE"])
+    if words[:1] == ["TRUNCATE"]:
+        empty.add(leading_name(code[1 + (words[1] == "TABLE") :]).within(schema))
+    elif kind is Kind.ACCOUNT_OR_ROUTINE:
+        return
+    elif not is_definition or not {"SELECT", "VALUES", "RENAME", "IMPORT"}.isdisjoint(words):
+        empty.clear()  # It may have brought rows that no table map announces.
+    elif words[:2] == ["CREATE", "TABLE"]:
+        empty.add(leading_name(code[2:]).within(schema))
+
+
+def _lowered(table: TableName) -> bytes:
+    return f"{table.schema}.{table.name}".encode().lower()
+
+
+def doubts(
+    before: Catalog, after: Catalog, tail: LogTail, new_and_empty: Iterable[TableName]
+) -> Iterator[str]:
+    """Name the changes on which the data and the log may disagree.
+
+    `new_and_empty` are the tables without rows whose ID is beyond those of `before`.
+    """
+    for table in new_and_empty:
+        if table not in tail.empty_tables:
+            yield f"a TRUNCATE of {table}"
+    if before.partitions != after.partitions:
+        yield "a change of partitions"
+    has_changed = before.objects != after.objects
+    is_unlogged = has_changed and not tail.object_changes
+    has_taken_effect = has_changed and tail.object_changes == 1
+    if is_unlogged or (tail.may_be_waiting and not has_taken_effect):
+        yield "a change of a database, an account, a routine or an event"

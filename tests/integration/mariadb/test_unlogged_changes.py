@@ -1,0 +1,125 @@
+"""A primary that crashes within a statement has the data of its log, or is reported as damaged."""
+
+import asyncio
+
+import pytest
+from tests.integration.mariadb.comparing import contents, in_one_session
+from tests.integration.mariadb.conftest import A, B
+from tests.integration.mariadb.test_interrupted_schema_changes import CHANGES, SCHEMA
+
+from primacy.engines.mariadb.connection import rows
+from primacy.model import Epoch
+
+UNLOGGED = {
+    "truncate": ("TRUNCATE u", "a TRUNCATE of shop.u"),
+    "truncate_new": ("TRUNCATE `Né w`", "a TRUNCATE of shop.Né w"),
+    "truncate_partition": ("ALTER TABLE p TRUNCATE PARTITION p0", "partitions"),
+    **{name: (CHANGES[name], "partitions") for name in CHANGES if name.endswith("_partition")},
+    "create_database": (CHANGES["create_database"], "a database"),
+    "create_event": ("CREATE EVENT n ON SCHEDULE EVERY 1 DAY DO SELECT 1", "an event"),
+}
+UNDONE = {
+    "create_user": (CHANGES["create_user"], "an account"),
+    "create_procedure": (CHANGES["create_procedure"], "a routine"),
+    "grant": ("GRANT SELECT ON other.* TO app", "an account"),
+}
+CASES = UNLOGGED | UNDONE
+STUCK = (
+    "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO = %s"
+    " AND (STATE IN ('Commit', 'Writing to binlog') OR STATE LIKE 'Waiting for semi-sync%%'"
+    " OR (INFO LIKE 'CREATE DATABASE%%' AND 'n' IN (SELECT SCHEMA_NAME FROM"
+    " information_schema.SCHEMATA)))"
+)
+
+
+async def prepare(pair):
+    await pair.up()
+    await in_one_session(pair[A], *SCHEMA, "CREATE TABLE filled (id INT) SELECT 1 AS id")
+    await pair[A].engine.enable_writes()  # This records the catalog.
+
+
+async def crash_during(pair, *statements):
+    """No replica acknowledges, so the third statement does not even reach the log."""
+    node, running = pair[A], []
+    await pair.caught_up(A, B)
+    await pair[B].engine.seal(Epoch(2))
+    watcher = node.session()
+    for statement in statements:
+        running.append(asyncio.create_task(in_one_session(node, statement)))
+        while not await watcher.run(
+            lambda it, text=statement: next(iter(rows(it, STUCK, text)[0].values())), within_s=60
+        ):
+            assert not running[-1].done(), running[-1].result()
+    watcher.reset()
+    await node.engine.catalog.renew()
+    await node.engine.kill()
+    await asyncio.gather(*running, return_exceptions=True)
+
+
+async def lead_again(pair):
+    pair[A].restart_agent()
+    await pair[A].engine.start(as_primary=True)
+    await pair.lead(A, 2, B, acks=0)
+    await pair.caught_up(A, B)
+
+
+@pytest.mark.soak_on(*CASES.keys() - {"truncate_new", "create_user"})
+@pytest.mark.parametrize("case", CASES)
+async def test_data_that_differs_from_the_log_is_reported(pair, case):
+    statement, named = CASES[case]
+    ahead = [f"INSERT INTO t VALUES ({key}, 0)" for key in (1, 2) if case in UNLOGGED]
+    async with pair:
+        await prepare(pair)
+        await in_one_session(
+            pair[A], "CREATE TABLE `Né w` (id INT)", "INSERT INTO `Né w` VALUES (1)"
+        )
+        await crash_during(pair, *ahead, statement)
+        await lead_again(pair)
+        assert await contents(pair[A]) != await contents(pair[B])
+        assert named in pair[A].engine.damage.finding
+        pair[A].restart_agent()
+        await pair[A].engine.attach()
+        assert named in pair[A].engine.damage.finding
+
+
+async def test_changes_that_are_in_the_log_raise_no_doubt(pair):
+    async with pair:
+        await prepare(pair)
+        await in_one_session(
+            pair[A],
+            "CREATE DATABASE n",
+            "CREATE USER n",
+            "GRANT SELECT ON n.* TO n",
+            "CREATE TABLE IF NOT EXISTS n.Unused (id INT, user TEXT, FULLTEXT (user))",
+            "ALTER TABLE n.Unused FORCE",
+            "TRUNCATE TABLE u",
+            "ALTER TABLE filled FORCE",
+            "CREATE TABLE loaded (id INT)",
+            "INSERT INTO loaded VALUES (1)",
+            "DROP TABLE w",
+        )
+        await crash_during(pair, "TRUNCATE loaded", "INSERT INTO t VALUES (1, 0)")
+        await lead_again(pair)
+        assert await contents(pair[A]) == await contents(pair[B])
+        assert not pair[A].engine.damage.finding
+
+
+@pytest.mark.soak
+async def test_a_former_primary_is_examined_before_it_follows(pair):
+    async with pair:
+        await prepare(pair)
+        await in_one_session(pair[A], "CREATE TABLE IF NOT EXISTS u (id INT)")
+        inserts = (f"INSERT INTO t VALUES ({key}, 0)" for key in (1, 2))
+        await crash_during(pair, *inserts, "TRUNCATE u")
+        await pair[A].engine.start(as_primary=False)
+        assert "a TRUNCATE of shop.u" in pair[A].engine.damage.finding
+
+
+@pytest.mark.soak
+async def test_a_clean_stop_raises_no_doubt(pair):
+    async with pair:
+        await prepare(pair)
+        await in_one_session(pair[A], CHANGES["add_partition"])
+        await pair[A].engine.stop()
+        await pair[A].engine.start(as_primary=True)
+        assert not pair[A].engine.damage.finding
