@@ -5,8 +5,10 @@ import asyncio
 import pytest
 from tests.integration.mariadb.comparing import contents, in_one_session
 from tests.integration.mariadb.conftest import A, B
-from tests.integration.mariadb.test_interrupted_schema_changes import CHANGES, SCHEMA
+from tests.integration.mariadb.test_interrupted_schema_changes import CHANGES, SCHEMA, logged
 
+from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.connection import rows
 from primacy.model import Epoch
 
@@ -102,6 +104,22 @@ async def test_changes_that_are_in_the_log_raise_no_doubt(pair):
         await lead_again(pair)
         assert await contents(pair[A]) == await contents(pair[B])
         assert not pair[A].engine.damage.finding
+
+
+async def test_a_change_that_recovery_has_logged_is_applied_before_the_next_transaction(pair):
+    a, b = pair[A], pair[B]
+    async with pair:
+        await prepare(pair)
+        inserts = (f"INSERT INTO t VALUES ({key}, 0)" for key in (1, 2))
+        await crash_during(pair, *inserts, CHANGES["create_index"])
+        await a.engine.start(as_primary=True)
+        recovered = last_logged(a.settings.layout.data)
+        assert recovered.statement.text.decode() == CHANGES["create_index"]
+        assert recovered.flags & events.DDL
+        await pair.lead(A, 2, B, acks=0)
+        await pair.caught_up(A, B)
+        assert await logged(b) == await logged(a)
+        assert await contents(b) == await contents(a)
 
 
 @pytest.mark.soak

@@ -130,7 +130,7 @@ class BinlogEngine(ReleasedNames, ABC):
         await to_its_end(self._directory.restore_old)
         self._bind_notes()
         is_found = await self._process.attach()
-        if is_found and (self._lifecycle.is_step_due or await self._lifecycle.has_false_entries()):
+        if is_found and (self._lifecycle.is_step_due or await self._lifecycle.must_restart()):
             await self.stop()  # The next start completes what the previous agent began.
             return False
         if is_found:
@@ -211,7 +211,7 @@ class BinlogEngine(ReleasedNames, ABC):
             return "the cloned server is still starting"
         if self._lifecycle.is_recreating_tables:
             return "its grant tables are being recreated"
-        if await self._lifecycle.has_false_entries(status):
+        if await self._lifecycle.must_restart(status):
             if not (self._lifecycle.is_starting or self._server.changing.locked()):
                 await self.kill()
             return "it must restart, because a schema change was interrupted"

@@ -30,7 +30,7 @@ _OPEN, _CLOSED = 1, 3
 
 def logged_entries(data: Path) -> dict[int, Gtid]:
     """Return the offsets of the open entries whose transaction is in the binary log."""
-    ids = _open_entries(data / _NAME)
+    ids = {xid: offsets for xid, offsets in _open_entries(data / _NAME).items() if xid}
     logged: dict[int, Gtid] = {}
     if not ids:
         return logged
@@ -43,6 +43,11 @@ def logged_entries(data: Path) -> dict[int, Gtid]:
     return logged
 
 
+def has_open_entries(data: Path) -> bool:
+    """Whether the next start will finish or undo a schema change."""
+    return bool(_open_entries(data / _NAME))
+
+
 def close_entries(data: Path, offsets: Iterable[int]) -> None:
     """Do what recovery does for other logged statements. The server must be stopped."""
     with os.fdopen(os.open(data / _NAME, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
@@ -52,13 +57,13 @@ def close_entries(data: Path, offsets: Iterable[int]) -> None:
 
 
 def _open_entries(path: Path) -> dict[int, list[int]]:
-    """Return the offsets of the entries of each statement that has begun to commit."""
+    """Return the offsets of the entries by statement ID, which is 0 before the commit begins."""
     content = path.read_bytes() if path.exists() else b""
     ids: dict[int, list[int]] = {}
     if content.startswith(_MAGIC):
         for offset in range(_BLOCK_BYTES, len(content) - _ENTRY.size, _BLOCK_BYTES):
             state, xid = _ENTRY.unpack_from(content, offset)
-            if state == _OPEN and xid:
+            if state == _OPEN:
                 ids.setdefault(xid, []).append(offset)
     return ids
 

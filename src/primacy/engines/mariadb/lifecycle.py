@@ -13,11 +13,13 @@ from dataclasses import replace
 import msgspec
 
 from primacy.engines.api import ServerState
+from primacy.engines.guard.child import StartRefused, read_spec
+from primacy.engines.guard.supervisor import SPEC_NAME
 from primacy.engines.installations import read_installations, write_installations
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
 from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.ddl_log import close_entries, logged_entries
+from primacy.engines.mariadb.ddl_log import close_entries, has_open_entries, logged_entries
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import is_about_the_account
 from primacy.engines.mariadb.gtid import sequence_of
@@ -26,6 +28,7 @@ from primacy.engines.mariadb.log_correction import (
     correct_log,
     find_correction,
     find_false_position,
+    flag_recovered_changes,
 )
 from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.notices import Notices
@@ -43,6 +46,7 @@ from primacy.model import Epoch
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event
 
+_NO_NETWORK = "--skip-networking"
 _LACKS_GRANT_TABLES = re.compile(r"privilege (system|tables)|Table 'mysql\.\w+' doesn't exist")
 _NOT_IN_THE_DATA = re.compile(
     r"Address already in use|Bind on|Cannot assign requested address|unknown (variable|option)"
@@ -90,6 +94,10 @@ class Lifecycle:
         """The server counts as stopped until its upgrade step has run, even under a new agent."""
         self.is_starting = False
         """True from the launch until the first answer, when silence does not mean a hang."""
+        self._is_private = False
+        """Whether the last server was started without a port, and so must be started again."""
+        with suppress(StartRefused):
+            self._is_private = _NO_NETWORK in read_spec(settings.layout.guard / SPEC_NAME).argv
 
     async def start(self, *, as_primary: bool) -> None:
         """Start the server. If it is already running, only complete an earlier call."""
@@ -106,7 +114,7 @@ class Lifecycle:
                 await self._ready()
             else:
                 await self._launch_or_fall_back(as_primary=as_primary)
-            if await self.has_false_entries():
+            if await self.must_restart():
                 await self.kill()
                 await self._launch_or_fall_back(as_primary=as_primary)
             await self._complete_upgrade()
@@ -128,9 +136,13 @@ class Lifecycle:
                 correct_log, self._settings.layout.data, correction, self._settings.owner
             )
             self._notices.events(Event("log-corrected", {"node": self._settings.node}))
+        if self._settings.dialect.engine == "mariadb":
+            await to_its_end(flag_recovered_changes, self._settings.layout.data)
 
-    async def has_false_entries(self, status: Status | None = None) -> bool:
+    async def must_restart(self, status: Status | None = None) -> bool:
         """Whether the server must start again, so that `correct_log` can do its work."""
+        if self._is_private:
+            return True
         return (status is None or status.may_end_falsely) and await self._correction() is not None
 
     async def _correction(self) -> Correction | None:
@@ -218,11 +230,14 @@ class Lifecycle:
         creations = await asyncio.to_thread(logged_entries, settings.layout.data)
         if creations and not is_to_be_cut:
             await to_its_end(close_entries, settings.layout.data, creations)
+        # No replica may read what recovery logs before it is corrected.
+        self._is_private = await asyncio.to_thread(has_open_entries, settings.layout.data)
         argv = [
             settings.installed.server,
             f"--defaults-file={settings.layout.config_file}",
             *settings.installed.server_options,
             f"--server-id={settings.server_id_of_start(starts)}",
+            *([_NO_NETWORK] if self._is_private else []),
             *self._recovery_options(is_to_be_cut=is_to_be_cut),
             *(f"--{name}={each}" for name, each in (site.variables if site else {}).items()),
         ]
@@ -249,7 +264,7 @@ class Lifecycle:
         await self._process.stop(within_s=self._settings.timing.stop_s)
         statements = recreating_statements(self._settings)
         script = await to_its_end(self._directory.write_script, statements)
-        options = ("--skip-grant-tables", "--skip-networking", f"--init-file={script}")
+        options = ("--skip-grant-tables", _NO_NETWORK, f"--init-file={script}")
         self.is_recreating_tables = True
         try:
             await self._process.start([*argv, *options])

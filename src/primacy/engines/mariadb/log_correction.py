@@ -9,7 +9,9 @@
 
 Nothing can be applied after such entries, so they end the log. They are cut off while the server
 is stopped. The primary's transaction takes their place if recovery has completed it, and is
-otherwise applied again. All functions block.
+otherwise applied again.
+
+What a primary's recovery logs is true, but lacks a flag. All functions block.
 """
 
 import os
@@ -72,19 +74,53 @@ def find_false_position(data: Path) -> Correction | None:
 
 def dropped_by_recovery(data: Path) -> str:
     """Return the first statement with which the last start has logged such a `DROP`, if any."""
-    first = next(transactions(binary_logs(data)[-1:]), None)
-    if first is None or first.statement is None or _PARTIAL not in first.statement.text:
-        return ""
-    return first.statement.text.replace(_PARTIAL, b"").decode(errors="replace").strip()
+    for each in _ending_from_recovery(data):
+        if each.statement is not None and _PARTIAL in each.statement.text:
+            return each.statement.text.replace(_PARTIAL, b"").decode(errors="replace").strip()
+    return ""
+
+
+def flag_recovered_changes(data: Path) -> None:
+    """Mark what recovery has logged as DDL. The server must be stopped.
+
+    Otherwise a replica commits the next transaction first, and then fails to log the change.
+    """
+    for each in _ending_from_recovery(data):
+        if not each.flags & events.DDL:
+            with os.fdopen(os.open(each.place.path, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
+                file.seek(each.place.offset)
+                event = bytearray(file.read(HEADER.size) + each.gtid_body)
+                event[HEADER.size + events.MARIADB_GTID_FLAGS_OFFSET] |= events.DDL
+                flagged = events.with_checksum(bytes(event), each.description)
+                os.pwrite(file.fileno(), flagged, each.place.offset)
+                os.fsync(file.fileno())
+
+
+def _ending_from_recovery(data: Path) -> list[Transaction]:
+    """Return the last transactions of the log if they are the recovery's, which begin a file."""
+    for path in reversed(binary_logs(data)):
+        entries = []
+        for each in transactions([path]):
+            if not _is_from_recovery(each):
+                return []
+            entries.append(each)
+        if entries:
+            return entries
+    return []
+
+
+def _is_from_recovery(transaction: Transaction) -> bool:
+    _, _, own_id, *_ = HEADER.unpack_from(transaction.description)
+    statement = transaction.statement
+    is_own = transaction.gtid.server_id == own_id
+    return is_own and statement is not None and statement.prefix.startswith(_RECOVERY_THREAD)
 
 
 def _after_recovery(path: Path) -> Correction | None:
     """Recovery writes to a new file. Entries that the relay log cannot explain remain errant."""
     first, texts = None, []
     for each in transactions([path]):
-        _, _, own_id, *_ = HEADER.unpack_from(each.description)
-        is_own = (each.gtid.domain, each.gtid.server_id) == (DOMAIN, own_id)
-        if not (is_own and each.statement and each.statement.prefix.startswith(_RECOVERY_THREAD)):
+        if not (each.statement and each.gtid.domain == DOMAIN and _is_from_recovery(each)):
             return None
         first = first or each
         texts.append(each.statement.text)

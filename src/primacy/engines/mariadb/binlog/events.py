@@ -44,6 +44,8 @@ STANDALONE = 0x01
 """A flag of MariaDB's GTID event: the transaction is one statement, without a closing event."""
 GROUP_COMMIT = 0x02
 """A flag of MariaDB's GTID event: the ID of a group of commits follows the flags."""
+DDL = 0x20
+"""A flag of MariaDB's GTID event: a parallel applier runs nothing beside the transaction."""
 
 QUERY_BYTES_MAX = 1 << 16
 """How much of a statement's event is read."""
