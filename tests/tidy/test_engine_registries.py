@@ -18,6 +18,7 @@ MAY_HAVE_TABLES = (
     "sharding/engines.py",
     "engines/mariadb/",  # It also serves MySQL, and lists how the two servers differ.
     "integrations/replicas/positions.py",  # Applications import it, and it lies below `config`.
+    "integrations/replicas/equivalence.py",  # Likewise.
     "sim/",  # It has models of two engines, and none of their code.
 )
 

@@ -56,3 +56,47 @@ with transaction.atomic():
     note.save()
     read()
 read()
+
+
+def after(*statements):
+    """Read on a connection that has run these statements, and then replace that connection."""
+    with connection.cursor() as cursor:
+        for statement in statements:
+            cursor.execute(statement)
+    read()
+    connection.close()
+
+
+def connection_state():
+    after("SELECT abs(1)")
+    after("BEGIN", "UPDATE notes SET n = 13")
+    after("CREATE TEMPORARY TABLE notes (id int, n int)", "INSERT INTO notes VALUES (1, 14)")
+    read()
+
+
+def postgresql_state():
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE FUNCTION enter() RETURNS void AS 'SET app.tenant = 1' LANGUAGE sql")
+    after("SET app.tenant = 1")
+    after("SELECT enter()")
+    connection.ensure_connection()
+    connection.connection.execute("SET TIME ZONE 'Asia/Tokyo'")
+    after()
+
+    def copy():
+        with connection.cursor().copy("COPY notes FROM STDIN"):
+            pass
+
+    assert request(copy)
+    assert not request(read)
+    lock = models.Func("id", function="pg_try_advisory_lock", output_field=models.BooleanField())
+    assert Note.objects.annotate(lock=lock).get().lock
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_unlock(1)")
+        assert cursor.fetchone() == (True,)
+    read()
+
+
+connection_state()
+if connection.vendor == "postgresql":
+    postgresql_state()

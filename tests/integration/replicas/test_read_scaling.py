@@ -2,19 +2,23 @@
 
 import json
 import math
+import random
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import pytest
-from sqlalchemy import create_engine, event, make_url, select, update
+from sqlalchemy import create_engine, event, false, func, make_url, select, text, true, update
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 from tests import servers
 from tests.integration.postgresql.conftest import admin, eventually
 from tests.ports import free_ports
 
 import primacy
+from primacy.driver.scope import token_scope
 from primacy.integrations.replicas.sqlalchemy import Replicas, ReplicaSession
 
 pytestmark = pytest.mark.integration
@@ -64,10 +68,10 @@ class Application:
 
     def django(self, wait_s):
         databases = {}
-        for alias, text in zip(("default", "replica"), self.urls, strict=True):
-            databases[alias] = {"ENGINE": "primacy.integrations.django", "NAME": text}
+        for alias, address in zip(("default", "replica"), self.urls, strict=True):
+            databases[alias] = {"ENGINE": "primacy.integrations.django", "NAME": address}
             if self.engine != "sqlite":
-                url = make_url(text)
+                url = make_url(address)
                 databases[alias] = {
                     "ENGINE": f"django.db.backends.{url.get_backend_name()}",
                     "NAME": url.database,
@@ -125,8 +129,64 @@ def test_a_transaction_reads_from_a_replica_until_it_writes(app):
     assert app.replica.pool.checkedout() == 0
 
 
-def test_django_reads_its_writes_from_a_replica(app):
-    assert app.django(PATIENT_S) == ["replica:10", "replica:11", "default:12", "replica:12"]
+def test_every_request_for_the_primary_is_honoured(app):
+    token, query, asked = app.write(1), select(Note.n), {"primary": True}
+    for read in (
+        lambda session: session.get(Note, 1, execution_options=asked),
+        lambda session: session.scalar(query, execution_options=asked),
+        lambda session: session.query(Note).execution_options(**asked).all(),
+        lambda session: session.execute(query, bind_arguments={"bind": app.primary}),
+        lambda session: session.execute(query, bind_arguments=asked),
+    ):
+        with app.session(token=token) as session:
+            read(session)
+            assert app.last == "primary"
+    sessions = sessionmaker(app.primary, class_=ReplicaSession, replicas=Replicas(app.replica))
+    event.listen(sessions, "do_orm_execute", lambda state: state.update_execution_options(**asked))
+    with sessions() as session:
+        assert app.read(session) == (1, "primary")
+
+
+def test_only_functions_that_depend_on_the_connection_use_the_primary(app):
+    own = {"sqlite": func.changes(), "postgresql": func.pg_try_advisory_xact_lock(1)}
+    for call, expected in (
+        (func.abs(Note.n), "replica"),
+        (own.get(app.engine, func.is_free_lock("a")), "primary"),
+    ):
+        with app.session() as session:
+            assert app.read(session, select(call))[1] == expected
+
+
+def test_transactions_that_protect_their_reads_use_the_primary(app):
+    if app.engine == "sqlite":
+        strict = create_engine(app.urls[0])
+        event.listen(strict, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+    else:
+        strict = create_engine(app.urls[0], isolation_level="SERIALIZABLE")
+    with ReplicaSession(strict, replicas=Replicas(app.replica, wait_s=PATIENT_S)) as session:
+        session.get(Note, 1)
+        assert (strict.pool.checkedout(), app.replica.pool.checkedout()) == (1, 0)
+    strict.dispose()
+
+
+def test_a_pool_with_a_temporary_table_uses_the_primary_until_it_reconnects(app):
+    app.primary.dispose()
+    with app.session(token=app.write(1)) as session:
+        assert app.read(session) == (1, "replica")
+        session.execute(text("CREATE TEMPORARY TABLE notes AS SELECT 1 AS id, 2 AS n"))
+        session.commit()
+        assert app.read(session) == (2, "primary")
+        session.connection().invalidate()
+        session.rollback()
+        app.primary.connect().close()
+        assert app.read(session) == (1, "replica")
+
+
+def test_django_reads_its_writes_from_a_replica_unless_its_connection_has_state(app):
+    reads = app.django(PATIENT_S)
+    assert reads[:4] == ["replica:10", "replica:11", "default:12", "replica:12"]
+    assert reads[4:8] == ["replica:12", "default:13", "default:14", "replica:12"]
+    assert reads[8:] == (3 * ["default:12"] + 2 * ["replica:12"]) * (app.engine == "postgresql")
 
 
 @pytest.mark.not_on("mariadb", "mysql", reason="no asyncio driver is installed")
@@ -177,3 +237,83 @@ def test_a_lagging_or_unreachable_replica_is_passed_over(app):
         ):
             with app.session(replicas, token=given) as session:
                 assert app.read(session) == expected
+
+
+TENANT = {"schema_translate_map": {None: "tenant"}}
+ENGINE_OPTIONS = [
+    {},
+    {},
+    {"isolation_level": "SERIALIZABLE"},
+    {"execution_options": {"isolation_level": "REPEATABLE READ"}},
+    {"execution_options": TENANT},
+    {"connect_args": {"options": "-c search_path=tenant"}},
+]
+
+
+def increment(session):
+    session.get(Note, 1).n += 1
+    session.flush()
+
+
+OPERATIONS = [
+    *3 * [lambda session: session.scalar(select(Note.n))],
+    *2 * [lambda session: session.get(Note, 1).n],
+    *2 * [Session.commit],
+    Session.rollback,
+    increment,
+    lambda session: session.scalar(select(Note.n), execution_options=TENANT),
+    lambda session: session.scalar(select(func.pg_try_advisory_xact_lock(1))),
+    lambda session: session.scalar(select(select(Note.n).with_for_update().scalar_subquery())),
+    lambda session: session.scalar(select(func.current_setting("app.user", true()))),
+    lambda session: session.scalar(select(1 / (Note.id - 1))),
+]
+LASTING_OPERATIONS = [
+    lambda session: session.execute(text("SET search_path = tenant")).close(),
+    lambda session: session.scalar(select(func.set_config("app.user", "ann", false()))),
+]
+
+
+def outcomes(app, seed, make_session):
+    """Two sessions take turns. They share a token, so that no lag is permitted between them."""
+    draw = random.Random(seed)
+    with app.session() as session, session.begin():
+        session.execute(text("UPDATE public.notes SET n = 0; UPDATE tenant.notes SET n = 100"))
+    options = ENGINE_OPTIONS[seed % len(ENGINE_OPTIONS)]
+    engines = [create_engine(app.urls[0], **options) for _ in range(2)]
+    for engine in engines:
+        event.listen(engine, "connect", lambda driver, _: without_waiting(driver))
+    results = []
+    with token_scope({"replicas:default": session.token}), ExitStack() as stack:
+        sessions = [stack.enter_context(make_session(each)) for each in engines]
+        for step in range(60):
+            if step == 40:
+                stack.enter_context(replay_paused(app.cluster))
+            session = draw.choice(sessions)
+            operation = draw.choice(LASTING_OPERATIONS if step == 25 else OPERATIONS)
+            try:
+                results.append(operation(session))
+            except DBAPIError as error:
+                results.append(error.orig.sqlstate)
+                session.rollback()
+    for engine in engines:
+        engine.dispose()
+    return results
+
+
+def without_waiting(driver):
+    driver.execute("SET lock_timeout = 10")
+    driver.commit()
+
+
+@pytest.mark.only_on("postgresql", reason="only PostgreSQL can pause its replicas")
+def test_routed_and_unrouted_sessions_give_the_same_results_and_errors(app):
+    with app.session() as session, session.begin():
+        session.execute(text("CREATE SCHEMA tenant; CREATE TABLE tenant.notes AS TABLE notes"))
+    reads = []
+    replica = create_engine(app.urls[1])
+    event.listen(replica, "after_cursor_execute", lambda *given: reads.append(given[2]))
+    routed = partial(ReplicaSession, replicas=Replicas(replica, wait_s=0.02))
+    for seed in range(12):
+        assert outcomes(app, seed, routed) == outcomes(app, seed, Session), f"seed {seed}"
+    assert any("notes" in each for each in reads)
+    replica.dispose()

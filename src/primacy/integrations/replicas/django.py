@@ -1,8 +1,8 @@
 """A Django database router that reads from replicas and still sees its own writes."""
 
 import asyncio
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -10,24 +10,17 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.signals import connection_created
 
-from primacy.integrations.replicas.policy import ReadPolicy, TokenSlot
-from primacy.integrations.replicas.positions import positions_of
-
-_SELECT = re.compile(r"[\s(]*SELECT\b", re.IGNORECASE)
-
-
-class _WriteTracker:
-    """An execute wrapper on the primary's connection, which therefore sees raw SQL too."""
-
-    def __init__(self, alias: str) -> None:
-        self.token = TokenSlot(alias)
-
-    def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
-        try:
-            return execute(sql, *arguments)
-        finally:
-            if arguments[-1]["connection"].in_atomic_block or not _SELECT.match(str(sql)):
-                self.token.mark_written()
+from primacy.integrations.replicas.django_tracking import (
+    ConnectionState,
+    Tracker,
+    is_in_transaction,
+    is_read_by_queryset,
+    text_of,
+)
+from primacy.integrations.replicas.equivalence import SESSION_QUERIES, Functions, Reach
+from primacy.integrations.replicas.policy import ReadPolicy, unscoped
+from primacy.integrations.replicas.positions import SQLITE_POSITION, positions_of
+from primacy.integrations.replicas.statements import effects_of
 
 
 class ReplicaRouter:
@@ -46,6 +39,9 @@ class ReplicaRouter:
             if alias not in connections:
                 raise ImproperlyConfigured(f"{type(self).__name__} needs DATABASES[{alias!r}].")
         self._policy = ReadPolicy(max_lag_s=self.max_lag_s, wait_s=self.wait_s)
+        self._functions = Functions()
+        self._initial_state: ConnectionState | None = None
+        """That of a new connection to the primary, so that a read does not have to open one."""
         connection_created.connect(self._on_connection)
 
     def db_for_read(self, model: Any, **hints: Any) -> str | None:
@@ -53,18 +49,22 @@ class ReplicaRouter:
         replica = connections[self.replica]
         if not self._is_ours(hints.get("instance")):
             return None
-        if (primary.connection is not None and not primary.autocommit) or _is_in_event_loop():
+        if is_in_transaction(primary) or _is_in_event_loop():
             return self.primary
+        ours, theirs = self._track(primary), self._track(replica)
         try:
             engine = "mariadb" if getattr(replica, "mysql_is_mariadb", False) else replica.vendor
         except Error:
             return self.primary
         queries = partial(_value, primary), partial(_value, replica)
-        is_current = self._policy.allows(positions_of(engine), _track(primary).token, *queries)
+        positions = positions_of(engine)
+        if not self._has_same_state(ours, theirs):
+            return self.primary
+        is_current = self._policy.allows(positions, ours.token, *queries)
         return self.replica if is_current else self.primary
 
     def db_for_write(self, model: Any, **hints: Any) -> str | None:
-        _track(connections[self.primary])
+        self._track(connections[self.primary])
         return self.primary if self._is_ours(hints.get("instance")) else None
 
     def allow_relation(self, one: Any, other: Any, **_hints: Any) -> bool | None:
@@ -77,19 +77,69 @@ class ReplicaRouter:
         return instance is None or instance._state.db in (None, self.primary, self.replica)  # noqa: SLF001  # Documented by Django.
 
     def _on_connection(self, connection: Any, **_details: Any) -> None:
-        if connection.alias == self.primary:
-            _track(connection, is_new=True)
+        if connection.alias in (self.primary, self.replica):
+            self._track(connection, is_new=True)
+
+    def _track(self, connection: Any, *, is_new: bool = False) -> Tracker:
+        for wrapper in connection.execute_wrappers:
+            if isinstance(wrapper, Tracker):
+                return wrapper
+        is_primary = connection.alias == self.primary
+        tracker = Tracker(connection, self._functions, is_primary=is_primary)
+        # Django removes its own wrappers from the end.
+        connection.execute_wrappers[:0] = [tracker] if is_primary else [self._divert, tracker]
+        if not is_new and connection.connection is not None:
+            tracker.note_write()  # It was in use before Django loaded its routers.
+        return tracker
+
+    def _has_same_state(self, ours: Tracker, theirs: Tracker) -> bool:
+        if ours.connection.connection is not None:
+            state = _state_of(ours)
+        elif (state := self._initial_state) is None and (state := _state_of(ours)) is not None:
+            self._initial_state = replace(state, called=set(state.called))
+        if state is None or (other := _state_of(theirs)) is None:
+            return False
+        reach = self._reach(state.called)
+        if reach is None:
+            return False
+        if reach is Reach.SESSION:
+            state.note_unknown_change()
+        state.called.clear()
+        return state.settings == other.settings and state.changes in (b"", other.changes)
+
+    def _reach(self, names: Collection[str]) -> Reach | None:
+        primary = connections[self.primary]
+        return self._functions.reach(tuple(names), primary.vendor, partial(_value, primary))
+
+    def _divert(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        """Run a queryset on the primary if it locks or sets something.
+
+        This wraps the replica's statements, because Django asks a router before it has the SQL.
+        """
+        parameters, _, context = arguments
+        replica, primary = context["connection"], connections[self.primary]
+        text = text_of(sql, replica)
+        effects = effects_of(text, replica.vendor)
+        if (
+            (effects.only_reads and self._functions.are_known_to_read(effects.functions))
+            or not is_read_by_queryset(text, replica.vendor)
+            or (effects.only_reads and self._reach(effects.functions) is Reach.RESULT)
+        ):
+            return execute(sql, *arguments)
+        cursor = primary.cursor()
+        context["cursor"].cursor.close()
+        context["cursor"].cursor = cursor.cursor
+        return cursor.execute(sql, parameters)
 
 
-def _track(connection: Any, *, is_new: bool = False) -> _WriteTracker:
-    for wrapper in connection.execute_wrappers:
-        if isinstance(wrapper, _WriteTracker):
-            return wrapper
-    tracker = _WriteTracker(connection.alias)
-    connection.execute_wrappers.insert(0, tracker)  # Django removes its own from the end.
-    if not is_new and connection.connection is not None:
-        tracker.token.mark_written()  # It was in use before Django loaded its routers.
-    return tracker
+def _state_of(tracker: Tracker) -> ConnectionState | None:
+    """Connects if necessary. Returns None if the server cannot be reached."""
+    if tracker.state.settings is None:
+        query = SESSION_QUERIES[tracker.connection.vendor].settings
+        if (settings := unscoped(partial(_value, tracker.connection), query)) is None:
+            return None
+        tracker.state.settings = settings
+    return tracker.state
 
 
 def _is_in_event_loop() -> bool:
@@ -103,10 +153,10 @@ def _is_in_event_loop() -> bool:
 
 def _value(connection: Any, statement: str) -> str | None:
     try:
-        with connection.cursor() as cursor:
-            cursor.execute(statement)
+        with connection.cursor() as cursor, connection.wrap_database_errors:
+            cursor.cursor.execute(statement)  # The execute wrappers are for the application's SQL.
             ((value,),) = cursor.fetchall()
     except Error:
         connection.close()
         return None
-    return str(connection.connection.token if connection.vendor == "sqlite" else value)
+    return str(connection.connection.token if statement == SQLITE_POSITION else value)

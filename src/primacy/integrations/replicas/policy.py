@@ -22,7 +22,7 @@ TOKEN_CHARS_MAX = 16_384
 SAMPLES_PER_BOUND = 4
 
 Query = Callable[[str], str | None]
-"""Runs one of the queries in `Positions`. Returns None if the server cannot be reached."""
+"""Runs a query that has a single value. Returns None if the server cannot be reached."""
 
 
 class TokenSlot:
@@ -76,7 +76,7 @@ class ReadPolicy:
     ) -> bool:
         """Whether the replica has the token's writes and is within the bound."""
         if (pending := token.value).startswith(PENDING):
-            if (position := _unscoped(primary, positions.written)) is None:
+            if (position := unscoped(primary, positions.written)) is None:
                 return False
             if token.value != pending:  # Another task of this request has written meanwhile.
                 return False
@@ -85,7 +85,7 @@ class ReadPolicy:
             return False
         wanted = [each for each in (token.value, bound) if each]
         deadline_s = self._clock.now_s() + self._wait_s
-        while (have := _unscoped(replica, positions.visible)) is not None:
+        while (have := unscoped(replica, positions.visible)) is not None:
             try:
                 if all(positions.covers(have, each) for each in wanted):
                     return True
@@ -94,7 +94,7 @@ class ReadPolicy:
                 break
             if self._clock.now_s() >= deadline_s:
                 break
-            _unscoped(replica, positions.pause)
+            unscoped(replica, positions.pause)
         return False
 
     def _bound(self, positions: Positions, primary: Query) -> str | None:
@@ -104,7 +104,7 @@ class ReadPolicy:
         now_s = self._clock.now_s()
         samples = [each for each in self._samples if now_s - each.at_s < self._max_lag_s]
         if not samples or now_s - samples[-1].at_s >= self._max_lag_s / SAMPLES_PER_BOUND:
-            position = _unscoped(primary, positions.written)
+            position = unscoped(primary, positions.written)
             later_s = self._clock.now_s()  # The query may have waited for a failover.
             samples = [each for each in samples if later_s - each.at_s < self._max_lag_s]
             if position is not None:
@@ -113,7 +113,7 @@ class ReadPolicy:
         return samples[0].position if samples else None
 
 
-def _unscoped(query: Query, statement: str) -> str | None:
+def unscoped(query: Query, statement: str) -> str | None:
     """Within a request, primacy's driver would first wait for the newest token."""
     previous = current_scope.set(None)
     try:

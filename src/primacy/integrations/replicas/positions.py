@@ -32,6 +32,9 @@ def _covers_domains(have: str, wanted: str) -> bool:
     return set_of_mariadb(parse_mariadb(wanted)) <= set_of_mariadb(parse_mariadb(have))
 
 
+SQLITE_POSITION = "SELECT 1"
+"""Its value is to be replaced by the token that primacy's driver receives with the answer."""
+
 _LSN = "SELECT concat(current_setting('primacy.role')::json->>'epoch', ':', {} - '0/0'::pg_lsn)"
 _GTIDS = "SELECT REPLACE(@@global.gtid_executed, CHAR(10 USING ascii), '')"
 
@@ -57,11 +60,10 @@ _ENGINES = {
         pause="SELECT SLEEP(0.005)",
         covers=lambda have, wanted: GtidSet.parse(wanted) <= GtidSet.parse(have),
     ),
-    # Here the value is the token that primacy's driver receives with the answer to any query.
     "sqlite": Positions(
-        written="SELECT 1",
-        visible="SELECT 1",
-        pause="SELECT 1",
+        written=SQLITE_POSITION,
+        visible=SQLITE_POSITION,
+        pause=SQLITE_POSITION,
         covers=lambda have, wanted: token_in(have)[:2] >= token_in(wanted)[:2],
     ),
 }

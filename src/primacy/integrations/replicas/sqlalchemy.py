@@ -1,17 +1,44 @@
 """A SQLAlchemy session that reads from replicas and still sees its own writes."""
 
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import CompoundSelect, Connection, Engine, Select, event
-from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy import CompoundSelect, Connection, Dialect, Engine, Pool, Select, event
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
-from primacy.integrations.replicas.policy import ReadPolicy, TokenSlot
-from primacy.integrations.replicas.positions import positions_of
+from primacy.integrations.replicas.equivalence import SESSION_QUERIES, Functions, Reach
+from primacy.integrations.replicas.policy import ReadPolicy, TokenSlot, unscoped
+from primacy.integrations.replicas.positions import SQLITE_POSITION, positions_of
+from primacy.integrations.replicas.statements import Effects, effects_of
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
+
+STATEMENTS_MAX = 1000
+"""How many statements are remembered, so that they need not be compiled twice."""
+
+_PRIMARY_OPTIONS = ("primary", "schema_translate_map", "isolation_level")
+_SETTINGS, _CHANGED = "primacy_settings", "primacy_changed"
+
+
+class _Change:
+    """Lives in the `info` of a pooled connection whose state a statement has changed."""
+
+
+_changes: WeakKeyDictionary[Pool, WeakSet[_Change]] = WeakKeyDictionary()
+
+
+@event.listens_for(Engine, "before_cursor_execute")
+def _note_change(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
+    """Watches all engines, because a pool may be used before its first `ReplicaSession`."""
+    engine = _engine_of(connection.dialect)
+    if engine in SESSION_QUERIES and effects_of(sql, engine).sets_state:
+        change = connection.info.setdefault(_CHANGED, _Change())
+        connection.info.pop(_SETTINGS, None)
+        _changes.setdefault(connection.engine.pool, WeakSet()).add(change)
 
 
 class Replicas:
@@ -35,31 +62,79 @@ class Replicas:
         self.engine = engine if isinstance(engine, Engine) else engine.sync_engine
         self.name = name
         self._policy = ReadPolicy(max_lag_s=max_lag_s, wait_s=wait_s)
+        self._functions = Functions()
+        self._effects: dict[object, Effects] = {}
+        self._settings: WeakKeyDictionary[Pool, dict[str | None, str]] = WeakKeyDictionary()
+
+    def can_answer(self, primary: Engine, statement: Any) -> bool:
+        """Whether a statement only reads, and does not depend on which connection runs it."""
+        if not isinstance(statement, Select | CompoundSelect) or _changes.get(primary.pool):
+            return False
+        if statement._for_update_arg is not None:  # noqa: SLF001  # SQLite's text would omit it.
+            return False
+        options = primary.get_execution_options()
+        own_map = self.engine.get_execution_options().get("schema_translate_map")
+        if options.get("primary") or options.get("schema_translate_map") != own_map:
+            return False
+        if _wants_primary(statement.get_execution_options()) or not self._settings_of(primary):
+            return False
+        effects = self._effects_of(statement, primary.dialect)
+        engine, ask_primary = _engine_of(primary.dialect), partial(_ask, primary)
+        return (
+            effects.only_reads
+            and self._functions.reach(effects.functions, engine, ask_primary) is Reach.RESULT
+        )
 
     def connect(self, primary: Engine, token: TokenSlot) -> Connection | None:
         """Return a connection to a replica that is current enough, if there is one."""
-
-        def ask_primary(statement: str) -> str | None:
-            try:
-                with primary.connect() as connection:
-                    return _value(connection, statement)
-            except DBAPIError:
-                return None
-
         try:
             replica = self.engine.connect()
-            is_current = False
+            is_usable = False
         except DBAPIError:
             return None
         try:
-            dialect = replica.dialect
-            name = "mariadb" if getattr(dialect, "is_mariadb", False) else dialect.name
-            ask_replica = partial(_value, replica)
-            is_current = self._policy.allows(positions_of(name), token, ask_primary, ask_replica)
+            engine = _engine_of(replica.dialect)
+            positions, ask_replica = positions_of(engine), partial(_value, replica)
+            if self._policy.allows(positions, token, partial(_ask, primary), ask_replica):
+                info = replica.info
+                if not info.get(_SETTINGS):
+                    info[_SETTINGS] = unscoped(ask_replica, SESSION_QUERIES[engine].settings)
+                is_usable = info[_SETTINGS] == self._settings_of(primary)
         finally:
-            if not is_current:
+            if not is_usable:
                 replica.close()
-        return replica if is_current else None
+        return replica if is_usable else None
+
+    def _settings_of(self, primary: Engine) -> str:
+        """Empty if its transactions protect their reads, or if it cannot be asked."""
+        known = self._settings.setdefault(primary.pool, {})
+        level = primary.get_execution_options().get("isolation_level")
+        if level not in known:
+            positions_of(primary.dialect.name)  # Refuses other databases.
+            ask = partial(unscoped, partial(_ask, primary))
+            settings = ask(SESSION_QUERIES[primary.dialect.name].settings)
+            if settings is None:
+                return ""
+            is_protected = ask(SESSION_QUERIES[_engine_of(primary.dialect)].protects_reads)
+            if is_protected is None:
+                return ""
+            known[level] = "" if int(is_protected) else settings
+        return known[level]
+
+    def _effects_of(self, statement: Any, dialect: Dialect) -> Effects:
+        """Only the compiled text shows what mappings and loader options add."""
+        key = statement._generate_cache_key()  # noqa: SLF001  # SQLAlchemy has no public accessor.
+        if key is not None and (known := self._effects.get(key.key)) is not None:
+            return known
+        try:
+            effects = effects_of(str(statement.compile(dialect=dialect)), _engine_of(dialect))
+        except SQLAlchemyError:
+            return Effects()  # Running it reports the error.
+        if len(self._effects) >= STATEMENTS_MAX:
+            self._effects = {}
+        if key is not None:
+            self._effects[key.key] = effects
+        return effects
 
 
 class ReplicaSession(Session):
@@ -75,6 +150,8 @@ class ReplicaSession(Session):
         self._token = TokenSlot(replicas.name, token)
         self._replica: Connection | None = None
         self._has_chosen = self._has_written = False
+        if self.dispatch.do_orm_execute:  # A needless hook breaks yield_per in SQLAlchemy 2.0.
+            event.listen(self, "do_orm_execute", _pass_on_options)
 
     @property
     def token(self) -> str:
@@ -85,13 +162,21 @@ class ReplicaSession(Session):
         primary = super().get_bind(mapper, clause=clause, **options)
         if primary is not self.bind or not isinstance(primary, Engine):
             return primary  # It is another database, or a transaction that the caller manages.
-        if self._has_written or not _is_plain_select(clause):
+        is_asked = options.get("primary") or options.get("bind") is not None
+        if self._has_written or is_asked or not self._replicas.can_answer(primary, clause):
             self._has_written = True
             return primary
         if not self._has_chosen:
             self._replica = self._replicas.connect(primary, self._token)
             self._has_chosen = True
         return self._replica or primary
+
+    def _execute_internal(self, *args: Any, **options: Any) -> Any:
+        """`get_bind` is not told the execution options of the call or of the session."""
+        sources = options.get("execution_options"), getattr(self, "execution_options", None)
+        if any(_wants_primary(each or {}) for each in sources):
+            options["bind_arguments"] = {**(options.get("bind_arguments") or {}), "primary": True}
+        return super()._execute_internal(*args, **options)
 
     def _end_transaction(self, transaction: SessionTransaction) -> None:
         if transaction.parent is not None:
@@ -107,20 +192,38 @@ class ReplicaSession(Session):
 event.listen(ReplicaSession, "after_transaction_end", ReplicaSession._end_transaction)  # noqa: SLF001  # Its own hook.
 
 
-def _is_plain_select(clause: Any) -> bool:
-    return (
-        isinstance(clause, Select | CompoundSelect)
-        and clause._for_update_arg is None  # noqa: SLF001  # SQLAlchemy has no public accessor.
-        and not clause.get_execution_options().get("primary")
-    )
+def _pass_on_options(state: ORMExecuteState) -> None:
+    """Runs after the application's hooks, which may have changed the statement or its options."""
+    state.bind_arguments["clause"] = state.statement
+    if _wants_primary(state.local_execution_options):
+        state.bind_arguments["primary"] = True
+
+
+def _wants_primary(options: Mapping[str, Any]) -> bool:
+    return any(map(options.get, _PRIMARY_OPTIONS))
+
+
+def _engine_of(dialect: Dialect) -> str:
+    """MariaDB is told from MySQL only after the first connection."""
+    return "mariadb" if getattr(dialect, "is_mariadb", False) else dialect.name
+
+
+def _ask(engine: Engine, statement: str) -> str | None:
+    try:
+        with engine.connect() as connection:
+            return _value(connection, statement)
+    except DBAPIError:
+        return None
 
 
 def _value(connection: Connection, statement: str) -> str | None:
     """Use a transaction of its own, so that the caller's snapshot is taken afterwards."""
     try:
         value = connection.exec_driver_sql(statement).scalar()
+        driver: Any = connection.connection.driver_connection
+        if statement == SESSION_QUERIES["sqlite"].protects_reads:
+            value = int(driver.in_transaction)
         connection.rollback()
     except DBAPIError:
         return None
-    driver: Any = connection.connection.driver_connection
-    return str(driver.token if connection.dialect.name == "sqlite" else value)
+    return str(driver.token if statement == SQLITE_POSITION else value)
