@@ -65,6 +65,8 @@ class Callbacks:
         self.progress_instructions = 0
         self.error: Exception | None = None
         """What a function of the latest request has raised."""
+        self.spent_s = 0.0
+        """For how long the connection's functions have run in all."""
         self._now_s = now_s
         self._functions: tuple[ClientFunction, ...] = ()
         self._aggregates: dict[int, Any] = {}
@@ -79,6 +81,11 @@ class Callbacks:
         self.is_needed = bool(functions) or self._handler is not None
         is_due_at_once = self.progress_instructions <= STATEMENT_INSTRUCTIONS
         self._due_s = self._now_s() + (0.0 if is_due_at_once else self._interval_s)
+
+    def begin_until(self, functions: tuple[ClientFunction, ...], cancel_at_s: float) -> None:
+        """As `begin`, for a request of the driver's own that is interrupted at a given time."""
+        self.begin(functions, reports_progress=False)
+        self._handler, self._due_s, self.is_needed = lambda: True, cancel_at_s, True
 
     def ask(
         self, channel: Channel, request: Run | Fetch, deadline_s: float
@@ -132,6 +139,7 @@ class Callbacks:
 
     def _answer(self, call: Call) -> Return:
         value, method = None, "call"
+        start_s = self._now_s()
         self.is_running = True
         try:
             for invocation in call.invocations:
@@ -147,6 +155,7 @@ class Callbacks:
             return Return(call.serial, None, _message(error, method), type(error) is OverflowError)
         finally:
             self.is_running = False
+            self.spent_s += self._now_s() - start_s
         return Return(call.serial, value)
 
     def _invoke(self, invocation: Invocation) -> Value:

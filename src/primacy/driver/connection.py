@@ -206,7 +206,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         """
         self._sql_session.core.check_open()
         self._sql_session.core.check_not_aborted()
-        if self._sql_session.is_in_transaction:
+        if self._sql_session.is_in_transaction or self._sql_session.is_manual:
             yield from dumped(self._plain_rows, only=table)
             return
         Connection.begin(self, read_only=True)
@@ -222,18 +222,22 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
 
         The snapshot is first loaded into a temporary file. The options are those of sqlite3.
         """
-        with self._local_copy() as copy:
+        with self._local_copy(options.get("name", "main")) as copy:
             copy.backup(target, **options)
 
     def serialize(self, *, name: str = "main") -> bytes:
         """Return a snapshot as the contents of a SQLite file."""
-        with self._local_copy() as copy:
+        with self._local_copy(name) as copy:
             return bytes(copy.serialize(name=name))
 
     @contextmanager
-    def _local_copy(self) -> Iterator[Any]:
+    def _local_copy(self, name: str = "main") -> Iterator[Any]:
         import sqlite3
 
+        if str(name).lower() == "temp":
+            raise exceptions.NotSupportedError(
+                "the temporary database cannot be copied", hint="Read its tables with SELECT."
+            )
         with closing(sqlite3.connect("", isolation_level=None)) as copy:
             copy.execute("PRAGMA user_version = 0")  # Gives an empty database its first page.
             for statement in Connection.iterdump(self):

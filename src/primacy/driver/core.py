@@ -35,12 +35,13 @@ from primacy.driver.handshake import Connector
 from primacy.driver.scope import current_scope
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
-from primacy.sqlwire.keywords import is_repeatable_pragma
+from primacy.sqlwire.commands import is_repeatable_pragma
 from primacy.sqlwire.protocol import (
     OPERATORS,
     PRIVATE_STATE_VERSION,
     ROLLED_BACK,
     SMALLER_PARTS,
+    TEMPORARY_LOST,
     Access,
     Branch,
     ConnectionState,
@@ -91,10 +92,15 @@ class RunRequest(msgspec.Struct, frozen=True, gc=False):
     is_internal: bool = False
     """The driver asks for itself, so the application sees neither the request nor its result."""
     functions: tuple[ClientFunction, ...] = ()
+    cancel_at_s: float | None = None
+    """When the driver interrupts the request, or the fetching of its rows."""
 
 
 class Core:
     """A client's session with the cluster. It handles one call at a time."""
+
+    has_lost_temporary = False
+    """A statement has failed because a temporary table or view was lost."""
 
     def __init__(self, target: Target, *, now_s: Clock, nonce: Callable[[], bytes]) -> None:
         self.target = target
@@ -374,7 +380,9 @@ class Core:
 
     def _request(self, asked: RunRequest, deadline_s: float) -> Run:
         callbacks = self.callbacks
-        if asked.functions or callbacks.is_needed or callbacks.progress_handler is not None:
+        if asked.cancel_at_s is not None:
+            callbacks.begin_until(asked.functions, asked.cancel_at_s)
+        elif asked.functions or callbacks.is_needed or callbacks.progress_handler is not None:
             is_visible = bool(asked.statements) and not asked.is_internal
             callbacks.begin(asked.functions, reports_progress=is_visible)
         self._last_number += 1
@@ -450,8 +458,10 @@ class Core:
                 count = answer.rows_affected
                 total = self.state.total_changes + count
                 self.state = ConnectionState(rowid, count, total, self.state.pragmas)
-        elif self.is_in_transaction and not answer.is_in_transaction:
-            self._abort(answer.what)
+        else:
+            self.has_lost_temporary |= answer.hint == TEMPORARY_LOST
+            if self.is_in_transaction and not answer.is_in_transaction:
+                self._abort(answer.what)
         self.is_in_transaction = answer.is_in_transaction
         return answer
 

@@ -18,13 +18,14 @@ from primacy.driver.effects import Steps
 from primacy.driver.exceptions import (
     NOT_APPLIED,
     Conflict,
+    DataError,
     Error,
     IntegrityError,
     OperationalError,
     StatementRefused,
     Unavailable,
 )
-from primacy.driver.read_set import ReadSet, may_write
+from primacy.driver.read_set import ReadSet, may_change_nothing, may_write
 from primacy.sqlwire.protocol import (
     LOCK_RELEASED,
     SLOW_FUNCTION,
@@ -37,7 +38,13 @@ from primacy.sqlwire.protocol import (
 ATTEMPTS_MAX = 4
 """How often a statement is tried if the server's transaction keeps getting lost."""
 
+CHECK_S = 0.5
+"""For how long a check of the reads may hold the write lock."""
+
 _BUSY_SNAPSHOT = 517
+_OBJECTS = RunRequest(
+    [Statement("SELECT group_concat(type || ' ' || name) FROM sqlite_schema", [[]])], is_read=True
+)
 
 
 class DeferredTransaction:
@@ -63,6 +70,7 @@ class DeferredTransaction:
         self._generation = core.generation
         self._commit_count: int | None = None
         """The server's count at a time when the reads held. Releases up to 0.4.0 report none."""
+        self._spent_before_s = core.callbacks.spent_s
         core.is_deferred = True
         core.trace_sql("BEGIN")
 
@@ -72,9 +80,11 @@ class DeferredTransaction:
             core.trace(request.statements)
         trace, core.trace = core.trace, None
         try:
-            if self._access is not Access.READ and may_write(request):
-                return (yield from self._write(request))
-            return (yield from self._retry(partial(self._try_read, request)))
+            if self._access is Access.READ or not may_write(request):
+                return (yield from self._read(request))
+            if may_change_nothing(request) and (done := (yield from self._skip_if_idle(request))):
+                return done
+            return (yield from self._write(request))
         finally:
             core.trace = trace
 
@@ -108,6 +118,27 @@ class DeferredTransaction:
                     raise
                 if not attempts_left or SLOW_FUNCTION in error.what or self._now_s() >= deadline_s:
                     raise
+
+    def _read(self, request: RunRequest) -> Steps[Done]:
+        return self._retry(partial(self._try_read, request))
+
+    def _skip_if_idle(self, request: RunRequest) -> Steps[Done | None]:
+        """A statement whose program writes nothing has only read which objects exist."""
+        core = self._core
+        if core.state.temporary:  # The server replaces lost temporary tables.
+            return None
+        (statement,) = request.statements
+        explain = Statement(f"EXPLAIN {statement.sql}", statement.rows)
+        try:
+            plan = yield from self._read(RunRequest([explain], is_read=True, is_internal=True))
+        except (StatementRefused, DataError):
+            return None  # Running it gives the right error.
+        if plan.cursor or any(row[1] == "Transaction" and row[3] for row in plan.rows):
+            return None
+        generation, count = self._generation, self._commit_count
+        done = yield from self._read(_OBJECTS)
+        is_same_data = (generation, count) == (self._generation, self._commit_count)
+        return replace(done, columns=None, rows=[], types=None) if is_same_data else None
 
     def _try_read(self, request: RunRequest) -> Steps[Done]:
         core = self._core
@@ -184,13 +215,22 @@ class DeferredTransaction:
         # The count is exact only while the write lock is held.
         is_comparable = access is Access.WRITE and self._generation == core.generation
         is_unchanged = done.commit_count is not None and done.commit_count == self._commit_count
-        if (is_comparable and is_unchanged) or (yield from self.reads.still_holds(core)):
+        if (is_comparable and is_unchanged) or (yield from self._check_reads(access)):
             self._held = access
             self._generation, self._commit_count = core.generation, done.commit_count
             return True
         self.is_outdated = True
         yield from self._release_lock() if keeps_snapshot else self._end_on_server()
         return False
+
+    def _check_reads(self, access: Access) -> Steps[bool]:
+        """Others wait while it holds the lock, and nothing can interrupt the application's code."""
+        core = self._core
+        if access is not Access.WRITE:
+            return (yield from self.reads.still_holds(core, None))
+        if core.callbacks.spent_s - self._spent_before_s > CHECK_S:
+            return False
+        return (yield from self.reads.still_holds(core, self._now_s() + CHECK_S))
 
     def _release_lock(self) -> Steps[None]:
         """Continue on a snapshot, which is the earlier one if the server has kept that."""

@@ -20,7 +20,7 @@ The classes also derive from those of sqlite3, so that `except sqlite3.Integrity
 
 from primacy import errors
 from primacy.driver.stdlib import sqlite3
-from primacy.sqlwire.protocol import Branch, Failure, Kind
+from primacy.sqlwire.protocol import TEMPORARY_LOST, Branch, Failure, Kind
 
 NOT_APPLIED = "The statement was not applied."
 """The server's hint for SQLite's own errors."""
@@ -87,6 +87,17 @@ class InvalidFunction(StatementRefused, ProgrammingError):
     """A function cannot be registered. The class that sqlite3 raises depends on its version."""
 
 
+class TemporaryObjectLost(StatementRefused, ProgrammingError):
+    """A pool should replace the connection, so that the application sets it up again.
+
+    SQLAlchemy's dialect for sqlite3 does so only for a `ProgrammingError` with the quoted words.
+    """
+
+    def __init__(self, what: str, *, hint: str, code: int = 0, name: str = "") -> None:
+        hint += ' A pool treats this like "Cannot operate on a closed database."'
+        super().__init__(what, hint=hint, code=code, name=name)
+
+
 class TransactionStateError(ProgrammingError, OperationalError):
     """BEGIN inside a transaction, or COMMIT outside one. sqlite3 raises `OperationalError`."""
 
@@ -149,7 +160,9 @@ _BY_PRIMARY_CODE: dict[int, type[Error]] = {
 def raised_by(failure: Failure) -> Error:
     """Convert a server's `Failure` to the exception that the caller receives."""
     made = _BY_KIND.get(failure.kind) or _BY_BRANCH.get(failure.branch)
-    if made is None:
+    if failure.hint == TEMPORARY_LOST:
+        made = TemporaryObjectLost
+    elif made is None:
         made = _BY_PRIMARY_CODE.get(failure.code & 0xFF, StatementRefused)
     return made(failure.what, hint=failure.hint, code=failure.code, name=failure.name)
 

@@ -9,6 +9,7 @@ If a name is also the server's, `EXPLAIN` shows which statements would still get
 """
 
 import math
+import random
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -114,7 +115,7 @@ class ClientFunctions:
 
     def register_function(self, declaration: Function, code: object) -> None:
         name = folded(declaration.name)
-        is_random = name == "rand" and getattr(code, "__qualname__", "") == "Random.random"
+        is_random = name == "rand" and code == random.random  # noqa: TID251  # Django registers it.
         is_floor = name == "floor" and code is math.floor
         self._has_integer_floor = is_floor or (self._has_integer_floor and name != "floor")
         is_removed = code is None and declaration.kind == "window"
@@ -259,18 +260,28 @@ class ClientFunctions:
     ) -> Steps[None]:
         if first_word(statement.sql) in _HAS_NO_PLAN or not statement.rows:
             return
-        plan = None
+        usual_plan = yield from self._plan(statement, functions)
+        for each in shadowing:
+            if each.function in functions:
+                continue
+            plan = usual_plan
+            if each.name == "like" and each.function and plan:  # An index can replace the call.
+                plan = plan + (
+                    (yield from self._plan(statement, (*functions, each.function))) or []
+                )
+            is_named = (plan is None or each.name in _INLINED) and _is_named(each, statement.sql)
+            if is_named or _is_in_plan(each, plan or []):
+                raise each.refusal(self._core, is_built_in=True)
+
+    def _plan(
+        self, statement: Statement, functions: tuple[ClientFunction, ...]
+    ) -> Steps[list[Row] | None]:
         # It may need an earlier statement of its batch, or show a BLOB as text that is invalid.
         with suppress(StatementRefused, DataError):
             if first_word(statement.sql) != "ALTER":  # Its plan has SQLite's own queries.
                 explain = f"EXPLAIN {statement.sql}"
-                plan = yield from self._ask(explain, statement.rows[0], functions)
-        for each in shadowing:
-            if each.function in functions:
-                continue
-            is_named = (plan is None or each.name in _INLINED) and _is_named(each, statement.sql)
-            if is_named or _is_in_plan(each, plan or []):
-                raise each.refusal(self._core, is_built_in=True)
+                return (yield from self._ask(explain, statement.rows[0], functions))
+        return None
 
     def _ask(
         self,

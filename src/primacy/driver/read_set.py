@@ -9,9 +9,10 @@ import msgspec
 from primacy.driver.callbacks import ClientFunction
 from primacy.driver.core import Core, RunRequest
 from primacy.driver.effects import Steps
-from primacy.driver.exceptions import DataError, StatementRefused
+from primacy.driver.exceptions import DataError, StatementRefused, Unavailable
 from primacy.driver.received_rows import ReceivedRows
-from primacy.sqlwire.keywords import first_word, is_repeatable_pragma
+from primacy.sqlwire.commands import is_repeatable_pragma, sets_pragma
+from primacy.sqlwire.keywords import first_word
 from primacy.sqlwire.protocol import DEFER, QUERY_FLAGS, ConnectionState, Done, Statement
 
 QUERIES_MAX = 10_000
@@ -20,7 +21,7 @@ QUERY_BYTES_MAX = 16 << 20
 
 _NAMES_TABLE = re.compile(r"FROM\b|\bIN\b", re.I)
 _PRAGMA_OF_DATA = re.compile(
-    r"\b(user_version|application_id|schema_version|(table|index|foreign_key)_\w+)\b", re.I
+    r"\b(application_id|\w+_(version|count|check)|(table|index|foreign_key)_\w+)\b", re.I
 )
 _encode = msgspec.msgpack.encode
 
@@ -30,9 +31,15 @@ def may_write(request: RunRequest) -> bool:
     if request.is_read:
         return False
     return any(
-        not is_repeatable_pragma(each.sql) or DEFER in each.sql.lower()
+        not is_repeatable_pragma(each.sql) or sets_pragma(each.sql, [DEFER])
         for each in request.statements
     )
+
+
+def may_change_nothing(request: RunRequest) -> bool:
+    """Whether it is worth asking SQLite if a statement that `may_write` really does."""
+    sql = request.statements[0].sql if len(request.statements) == 1 else ""
+    return first_word(sql) in ("CREATE", "DROP") and "EXISTS" in sql.upper()
 
 
 def reads_data(sql: str) -> bool:
@@ -112,13 +119,16 @@ class ReadSet:
         if self._fetching is not None:
             self._fetching.add(page.rows, is_last=not page.cursor)
 
-    def still_holds(self, core: Core) -> Steps[bool]:
-        """Run the queries again in the server's open transaction, and compare their results."""
+    def still_holds(self, core: Core, cancel_at_s: float | None) -> Steps[bool]:
+        """Run the queries again in the server's open transaction, and compare their results.
+
+        A query that is still running at `cancel_at_s` is interrupted, and counts as changed.
+        """
         for query, known in self._results:
             flags = _flags_of(core.state)
             _set_flags(core, query.flags)
             try:
-                if not (yield from _holds(core, query, known)):
+                if not (yield from _holds(core, query, known, cancel_at_s)):
                     return False
             finally:
                 _set_flags(core, flags)
@@ -134,11 +144,18 @@ def _set_flags(core: Core, flags: tuple[int, ...]) -> None:
         core.set_pragmas(dict(zip(QUERY_FLAGS, flags, strict=True)))
 
 
-def _holds(core: Core, query: _Query, known: ReceivedRows) -> Steps[bool]:
+def _holds(
+    core: Core, query: _Query, known: ReceivedRows, cancel_at_s: float | None
+) -> Steps[bool]:
     """Whether the result begins with the same rows, and has no more if those were all."""
     statement = msgspec.msgpack.decode(query.statement, type=Statement)
     request = RunRequest(
-        [statement], is_read=True, is_deferred=True, is_internal=True, functions=query.functions
+        [statement],
+        is_read=True,
+        is_deferred=True,
+        is_internal=True,
+        functions=query.functions,
+        cancel_at_s=cancel_at_s,
     )
     fetch = partial(core.fetch, generation=core.generation)
     try:
@@ -147,4 +164,8 @@ def _holds(core: Core, query: _Query, known: ReceivedRows) -> Steps[bool]:
             rest = yield from fetch(rest.cursor)
     except (StatementRefused, DataError) as error:
         return ReceivedRows(error.what).digest == known.digest
+    except Unavailable as error:
+        if cancel_at_s is None or error.sqlite_errorname != "SQLITE_INTERRUPT":
+            raise
+        return False
     return is_same and not (known.is_complete and rest.rows)

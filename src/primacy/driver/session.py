@@ -25,7 +25,7 @@ from primacy.driver.functions import ClientFunctions
 from primacy.driver.local_reads import LocalReads
 from primacy.driver.parameters import Given, parameters_of
 from primacy.driver.pending_rows import PendingRows
-from primacy.driver.read_set import may_write, reads_data
+from primacy.driver.read_set import may_change_nothing, may_write, reads_data
 from primacy.driver.received_rows import ReceivedRows
 from primacy.driver.results import Results
 from primacy.driver.scope import current_scope
@@ -546,7 +546,7 @@ class Session:
         ):
             return request
         self._note_begin(is_implicit=True)
-        if self.is_manual and not may_write(request):
+        if self.is_manual and (may_change_nothing(request) or not may_write(request)):
             self._defer(_NO_BEGIN)
             return request
         return RunRequest(request.statements, Access.WRITE, is_read, key)

@@ -35,7 +35,7 @@ def text_to_send(sql: str, parameters: Parameters) -> str:
 def _classify(sql: str) -> Classified:
     word = first_word(checked_sql(sql))
     schema_query = without_own_tables(sql) if word in ("SELECT", "WITH", "PRAGMA") else ""
-    return Classified(word, is_query(sql), _control_of(sql), schema_query)
+    return Classified(word, is_query(schema_query or sql), _control_of(sql), schema_query)
 
 
 _remembered = lru_cache(maxsize=1000)(_classify)

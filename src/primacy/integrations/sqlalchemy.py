@@ -23,7 +23,7 @@ from primacy import driver
 from primacy.driver.aio import AsyncConnection, AsyncCursor, connect_async
 from primacy.driver.connection import ConnectionAsSqlite3
 from primacy.driver.dump import OWN_PREFIX
-from primacy.driver.exceptions import NOT_APPLIED, ConnectionClosed
+from primacy.driver.exceptions import NOT_APPLIED, ConnectionClosed, TemporaryObjectLost
 from primacy.driver.retry import TIMEOUT_S, Attempts, claim, claim_async, unless_aborted
 
 
@@ -81,7 +81,7 @@ class PrimacyDialect(SQLiteDialect):
         return driver.connect(url, **{"factory": ConnectionAsSqlite3, **options})
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
-        return isinstance(e, ConnectionClosed)
+        return isinstance(e, ConnectionClosed | TemporaryObjectLost)
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
         # As on a file without a shared cache, READ UNCOMMITTED is serializable too.

@@ -4,12 +4,13 @@ The statement is prepared on an empty in-memory database. An authorizer notes wh
 turns it into a no-op.
 """
 
+from collections.abc import Collection
 from contextlib import closing
 from enum import Enum
 from functools import lru_cache
 
 from primacy.errors import Rejected
-from primacy.sqlwire.keywords import REMEMBERED_CHARS_MAX, first_word, is_blank
+from primacy.sqlwire.keywords import PRAGMAS_WRITTEN, REMEMBERED_CHARS_MAX, first_word, is_blank
 
 
 class Control(Enum):
@@ -58,6 +59,23 @@ def pragma_of(sql: str) -> tuple[str, str | None] | None:
         return None
     name, argument = _action_of(sql)
     return name.lower(), argument
+
+
+def sets_pragma(sql: str, names: Collection[str]) -> bool:
+    """Whether the statement gives a value to one of these pragmas. An invalid one does not."""
+    text = sql.lower()
+    if not any(name in text for name in names):
+        return False
+    try:
+        name, argument = pragma_of(sql) or ("", None)
+    except Rejected:
+        return False
+    return name in names and argument is not None
+
+
+def is_repeatable_pragma(sql: str) -> bool:
+    """Whether the statement is a pragma that cannot store a value in the database."""
+    return first_word(sql) == "PRAGMA" and not sets_pragma(sql, PRAGMAS_WRITTEN)
 
 
 def _action_of(sql: str) -> tuple[str, str | None]:

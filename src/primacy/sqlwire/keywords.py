@@ -60,15 +60,6 @@ def _leads_to_query(sql: str) -> bool:
 _is_query_with = lru_cache(maxsize=1_000)(_leads_to_query)
 
 
-def is_repeatable_pragma(sql: str) -> bool:
-    """Whether the statement is a pragma that cannot store a value in the database."""
-    if first_word(sql) != "PRAGMA":
-        return False
-    text = sql.lower()
-    has_argument = "=" in text or "(" in text
-    return not (has_argument and any(name in text for name in PRAGMAS_WRITTEN))
-
-
 def is_blank(sql: str) -> bool:
     """Whether the text has only whitespace, comments and empty statements."""
     return blanks_end(sql) == len(sql)

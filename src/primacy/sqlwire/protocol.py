@@ -41,6 +41,9 @@ ROLLED_BACK = "the transaction was rolled back"
 CURSOR_CLOSED = "It was closed by a later query, the end of its transaction or its time limit."
 """The hint by which a driver recognizes that a cursor has expired."""
 
+TEMPORARY_LOST = "Create it again, or drop it."
+"""The hint by which a driver recognizes that a temporary table or view was lost."""
+
 LOCK_RELEASED = "the transaction does not hold the write lock"
 """The answer to a write of a deferred transaction that runs on a snapshot."""
 
@@ -123,7 +126,10 @@ class ConnectionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pragmas: Annotated[dict[str, int], msgspec.Meta(max_length=64)] = {}
     """The pragmas that the client has set. Never modified in place."""
     temporary: Annotated[tuple[Name, ...], msgspec.Meta(max_length=2 * TEMPORARY_NAMES_MAX)] = ()
-    """The names of its temporary tables and views, before and within the open transaction."""
+    """The names of its temporary tables and views, before and within the open transaction.
+
+    Further entries describe the rest of its temporary database, and only a server reads them.
+    """
 
 
 CASE_SENSITIVE_LIKE = "case_sensitive_like"

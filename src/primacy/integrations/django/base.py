@@ -218,5 +218,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def create_cursor(self, name: str | None = None) -> Any:
         return self.connection.cursor(Cursor)
 
+    def is_usable(self) -> bool:
+        """After an error, Django asks this before it keeps a connection for another request."""
+        return not self.connection._sql_session.core.has_lost_temporary  # noqa: SLF001  # Our driver.
+
     def is_in_memory_db(self) -> bool:
         return False

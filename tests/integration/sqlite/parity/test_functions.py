@@ -1,6 +1,7 @@
 """The server calls a program's own functions back over its connection."""
 
 import math
+import random
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -210,3 +211,32 @@ def test_client_that_dies_during_a_call_frees_the_writer(connect, shared_server)
         raw.send(Return(99, "answers no call"))
     db.execute("INSERT INTO t VALUES (abs(-2))")
     assert db.execute("SELECT v FROM t").fetchall() == [(2,)]
+
+
+def test_schema_is_changed_without_the_functions_of_the_connection(connect):
+    """Other nodes repeat the statement, and there the view is invalid."""
+    db = connect()
+    db.create_aggregate("spread", 1, object)
+    db.executescript(
+        """CREATE TABLE t (x); CREATE TABLE notes (x); CREATE TEMP TABLE scratch (x);
+        CREATE VIEW alarm AS SELECT spread(x) FROM t HAVING spread(x) > 1"""
+    )
+    assert "error in view alarm" in outcome(db, "ALTER TABLE notes RENAME TO remarks")
+    db.executescript("DROP VIEW alarm; ALTER TABLE notes RENAME TO remarks")
+    assert db.execute("SELECT spread(x) FROM t").fetchall() == [(None,)]
+
+
+def test_seeded_rand_is_called(connect):
+    db = connect()
+    db.create_function("rand", 0, random.Random(1).random)
+    assert db.execute("SELECT rand()").fetchone() == (random.Random(1).random(),)
+
+
+def test_index_does_not_hide_the_built_in_like_of_a_view(connect):
+    db = connect()
+    db.executescript(
+        """CREATE TABLE t (v TEXT); CREATE INDEX i ON t (v COLLATE NOCASE);
+        CREATE VIEW z AS SELECT v FROM t WHERE v LIKE 'zz%'"""
+    )
+    db.create_function("like", 2, lambda *_: 1)
+    assert "cannot replace the built-in one" in outcome(db, "SELECT * FROM z")

@@ -16,7 +16,7 @@ from tests.integration.sqlite.serving import Served
 
 import primacy
 import primacy.driver as db
-from primacy.driver import read_set
+from primacy.driver import deferred, read_set
 
 pytestmark = pytest.mark.integration
 
@@ -105,6 +105,8 @@ def test_write_succeeds_after_a_commit_that_changed_nothing_it_has_read(pair, ha
         ("SELECT * FROM later", "CREATE TABLE later (a)"),
         ("PRAGMA table_info(log)", "ALTER TABLE log ADD b"),
         ("PRAGMA user_version", "PRAGMA user_version = 7"),
+        ("PRAGMA data_version", UNRELATED),
+        ("CREATE TABLE IF NOT EXISTS log (n)", "DROP TABLE log"),
     ],
 )
 def test_write_after_an_outdated_read_fails(pair, url, read, change):
@@ -226,6 +228,51 @@ def test_repetitions_with_one_result_count_as_one_query(pair, url, monkeypatch):
         own.execute("SELECT ? FROM account", [number]).fetchall()
     other.execute(UNRELATED)
     assert outcome(own, WITHDRAW) == []
+
+
+@pytest.mark.parametrize(
+    ("opening", "read"),
+    [
+        ("", lambda own: list(own.iterdump())),
+        ("", lambda own: own.execute("PRAGMA table_info(user_versions)")),
+        ("", lambda own: own.execute("DROP TABLE IF EXISTS absent")),
+        ("BEGIN", lambda own: own.execute("PRAGMA table_list")),
+        ("BEGIN", lambda own: own.execute("CREATE TABLE IF NOT EXISTS log (n)")),
+    ],
+)
+def test_statement_that_changes_nothing_is_a_read(pair, hasty, opening, read):
+    own, other = pair(hasty.url, opening)
+    for _ in range(2):
+        read(own)
+        assert outcome(own, READ) == [(100, 0)]
+        other.execute(WITHDRAW)
+
+
+def test_dump_is_part_of_the_transaction(pair, url):
+    own, other = pair(url)
+    list(own.iterdump())
+    other.execute(UNRELATED)
+    assert outcome(own, WITHDRAW) == LOCKED
+    with pytest.raises(db.NotSupportedError):
+        own.serialize(name="temp")
+
+
+def test_check_that_would_hold_the_lock_for_long_is_given_up(pair, url, monkeypatch):
+    """After the other connection's commit, the first query would never end."""
+    monkeypatch.setattr(deferred, "CHECK_S", 0.1)
+    endless = """WITH s(i) AS (SELECT 1 UNION ALL SELECT 1 FROM s WHERE 0 IN log)
+        SELECT count(*) FROM s"""
+    calls = []
+    for query in (endless, "SELECT slow() FROM account"):
+        own, other = pair(url)
+        own.create_function("slow", 0, lambda: calls.append(time.sleep(0.2)))
+        before = own.execute(query).fetchall()
+        other.execute(UNRELATED)
+        assert outcome(own, WITHDRAW) == LOCKED
+        other.execute(WITHDRAW)
+        assert len(calls) == (query != endless)
+        assert own.execute(query).fetchall() == before
+        own.rollback()
 
 
 def test_concurrent_withdrawals_all_count_and_those_after_begin_never_fail(pair, url):

@@ -126,6 +126,40 @@ def test_table_that_is_created_if_it_is_missing_recovers_after_one_error(url, tm
         engine.dispose()
 
 
+def test_lost_index_and_counters_are_not_taken_for_permanent_ones(connect):
+    db = connect()
+    for schema in ("main", "temp"):
+        db.executescript(
+            f"""CREATE TABLE {schema}.t (id INTEGER PRIMARY KEY AUTOINCREMENT, v);
+            CREATE INDEX {schema}.i ON t (v); CREATE INDEX {schema}.j ON t (v);
+            INSERT INTO t (v) VALUES (1)"""
+        )
+    db.execute("PRAGMA temp.user_version = 3")
+    with lost_request():
+        db.execute("SELECT 1")
+    db.executescript("DROP INDEX i; DROP TABLE t; DELETE FROM sqlite_sequence; DROP INDEX j")
+    assert db.execute("SELECT name FROM pragma_index_list('t')").fetchall() == [("i",)]
+    assert db.execute("SELECT * FROM main.sqlite_sequence").fetchall() == [("t", 1)]
+    assert db.execute("PRAGMA temp.user_version").fetchall() == [(3,)]
+
+
+@pytest.mark.parametrize("is_redirected", [True, False])
+def test_pool_replaces_a_connection_that_has_lost_a_view(url, tmp_path, is_redirected):
+    def read():
+        with engine.connect() as connection:
+            return connection.exec_driver_sql("SELECT * FROM live").all()
+
+    with primacy.redirect(tmp_path / "app.db", url):
+        engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/app.db" if is_redirected else url)
+        define = "CREATE TEMP VIEW live AS SELECT 1"
+        sqlalchemy.event.listen(engine, "connect", lambda db, _: db.executescript(define))
+        read()
+        with lost_request(), pytest.raises(sqlalchemy.exc.OperationalError, match="was lost"):
+            read()
+        assert read() == [(1,)]
+        engine.dispose()
+
+
 def test_driver_that_would_forget_the_names_gets_no_temporary_table(shared_server):
     with Raw(shared_server.port) as raw:
         raw.send(Login(1, "", "", b"n" * 16))

@@ -21,7 +21,7 @@ from primacy.engines.sqlite.server.execution import (
     job_failure,
     run_undoably,
 )
-from primacy.engines.sqlite.server.failures import ERRORS, SlowClient, failure_of
+from primacy.engines.sqlite.server.failures import ERRORS, SlowClient, cancelled, failure_of
 from primacy.engines.sqlite.server.group import Group, rolled_back
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left
 from primacy.engines.sqlite.storage.failures import GroupLost, TooLarge, is_damage
@@ -155,6 +155,8 @@ class InteractiveTransaction:
     def _execute_watched(self, job: Job, run: Run) -> Answer:
         self._committer.runs(job)
         try:
+            if job.is_withdrawn and run.is_read:  # SQLite has missed that interruption.
+                return failure_of(cancelled(), run.number, is_in_transaction=not job.begins)
             return self._execute(job, run)
         finally:
             self._committer.runs(None)

@@ -64,6 +64,17 @@ class FunctionStubs:
                 raise
             self.functions = functions
 
+    @contextmanager
+    def removed(self) -> Iterator[None]:
+        """Within the block, the connection has only the server's functions."""
+        if functions := self.functions:
+            self.replace_with(())
+        try:
+            yield
+        finally:
+            if functions:
+                self.replace_with(functions)
+
     def set_like(self, *, is_case_sensitive: bool) -> None:
         if is_case_sensitive and is_configured(self._connection, "like"):
             raise Rejected(

@@ -11,18 +11,20 @@ from contextlib import closing, contextmanager
 
 import apsw
 
+from primacy.engines.sqlite.storage import temporary_notes
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.engines.sqlite.storage.temporary import Image, TemporaryDatabase
 from primacy.errors import Rejected
 from primacy.sqlwire.keywords import code_tokens, first_word, name_of
+from primacy.sqlwire.protocol import TEMPORARY_LOST
 
 _MISSING = f"{OWN}lost_"
 _ERROR = re.compile(rf"no such table: (?:\w+\.)?{_MISSING}((?:[0-9a-f]{{2}})*)$")
 _NOT_A_TABLE = re.compile(r"may not be (?:altered|indexed)$|to a view$|(?:of|from) view ")
 _COLUMN_LIST = re.compile(r"pragma (?:temp \. )?table_x?info [(=] ")
 _HEAD = re.compile(
-    r"drop (?:table|view) (?:if exists )?(?:temp \. )?"
+    r"drop (?:table|view|index) (?:if exists )?(?:temp \. )?"
     r"|create temp(?:orary)? (?:table|view) (?:if not exists )?(?:temp \. )?"
     r"|create (?:table|view) (?:if not exists )?temp \. "
 )
@@ -31,8 +33,11 @@ _HEAD = re.compile(
 def image_of_lost(names: tuple[str, ...]) -> Image:
     try:
         with closing(apsw.Connection(":memory:")) as scratch:
+            for script in filter(None, map(temporary_notes.script_of, names)):
+                scratch.execute(script)
             for name in names:
-                scratch.execute(_placeholder(name))
+                if temporary_notes.script_of(name) is None:
+                    scratch.execute(_placeholder(name))
             return Image(scratch.serialize("main"), names)
     except (apsw.Error, ValueError) as error:
         raise Rejected(
@@ -54,7 +59,7 @@ def explain_loss(error: apsw.Error, temporary: TemporaryDatabase, sql: str = "")
         raise Rejected(
             f"the temporary table or view {name} was lost when the connection was reopened,"
             " for example after a change of primary",
-            hint="Create it again, or drop it.",
+            hint=TEMPORARY_LOST,
         ) from error
 
 
@@ -86,23 +91,30 @@ def valid_placeholders(
         connection.execute(f"DROP VIEW temp.{quoted(name)}; {definition}")
 
 
-def replaced_placeholder(sql: str, temporary: TemporaryDatabase) -> str | None:
-    """The lost table that a statement drops or creates again.
+def replaced_placeholders(sql: str, temporary: TemporaryDatabase) -> list[str]:
+    """The placeholders of what a statement drops or creates again, with those of its indexes.
 
     With IF NOT EXISTS, a client that has not been told of the loss expects its rows to be there.
     """
     if first_word(sql) not in ("CREATE", "DROP"):
-        return None
+        return []
     tokens = [each for each in code_tokens(sql) if each.text != ";"]
     words = [name_of(each) for each in tokens]
     head = _HEAD.match(" ".join(word.replace(" ", "_") for word in words))
     if head is None:
-        return None
+        return []
     name, *rest = words[head[0].count(" ") :]
-    if not _is_lost(name, temporary) or (words[0] == "drop" and rest):
-        return None
+    if words[0] == "drop" and rest:
+        return []
+    lost = [each for each in temporary.entries if _is_lost(each, temporary)]
+    if words[1] == "index":
+        is_replaced = temporary.entries.get(name, ("", ""))[0] == "index"
+        prefix = temporary_notes.index_prefix(name)
+        return [each for each in lost if each.startswith(prefix) and not is_replaced]
     is_unaware = "if not exists" in head[0] and name not in temporary.image.reported_losses
-    return None if is_unaware else name
+    if name not in lost or is_unaware:
+        return []
+    return [name, *(each for each in lost if each.endswith(temporary_notes.table_suffix(name)))]
 
 
 def _is_lost(name: str, temporary: TemporaryDatabase) -> bool:

@@ -25,7 +25,7 @@ from primacy.engines.sqlite.storage.images import (
 from primacy.engines.sqlite.storage.lost_tables import (
     asks_for_reported_loss,
     explain_loss,
-    replaced_placeholder,
+    replaced_placeholders,
     valid_placeholders,
 )
 from primacy.engines.sqlite.storage.pragmas import PER_CLIENT, Reply
@@ -125,7 +125,7 @@ class Runner:
             return Plan(form=Form.PRAGMA)
         if "writable_schema" in self.client.overrides and loads_schema(sql):
             return Plan(form=Form.LOAD_SCHEMA)
-        if temporary.is_in_use and replaced_placeholder(sql, temporary) is not None:
+        if temporary.is_in_use and replaced_placeholders(sql, temporary):
             return Plan(form=Form.DEFINE_TEMPORARY, writes_temporary=True)
         self.client.prepare_for(sql)
         check_definition(sql, self.client)
@@ -224,6 +224,10 @@ class Runner:
                         return self._define(plan, script, ())
                     finally:
                         self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
+            case Form.DEFINE if not plan.dropped:  # Other nodes repeat it, and lack the functions.
+                check_definition(sql, self.client)
+                with self.client.stubs.removed():
+                    return self._define(plan, sql, params)
             case Form.DEFINE | Form.CREATE_FROM_QUERY | Form.RUN_AGAIN:
                 return self._define(plan, sql, params)
 
@@ -246,8 +250,9 @@ class Runner:
         if temporary.refusal:
             raise Rejected(temporary.refusal, hint="Use an ordinary table, or WITH in the query.")
         self.forget_plans()
-        if (lost := replaced_placeholder(sql, temporary)) is not None:
-            self._connection.execute(f"DROP VIEW temp.{quoted(lost)}")
+        if lost := replaced_placeholders(sql, temporary):
+            for name in lost:
+                self._connection.execute(f"DROP VIEW temp.{quoted(name)}")
             temporary.refresh()
             if first_word(sql) == "DROP":
                 return

@@ -10,12 +10,13 @@ from dataclasses import dataclass, field
 
 import apsw
 
+from primacy.engines.sqlite.storage import temporary_notes
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.errors import Rejected
 from primacy.sqlwire.function_calls import uses_function
-from primacy.sqlwire.keywords import code_tokens, folded, name_of
+from primacy.sqlwire.keywords import PRAGMAS_WRITTEN, code_tokens, folded, name_of
 from primacy.sqlwire.protocol import NAME_CHARS_MAX, TEMPORARY_NAMES_MAX
 
 CONNECTION_BYTES_MAX = 32 << 20
@@ -23,7 +24,7 @@ SERVER_BYTES_MAX = 512 << 20
 """The size limits of one image, and of all images in the process."""
 
 _PAGE_BYTES = 4096
-_ENTRIES = "SELECT type, name, coalesce(sql, '') FROM sqlite_temp_schema WHERE type <> 'trigger'"
+_ENTRIES = "SELECT type, name, tbl_name, sql FROM sqlite_temp_schema WHERE type <> 'trigger'"
 _SMALLER = "Drop temporary tables that are no longer needed, or use an ordinary table."
 
 _image_sizes: dict[int, int] = {}
@@ -35,7 +36,7 @@ class Image:
 
     data: bytes = field(repr=False)
     names: tuple[str, ...]
-    """Those of its tables and views, in lower case."""
+    """Those of its tables and views, in lower case, and its `temporary_notes`."""
     reported_losses: set[str] = field(default_factory=set)
     """See `lost_tables.py`."""
 
@@ -63,6 +64,7 @@ class TemporaryDatabase:
         """The type and the definition of each object, by its lower-case name."""
         self.refusal = ""
         """Why the current request may not define temporary objects."""
+        self._current_names: tuple[str, ...] = ()
         self._connection = connection
         self._rules = rules
 
@@ -94,24 +96,24 @@ class TemporaryDatabase:
 
     def refresh(self) -> None:
         """Read the schema again, after a change or a rollback. Raises `Rejected` beyond a limit."""
-        rows = self._connection.execute(_ENTRIES)
-        self.entries = {folded(name): (kind, sql) for kind, name, sql in rows}
-        current = self._current_names()
+        rows = list(self._connection.execute(_ENTRIES))
+        self.entries = {folded(name): (kind, sql or "") for kind, name, _, sql in rows}
+        current = self._current_names = self._names_and_notes(rows)
         if any(name.startswith((OWN, "pragma_")) for name in self.entries):
             raise Rejected(
                 f"names that begin with {OWN} or pragma_ are reserved", hint="Choose another name."
             )
         if len(current) > TEMPORARY_NAMES_MAX or any(len(n) > NAME_CHARS_MAX for n in current):
             raise Rejected(
-                f"a connection can have {TEMPORARY_NAMES_MAX} temporary tables and views, with"
-                f" names of up to {NAME_CHARS_MAX} characters",
+                f"a connection can have {TEMPORARY_NAMES_MAX} temporary tables, views and indexes,"
+                f" with names of up to {NAME_CHARS_MAX} characters",
                 hint=_SMALLER,
             )
         self.names = tuple(sorted({*self.image.names, *current}))
 
     def save(self) -> Image:
         """Return the contents as the open transaction sees them."""
-        if not (names := self._current_names()):
+        if not (names := self._current_names):
             return EMPTY
         with self._rules.as_caller(Caller.OWN):
             drop_temporary_triggers(self._connection)
@@ -135,9 +137,22 @@ class TemporaryDatabase:
         definitions = (sql for kind, sql in self.entries.values() if kind != "view")
         return any(uses_function(sql, function) for sql in definitions)
 
-    def _current_names(self) -> tuple[str, ...]:
-        names = (name for name, (kind, _) in self.entries.items() if kind != "index")
-        return tuple(sorted(name for name in names if not name.startswith("sqlite_")))
+    def _names_and_notes(self, rows: list[tuple[str, str, str, str | None]]) -> tuple[str, ...]:
+        names = set()
+        for kind, name, table, _ in rows:
+            if name in temporary_notes.OWN_TABLES:
+                names.add(temporary_notes.note_of_own_table(name))
+            elif name.startswith("sqlite_"):
+                continue
+            elif kind == "index":
+                names.add(temporary_notes.note_of_index(folded(name), folded(table)))
+            else:
+                names.add(folded(name))
+        with self._rules.as_caller(Caller.OWN):
+            for pragma in PRAGMAS_WRITTEN:
+                if value := self._connection.pragma(pragma, schema="temp"):
+                    names.add(temporary_notes.note_of_header(pragma, value))
+        return tuple(sorted(names))
 
 
 def drop_temporary_triggers(connection: apsw.Connection) -> None:

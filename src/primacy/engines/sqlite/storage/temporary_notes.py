@@ -1,0 +1,49 @@
+"""Describes what a temporary database has besides tables and views. No I/O.
+
+Each note travels in the connection's state like the name of a table, so that the next server can
+keep these names from reaching permanent objects too. A server of release 0.5.0 takes a note for a
+lost table that nobody uses.
+"""
+
+import hashlib
+import re
+
+OWN_TABLES = {
+    "sqlite_sequence": "CREATE TABLE t (n INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE t",
+    "sqlite_stat1": "ANALYZE sqlite_schema",
+}
+"""The tables that SQLite adds and never removes, and the statements that make it add them."""
+
+_HEADER = re.compile(r"pragma (?:user_version|application_id) = -?[0-9]{1,10}")
+
+
+def note_of_own_table(name: str) -> str:
+    return f"table {name}"
+
+
+def note_of_header(pragma: str, value: int) -> str:
+    return f"pragma {pragma} = {value}"
+
+
+def note_of_index(index: str, table: str) -> str:
+    return f"{index_prefix(index)} {table_suffix(table)}"
+
+
+def index_prefix(index: str) -> str:
+    return f"index {_digest(index)}"
+
+
+def table_suffix(table: str) -> str:
+    return f"on {_digest(table)}"
+
+
+def script_of(note: str) -> str | None:
+    """What restores the noted thing in an empty database, or None if it is lost."""
+    if _HEADER.fullmatch(note):
+        return note
+    return OWN_TABLES.get(note.removeprefix("table ")) if note.startswith("table ") else None
+
+
+def _digest(name: str) -> str:
+    """Two names together could exceed the limit for one."""
+    return hashlib.sha256(name.encode(errors="replace")).hexdigest()[:16]
