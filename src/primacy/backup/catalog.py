@@ -20,9 +20,11 @@ import msgspec
 from primacy.backup.directory import Stored
 from primacy.engines.archiving import BaseInfo, Settings, abridged
 from primacy.model import Epoch, Position
+from primacy.replication.records import Unapplied
 
 HEADS, BASES, LOGS, KEYS, VERIFIED = "head/", "base/", "log/", "keys/", "verified/"
 PARTS, BLOCKS, PINS, DAMAGED = "parts/", "blocks/", "pins/", "damaged/"
+UNREPLAYABLE = DAMAGED + "replay/"
 BASE_FORMAT = 2
 """The newest format in which a base backup has objects of its own only."""
 SHARING_FORMAT = 3
@@ -44,6 +46,7 @@ _WRITER = re.compile(rf"(?:{LOGS}|{KEYS})(\d{{12}})_")
 _OF_BASE = re.compile(
     rf"(?:{BASES}|{PARTS}|{BLOCKS}|{PINS}|{VERIFIED})(\d{{8}}T\d{{6}}Z-\w+)(?:/part)?(\.\w+)?"
 )
+_UNREPLAYABLE_NAME = re.compile(UNREPLAYABLE + r"(\d+)-(\d+)_(\d+)-(\d+)")
 _KEYS_NAME = re.compile(KEYS + r"\d+_(\d+)")
 _HEAD_NAME = re.compile(rf"{HEADS}(\d+)(?:{re.escape(SPARE)})?")
 
@@ -229,6 +232,17 @@ def parse_log_name(name: str, size_bytes: int = 0) -> LogObject | None:
     return LogObject(name, Epoch(writer), *span, time_us / 1e6, size_bytes)
 
 
+def unreplayable_name(span: Unapplied) -> str:
+    return UNREPLAYABLE + "_".join(f"{e.epoch}-{e.sequence:016d}" for e in (span.after, span.until))
+
+
+def parse_unreplayable_name(name: str) -> Unapplied | None:
+    if (found := _UNREPLAYABLE_NAME.fullmatch(name)) is None:
+        return None
+    after_epoch, after, until_epoch, until = map(int, found.groups())
+    return Unapplied(Position(Epoch(after_epoch), after), Position(Epoch(until_epoch), until))
+
+
 @dataclass(frozen=True, slots=True)
 class Range:
     """Every point from `base` to `last` can be restored."""
@@ -298,6 +312,13 @@ class Catalog:
         return sorted(each for each in names if each in self.objects or self.users_of(each))
 
     @cached_property
+    def unreplayable(self) -> list[Unapplied]:
+        """The stretches of this history that no replica could apply, in order."""
+        names = (each for each in self.objects if each.startswith(UNREPLAYABLE))
+        spans = filter(None, map(parse_unreplayable_name, names))
+        return sorted((e for e in spans if self.has_epoch(e.until.epoch)), key=lambda e: e.after)
+
+    @cached_property
     def logs(self) -> list[LogObject]:
         """The objects that make up the history, in order, each cut to the part that counts."""
         counted = []
@@ -336,11 +357,12 @@ class Catalog:
         lost = [each for each in (*self.lost_parts, *self.marked) if is_part(each)]
         broken = {each.id for each in self.bases if any(map(each.uses, lost))}
         damaged = [e for e in map(parse_log_name, self.marked) if e and self.has_epoch(e.writer)]
+        spans = [Unapplied(each.after, each.last) for each in damaged] + self.unreplayable
         broken |= {
             base.id
             for base in self.bases
-            for log in damaged
-            if max(base.log_start, log.after.sequence) < min(base.sequence, log.last.sequence)
+            for span in spans
+            if max(base.log_start, span.after.sequence) < min(base.sequence, span.until.sequence)
         }
         return [each for each in self.bases if each.id not in broken and self.has_log_of(each)]
 
@@ -417,6 +439,10 @@ class Catalog:
     def range_from(self, base: Base) -> Range:
         logs = self.logs_after(base.sequence)
         last = logs[-1].last if logs else base.info.position
+        for span in self.unreplayable:
+            if base.sequence < span.until.sequence and span.after < last:
+                last = max(span.after, base.info.position)
+                logs = [each for each in logs if each.last <= last]
         last_s = next((each.time_s for each in reversed(logs) if each.time_s), base.time_s)
         is_fresh = 0 < base.time_s - last_s < BASE_AHEAD_MAX_S
         return Range(base, last, base.time_s if is_fresh else last_s)
@@ -438,8 +464,20 @@ class Catalog:
         start = self.whole_bases[-1].log_start
         return not any(self.has_epoch(e.writer) and e.last.sequence > start for e in damaged)
 
+    def without_unreplayable(self) -> Self:
+        kept = {k: v for k, v in self.objects.items() if not k.startswith(UNREPLAYABLE)}
+        return replace(self, objects=kept) if self.unreplayable else self
+
+    def unreplayable_after(self, last: Position) -> str:
+        """Describe the gap that follows `last`, if it is one that no replica could apply."""
+        ends = [each.until for each in self.unreplayable if each.after <= last < each.until]
+        what = "cannot be replayed, because it has a record that the replicas could not apply"
+        return f"the log from {last} to {max(ends)} {what}" if ends else ""
+
     def gap_after(self, last: Position) -> tuple[str, bool]:
         """Describe the gap that follows `last`, and say whether that log was once archived."""
+        if what := self.unreplayable_after(last):
+            return what, False
         later = (each.after for each in self.logs if each.after.sequence > last.sequence)
         resumes = next(later, self.end)
         what = f"the log from {last} to {resumes}"

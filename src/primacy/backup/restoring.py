@@ -89,6 +89,7 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
     """Choose the newest base backup before the target, and the log from there to the target.
 
     A time must have been through `Locator.located`, unless the log's times are known to rise.
+    With `base_id`, log that the replicas could not apply is tried all the same.
     """
     bases = [each for each in catalog.bases if base_id in (None, each.id)]
     if not bases:
@@ -109,7 +110,7 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
     if not catalog.has_log_of(base):
         what = f"the log that base backup {base.id} needs is missing"
         raise Corrupt(what, hint=_ranges_hint(catalog))
-    reach = catalog.range_from(base)
+    reach = (catalog.without_unreplayable() if base_id else catalog).range_from(base)
     is_at_end = target.time_s is not None and not round(reach.last_s - target.time_s, 6)
     is_quiet = reach.last == catalog.end and _is_in_quiet_end(catalog, target)
     if reach.last.sequence < stop and not is_at_end and not is_quiet:

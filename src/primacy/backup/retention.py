@@ -22,6 +22,7 @@ from primacy.backup.catalog import (
     base_id_of,
     is_part,
     log_name,
+    unreplayable_name,
     writer_of,
 )
 from primacy.backup.clock_steps import RunningTime, steps_in
@@ -102,6 +103,7 @@ def _older_than(catalog: Catalog, oldest: Base) -> list[str]:
     names = [each.name for each in catalog.bases[:index]]
     names += [name for name in catalog.unreadable if name < oldest.name and base_id_of(name)]
     start = min(each.log_start for each in catalog.bases[index:])
+    names += [unreplayable_name(e) for e in catalog.unreplayable if e.until.sequence <= start]
     return names + [each.name for each in catalog.all_logs if each.last.sequence < start]
 
 
@@ -129,6 +131,8 @@ def _discarded_histories(
         clock = RunningTime(history)
         ended_s -= clock.end_s - clock.start_s
     names = [each.name for each in catalog.all_manifests if each.info.position.epoch < before]
+    spans = (span for each in discarded for span in each.unreplayable)
+    names += [unreplayable_name(each) for each in spans if each.until.epoch < before]
     return names + [name for name in catalog.objects if 0 < writer_of(name) < before]
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from primacy.clock import Clock
 from primacy.cluster import actions as do
 from primacy.cluster import suspects
+from primacy.cluster.planner.plan_rejoin import keeps_failing
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import View, has_pending_reinit
 from primacy.cluster.view_builder import ViewBuilder
@@ -138,6 +139,7 @@ class DamageHandler:
         The record comes first, so that a crash neither gives the clone a vote nor loses the data
         that it replaces. The first copies of a history have a vote, because nothing preceded them.
         """
+        self._note_fatal_record(donor, view)
         key = node_key(COPIES_PREFIX, view.node)
         is_first = _is_first_copy(view, self.policy) and donor not in view.store.suspects
         if view.store.tracks_damage and not is_first:
@@ -155,6 +157,13 @@ class DamageHandler:
             voter = (await self._engine.observe()).incarnation or Incarnation("")
             first = CopyRecord(node=view.node, donor=donor, epoch=view.store.epoch, voter=voter)
             await self._put(key, encoded(first))
+
+    def _note_fatal_record(self, donor: NodeId, view: View) -> None:
+        """A record that cannot be replayed ends a PostgreSQL server, which then reports nothing."""
+        reached, source = view.store.reached.get(view.node), view.store.nodes.get(donor)
+        if keeps_failing(view) and reached is not None and source is not None:
+            known = self._builder.damage
+            self._builder.damage = known.with_unapplied(reached.position, source.applied)
 
     async def _put(self, key: str, value: bytes) -> None:
         result = await self._store.txn(Txn(then=(Put(key, value),)))

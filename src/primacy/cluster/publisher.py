@@ -240,6 +240,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         is_wrong=view.store.is_wrong(view.node),
         mismatch=mismatch,
         mismatch_by=view.damage.mismatch_by if mismatch else ORIGIN,
+        unapplied=view.damage.unapplied if view.store.level >= Level.V7 else None,
         bad_donors=tuple(sorted(view.damage.bad_donors)),
         wall_s=view.wall_s,
     )

@@ -5,7 +5,7 @@ Ages are measured on this node's monotonic clock, never as differences between w
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from primacy.cluster.actions import Salvage
 from primacy.cluster.policy import Policy
@@ -24,6 +24,7 @@ from primacy.replication.records import (
     PrimaryRecord,
     SealNote,
     SwitchoverRequest,
+    Unapplied,
 )
 from primacy.replication.restore import RestoreRecord
 from primacy.replication.suspicion import CopyRecord, Reached, SuspectRecord
@@ -134,8 +135,16 @@ class DamageView:
     """Whether the server has neither replicated nor accepted writes since it started."""
     mismatch_by: Position = ORIGIN
     """The end of the log when the present mismatch was first seen."""
+    unapplied: Unapplied | None = None
     bad_donors: frozenset[NodeId] = frozenset()
     """The nodes whose copies have failed their check since the last successful clone."""
+
+    def with_unapplied(self, after: Position, until: Position) -> "DamageView":
+        """A replica goes on receiving while it is stuck, which does not widen the stretch."""
+        is_known = self.unapplied is not None and self.unapplied.after == after
+        if is_known or not ORIGIN < after < until:
+            return self
+        return replace(self, unapplied=Unapplied(after, until))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -372,6 +372,8 @@ class ViewBuilder:
         is_new = seen.replication.mismatch != previous.replication.mismatch
         if is_new or (seen.replication.mismatch and seen.state is not previous.state):
             self.damage = replace(self.damage, mismatch_by=seen.received)
+        if _cannot_apply(seen, previous):
+            self.damage = self.damage.with_unapplied(seen.applied, seen.received)
 
     def view(  # noqa: PLR0913 - one argument per input.
         self,
@@ -462,3 +464,11 @@ def _put(held: dict[K, V], key: K, after: KeyValue | None, decode: Callable[[Key
         held.pop(key, None)
     else:
         held[key] = decode(after)
+
+
+def _cannot_apply(seen: Observation, previous: Observation) -> bool:
+    """Whether an error holds the replica before a record that it has received."""
+    now, before = seen.replication, previous.replication
+    is_explained = now.is_purged or (now.is_diverged and not now.mismatch) or seen.is_disk_full
+    is_still = now.error == before.error and seen.applied == previous.applied and not now.delay_s
+    return now.error is not None and not is_explained and (is_still or not now.is_applying)

@@ -178,6 +178,13 @@ class Collation(msgspec.Struct, frozen=True):
     """The version in this server's library."""
 
 
+class Unapplied(msgspec.Struct, frozen=True):
+    """A stretch of the log that contains a record which a replica could not apply."""
+
+    after: Position
+    until: Position
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """An agent's report on its database, published on each change and every few seconds."""
 
@@ -261,6 +268,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The record that does not match this node's rows, in words that are the same on every node."""
     mismatch_by: Position = ORIGIN
     """A position at or after that record."""
+    unapplied: Unapplied | None = None
+    """The last such stretch since the agent started, even after a clone. From feature level 7."""
     bad_donors: tuple[NodeId, ...] = ()
     """The nodes whose copies have failed this node's check. They then check their own data."""
     wall_s: float = 0.0

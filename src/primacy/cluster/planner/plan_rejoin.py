@@ -85,8 +85,7 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if is_copy_requested(view, policy, record):
         return plan_clone(view, policy, record, "a new copy was requested")
     failed_starts = view.failures.get(Start.__name__, 0)
-    keeps_failing = failed_starts >= HOPELESS_STARTS or view.progress.early_exits >= HOPELESS_EXITS
-    is_hopeless = keeps_failing and may_be_replaced(view, policy, record)
+    is_hopeless = keeps_failing(view) and may_be_replaced(view, policy, record)
     if is_hopeless and not view.engine.is_copy_useless and copy_delay_s(view) <= 0:
         return plan_clone(view, policy, record, f"its server could not start {failed_starts} times")
     if found.count == 0 and found.is_certain:
@@ -121,6 +120,12 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
             reason=f"{_counted(found)} are saved, and will be truncated or rewound",
         )
     )
+
+
+def keeps_failing(view: View) -> bool:
+    """Whether the server cannot start, or exits soon after each start."""
+    failed_starts = view.failures.get(Start.__name__, 0)
+    return failed_starts >= HOPELESS_STARTS or view.progress.early_exits >= HOPELESS_EXITS
 
 
 def _counted(found: Diverged) -> str:

@@ -1,15 +1,17 @@
 """The primary's periodic look at the whole archive: the schedule, spot checks and retention."""
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from itertools import takewhile
 
 from primacy.backup import faults, inspection, retention
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import BASES, DAMAGED, DONOR, VERIFIED, Catalog
+from primacy.backup.catalog import BASES, DAMAGED, DONOR, VERIFIED, Catalog, unreplayable_name
 from primacy.backup.listing import LISTED_MAX, LISTING_KEY, ListedBackup, Listing
 from primacy.backup.state import CHANGED_KEY, announce_change, read_proofs
 from primacy.backup.storage import Stored
+from primacy.backup.unreplayable import new_unreplayable
 from primacy.backup.uploading import remove_unfinished
 from primacy.backup.writing import LogArchiver
 from primacy.cluster.features import cluster_level
@@ -23,7 +25,14 @@ from primacy.daemon.backup.access import in_thread
 from primacy.daemon.backup.publisher import Publisher
 from primacy.daemon.components import Components, rng
 from primacy.errors import PrimacyError
-from primacy.replication.records import encoded
+from primacy.model import NodeId
+from primacy.replication.records import (
+    BRANCHES_PREFIX,
+    NODES_PREFIX,
+    BranchRecord,
+    NodeStatus,
+    encoded,
+)
 from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord
 from primacy.runtime.features import Level
 
@@ -46,6 +55,7 @@ class Upkeep:
         archive: Archive,
         log: LogArchiver,
     ) -> None:
+        self._config = parts.config
         self._settings = parts.config.backup
         self._clock = parts.clock
         self._store = store
@@ -59,6 +69,8 @@ class Upkeep:
         self._catalog: Catalog | None = None
         self._doubted: tuple[str, ...] = ()
         """If the newest base backup does not count, the nodes that may be to blame for that."""
+        self._replay_gap = ""
+        """Describes log that cannot be replayed, until a base backup follows it."""
         self._spot_check_at_s = 0.0
         self._still_damaged: dict[str, Stored] = {}
         self.is_range_open = False
@@ -84,13 +96,19 @@ class Upkeep:
                 self._consider(catalog)
                 await self._publish_listing(catalog)
                 seen = version
-            is_due = self._age_s() >= self._settings.every_s or not self.is_range_open
-            if await self._mark_damaged_donors():
+            found = await read_prefix(self._store, NODES_PREFIX, NodeStatus, is_serializable=True)
+            statuses = {each.node: each for each in found.values()}
+            # While a mismatch is open, no copy is known to be right.
+            is_undecided = self._replay_gap and any(each.mismatch for each in statuses.values())
+            is_old = self._age_s() >= self._settings.every_s
+            is_due = is_old or not (self.is_range_open or is_undecided)
+            if await self._mark_damaged_donors() or await self._mark_unreplayable(statuses):
                 await announce_change(self._store)
             elif job is None and (is_due or self._doubted):
                 is_new = await cluster_level(self._store) >= Level.V5
                 await base_job.request_backup(self._jobs, self._doubted if is_new else ())
-            self._publisher.report("schedule", base_job.lasting_failure(job) if job else "")
+            failure = base_job.lasting_failure(job) if job else ""
+            self._publisher.report("schedule", "; ".join(filter(None, (self._replay_gap, failure))))
             if self.is_range_open:
                 await self._clock.sleep(POLL_S)
             else:  # Nothing can be restored until the next backup has been listed.
@@ -108,6 +126,19 @@ class Upkeep:
         names = [VERIFIED + each.id + DONOR for each in unverified]
         await in_thread(self._archive.mark, names)
         return bool(names)
+
+    async def _mark_unreplayable(self, statuses: Mapping[NodeId, NodeStatus]) -> bool:
+        """A stretch waits until it is archived, so that the next base backup comes after it."""
+        if self._catalog is None or not any(each.unapplied for each in statuses.values()):
+            return False
+        branches = await read_prefix(self._store, BRANCHES_PREFIX, BranchRecord)
+        primaries = {each.epoch: each.node for each in branches.values()}
+        working = base_job.candidates(self._config, statuses)
+        spans = new_unreplayable(self._catalog, statuses, primaries, working)
+        spans = [each for each in spans if self._publisher.state.has_archived(each.until)]
+        for span in spans:
+            await in_thread(self._archive.write, unreplayable_name(span), [])
+        return bool(spans)
 
     def _age_s(self) -> float:
         """The age of the newest base backup. A time in the future does not delay the next one."""
@@ -159,6 +190,7 @@ class Upkeep:
         ranges = catalog.ranges
         verified = [self._publisher.state.last_verified_s, *map(catalog.verified_s, bases)]
         self.is_range_open = catalog.reaches_end
+        self._replay_gap = catalog.unreplayable_after(ranges[-1].last) if ranges else ""
         self._publisher.report("contents", "; ".join(problems[:3]))
         self._publisher.update(
             recoverable_from_s=ranges[-1].base.time_s if ranges else None,

@@ -1,0 +1,55 @@
+"""A record that no replica can apply leads to a gap, a problem and one new base backup."""
+
+import sqlite3
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from tests.integration.backup.clusters import run, start
+from tests.integration.backup.sqlite_clusters import state
+from tests.integration.membership.hosts import wait_for
+
+import primacy
+
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
+
+FUNCTION = """
+import os
+
+def in_process(pid):
+    assert pid == os.getpid()
+
+def register(connection):
+    connection.create_function("pid", 0, os.getpid)
+    connection.create_function("in_process", 1, in_process, deterministic=True)
+"""
+
+
+@pytest.fixture
+def module():
+    """The server's user must be able to read it."""
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        (path := Path(directory, "functions.py")).write_text(FUNCTION)
+        yield path
+
+
+def test_one_new_backup_follows_a_record_that_only_the_primary_can_run(tmp_path, module):
+    with (
+        start(tmp_path, more={"sqlite": {"functions": [str(module)]}}) as cluster,
+        closing(primacy.connect(cluster.url, isolation_level=None, timeout=60)) as db,
+    ):
+        db.execute("CREATE TABLE t AS SELECT pid() AS v")
+        cluster.wait_until_archived()
+        db.batch([("CREATE INDEX i ON t (in_process(v))", ()), ("DROP INDEX i", ())])
+        wait_for(lambda: "cannot be replayed" in state(cluster).error)
+        db.execute("INSERT INTO t VALUES (0)")
+        wait_for(lambda: state(cluster).backups == 2 and not state(cluster).error)
+        cluster.wait_until_archived()
+        listed = run(cluster, "backup", "list")
+        assert (len(listed["backups"]), len(listed["ranges"]), listed["problems"]) == (2, 2, [])
+        assert "cannot be replayed" in listed["gaps"][0]
+        run(cluster, "restore", "--output", tmp_path / "copy.db")
+    with closing(sqlite3.connect(tmp_path / "copy.db")) as copy:
+        assert copy.execute("SELECT count(*), min(v) FROM t").fetchall() == [(2, 0)]
