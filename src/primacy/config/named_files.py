@@ -48,6 +48,7 @@ def is_reserved(config: Config, name: str, *, as_key_of: str = "") -> bool:
     name = relative(name)
     others = [config.node_tls(node) for node in config.members if not as_key_of]
     keys = [config.tls.admin_file, *(each.key_file or each.cert_file for each in others)]
+    keys += [each.database.cert_file for each in others]
     if name in map(relative, [LOGINS_NAME, *keys]):
         return True
     is_own = bool(as_key_of) and str(Path(name).with_suffix("")) == f"tls/node-{as_key_of}"

@@ -27,6 +27,7 @@ from primacy.security.authority import (
     chain_pem,
     is_generated,
     key_pem,
+    may_accept_shared_keys,
     new_key,
 )
 from primacy.security.inspection import certificates_in, valid_until_s
@@ -66,6 +67,7 @@ class Renewal:
         self._on_host: dict[str, Config] = {}
         self._trusted_by: dict[str, Chain] = {}
         self._chains: dict[str, dict[str, Chain]] = {}
+        self._database_chains: dict[str, Chain] = {}
 
     async def read(self, host: str, directory: Path) -> None:
         async def certificates(path: Path | str) -> Chain:
@@ -84,6 +86,9 @@ class Renewal:
             for node in config.members
             if config.node(node).host == host
         }
+        for node in () if config.engine.is_builtin else self._chains[host]:
+            path = config.node_tls(node).database.cert_file
+            self._database_chains[node] = await certificates(path)
 
     @property
     def is_outdated(self) -> bool:
@@ -117,7 +122,10 @@ class Renewal:
     def add_authority(self) -> None:
         """Create a CA, which the hosts will trust beside the present ones."""
         config = self._config
-        self._authority = Authority.create(config.cluster.name, previous=self._authority)
+        is_separate = not may_accept_shared_keys(self._trusted)  # The nodes keep their keys.
+        self._authority = Authority.create(
+            config.cluster.name, self._authority, has_separate_keys=is_separate
+        )
         self._trusted.append(self._authority.certificate)
         ca_file = config.directory / config.tls.ca_file
         bundles.write_file(ca_file, chain_pem(self._trusted), mode=bundles.PUBLIC)
@@ -163,6 +171,10 @@ class Renewal:
         for node in self._due_on(host):
             self._hosts[host].show(f"renewing the certificate of {node}")
             holder, tls = Identity(Kind.NODE, node), self._on_host[host].node_tls(node)
+            if chain := self._database_chains.get(node):
+                key = cast(PublicKey, chain[0].public_key())
+                pem = authority.certify(Identity(Kind.DATABASE, node), key, names)
+                await self._write(host, Path(tls.database.cert_file), pem)
             if chain := self._chains[host][node]:
                 key = cast(PublicKey, chain[0].public_key())
             else:  # The file is damaged or gone.

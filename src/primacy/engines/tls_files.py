@@ -1,4 +1,7 @@
-"""A copy of the node's TLS files for a database server that runs as another user.
+"""A copy of the TLS files for a database server that runs as another user.
+
+The server gets its own certificate, which primacy's ports refuse. On a node that has none, it gets
+the node's.
 
 The copy is in STATE_DIR/tls. Its file `loaded` records which contents the server has loaded;
 certificate rotation waits for that before it continues.
@@ -26,6 +29,8 @@ class ServerTlsFiles:
     source: Tls
     state_dir: Path
     owner: tuple[int, int] | None = None
+    needs_node_key: bool = False
+    """The built-in server uses primacy's own ports for replication."""
 
     @property
     def ca(self) -> Path:
@@ -78,6 +83,8 @@ class ServerTlsFiles:
 
     def _contents(self) -> tuple[bytes, bytes]:
         source = self.source
+        if not self.needs_node_key and Path(source.database.cert_file).exists():
+            source = source.database
         own = (Path(each).read_bytes() for each in (source.cert_file, source.key_file) if each)
         return Path(source.ca_file).read_bytes(), b"\n".join(own)
 

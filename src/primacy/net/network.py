@@ -218,6 +218,8 @@ class _Handshake(asyncio.Protocol):
     def _on_ready(self, transport: TlsTransport) -> None:
         peer = transport.session.peer
         kind = None if peer is None else peer.kind
+        if kind is Kind.DATABASE:
+            raise untrusted("this port does not accept a database server's certificate")
         if self._port.admit is Admit.NODES and kind is not Kind.NODE:
             raise untrusted("this port requires a node's certificate")
         if self._port.admit is Admit.NODES_AND_ADMINS and kind not in (Kind.NODE, Kind.ADMIN):

@@ -28,11 +28,16 @@ SNIFF_BYTES = 5
 
 
 class Kind(Enum):
-    """What the holder of a certificate is. The value is the OU field of the subject."""
+    """What the holder of a certificate is. The value is the OU field of the subject.
+
+    A database server's certificate has its value in the title field. Its OU is a node's, which
+    the routers of earlier releases require of a server.
+    """
 
     NODE = "primacy-node"
     ADMIN = "primacy-admin"
     USER = "primacy-user"
+    DATABASE = "primacy-database"
 
 
 class Identity(NamedTuple):
@@ -57,6 +62,12 @@ class Tls(msgspec.Struct, frozen=True):
     """If set, a peer's certificate must have this name in the O field of its subject."""
     server_name: str = ""
     """If set, a server's certificate must also be valid for this host name."""
+
+    @property
+    def database(self) -> "Tls":
+        """The credentials of the node's database server. The file may not exist."""
+        path = f"{self.cert_file.removesuffix('.pem')}.database.pem"
+        return Tls(self.ca_file, path, cluster=self.cluster)
 
     def context(self, *, is_server: bool) -> ssl.SSLContext:
         """Return a context for the current files, or raise `Rejected` if they cannot be loaded.
@@ -121,13 +132,17 @@ class TlsSession:
     """One end of a TLS connection. Not thread-safe. Failures raise `ssl.SSLError`.
 
     A client accepts only a node's certificate. It does not compare host names by default, because
-    a router can pass its connection to any node.
+    a router can pass its connection to any node. With `is_to_database`, it also accepts that of a
+    database server.
 
     With `keeps_nodes`, a server goes on serving a node whose certificate authority is removed.
     """
 
-    def __init__(self, tls: Tls, *, is_server: bool, keeps_nodes: bool = False) -> None:
+    def __init__(
+        self, tls: Tls, *, is_server: bool, keeps_nodes: bool = False, is_to_database: bool = False
+    ) -> None:
         self._tls = tls
+        self._servers = (Kind.NODE, Kind.DATABASE) if is_to_database else (Kind.NODE,)
         self._keeps_nodes = keeps_nodes
         self._cluster = tls.cluster
         self._issuer: object = None
@@ -192,7 +207,7 @@ class TlsSession:
             self.peer = self._identity(dict(pair for part in subject for pair in part))
             if self._ssl.server_side and not (self._keeps_nodes and self.peer.kind is Kind.NODE):
                 self._issuer = certificate["issuer"]
-        if not self._ssl.server_side and (self.peer is None or self.peer.kind is not Kind.NODE):
+        if not self._ssl.server_side and (self.peer is None or self.peer.kind not in self._servers):
             raise untrusted(f"the server's certificate is for {self.peer}, not for a node")
         self.is_established = True
 
@@ -211,7 +226,8 @@ class TlsSession:
         cluster = subject.get("organizationName", "")
         if self._cluster and cluster != self._cluster:
             raise untrusted(f"the certificate is for cluster {cluster!r}, not {self._cluster!r}")
-        unit = subject.get("organizationalUnitName")
+        is_database = subject.get("title") == Kind.DATABASE.value
+        unit = subject.get("title" if is_database else "organizationalUnitName")
         kind = next((each for each in Kind if each.value == unit), Kind.USER)
         return Identity(kind, subject.get("commonName", ""))
 

@@ -23,6 +23,10 @@ SUCCESSOR_EVERY = timedelta(days=540)
 SUCCESSOR_LABEL = b"PRIMACY SUCCESSOR-----"
 """Marks the certificates in a node's file that are not in use. TLS libraries skip such blocks."""
 CA_UNIT = "primacy-ca"
+SEPARATE_KEYS = x509.NameAttribute(NameOID.TITLE, "separate-database-keys")
+"""In the name of a CA that has certified no node's key which a database server was given."""
+_DATABASE = x509.NameAttribute(NameOID.TITLE, Kind.DATABASE.value)
+_SERVERS = (Kind.NODE, Kind.DATABASE)
 CLOCK_SKEW = timedelta(days=1)
 """Certificates are backdated by this much, for hosts whose clocks are behind."""
 
@@ -53,6 +57,11 @@ def is_generated(name: x509.Name) -> bool:
     return x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, CA_UNIT) in name
 
 
+def may_accept_shared_keys(trusted: Iterable[x509.Certificate]) -> bool:
+    """Whether one of these CAs dates from when the database servers had the nodes' keys."""
+    return any(is_generated(ca.subject) and SEPARATE_KEYS not in ca.subject for ca in trusted)
+
+
 def read_certificates(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a PEM file, or raise `Rejected` if it has none."""
     try:
@@ -76,9 +85,12 @@ class Authority:
     """This CA as signed by its predecessor, for clients that still trust only that one."""
 
     @classmethod
-    def create(cls, cluster: str, previous: "Authority | None" = None) -> Self:
+    def create(
+        cls, cluster: str, previous: "Authority | None" = None, *, has_separate_keys: bool = False
+    ) -> Self:
         key = new_key()
-        subject = _subject(cluster, CA_UNIT, f"{cluster} CA {secrets.token_hex(4)}")
+        marks = [SEPARATE_KEYS] if has_separate_keys else []
+        subject = _subject(cluster, CA_UNIT, f"{cluster} CA {secrets.token_hex(4)}", *marks)
         draft = _draft(subject, key.public_key(), _period(CA_DAYS), is_ca=True)
         links = (_sign(draft, previous.certificate.subject, previous.key),) if previous else ()
         return cls(cluster, key, _sign(draft, subject, key), links)
@@ -107,9 +119,9 @@ class Authority:
     def certify(
         self, holder: Identity, key: PublicKey, hosts: Iterable[str], days: int | None = None
     ) -> bytes:
-        """Return a certificate chain for `key`. Only a node's is valid for a server.
+        """Return a certificate chain for `key`. Only a node's or database's is valid for a server.
 
-        Without `days`, the key is certified for as long as the CA lasts. For a node, that takes
+        Without `days`, the key is certified for as long as the CA lasts. For a server, that takes
         several certificates with overlapping periods.
         """
         names = list(hosts)
@@ -124,7 +136,7 @@ class Authority:
             raise Rejected("the CA has expired", hint="Run `primacy certs rotate --ca`.")
         longest = timedelta(days=CERTIFICATE_DAYS - 1)  # Both ends of a period count.
         periods = []
-        while holder.kind is Kind.NODE and start + longest < end:
+        while holder.kind in _SERVERS and start + longest < end:
             periods.append((start, start + longest))
             start += SUCCESSOR_EVERY
         return [*periods, (start, end)]
@@ -132,9 +144,13 @@ class Authority:
     def _certificate(
         self, holder: Identity, key: PublicKey, hosts: Iterable[str], period: Period
     ) -> x509.Certificate:
-        draft = _draft(_subject(self.cluster, holder.kind.value, holder.name), key, period)
+        if holder.kind is Kind.DATABASE:
+            subject = _subject(self.cluster, Kind.NODE.value, holder.name, _DATABASE)
+        else:
+            subject = _subject(self.cluster, holder.kind.value, holder.name)
+        draft = _draft(subject, key, period)
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        if holder.kind is Kind.NODE:
+        if holder.kind in _SERVERS:
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
         if names := [_host_name(each) for each in dict.fromkeys(hosts)]:
             draft = draft.add_extension(x509.SubjectAlternativeName(names), critical=False)
@@ -147,11 +163,12 @@ class Authority:
         return self.certify(holder, key.public_key(), hosts, days) + key_pem(key)
 
 
-def _subject(cluster: str, unit: str, name: str) -> x509.Name:
+def _subject(cluster: str, unit: str, name: str, *marks: x509.NameAttribute[str]) -> x509.Name:
     return x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
             x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit),
+            *marks,
             x509.NameAttribute(NameOID.COMMON_NAME, name),
         ]
     )

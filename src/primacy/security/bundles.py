@@ -59,7 +59,7 @@ def create_certificates(config: Config) -> None:
     ca = config.directory / config.tls.ca_file
     if not ca.exists():
         if not key.exists():
-            write_file(key, Authority.create(config.cluster.name).pem())
+            write_file(key, Authority.create(config.cluster.name, has_separate_keys=True).pem())
         write_file(ca, chain_pem([authority_of(config).certificate]), mode=PUBLIC)
     for node in config.members:
         if not Path(config.node_tls(node).cert_file).exists():
@@ -84,9 +84,11 @@ def certified_hosts(config: Config) -> list[str]:
 
 
 def issue_node(config: Config, node: str, *, days: int | None = None) -> None:
-    """Write a new key and certificate for a node of `config`."""
-    pem = authority_of(config).issue(Identity(Kind.NODE, node), certified_hosts(config), days)
-    write_credentials(config.node_tls(node), pem)
+    """Write new keys and certificates for a node of `config` and for its database server."""
+    authority, hosts, tls = authority_of(config), certified_hosts(config), config.node_tls(node)
+    if not config.engine.is_builtin:
+        write_credentials(tls.database, authority.issue(Identity(Kind.DATABASE, node), hosts, days))
+    write_credentials(tls, authority.issue(Identity(Kind.NODE, node), hosts, days))
 
 
 def write_credentials(tls: Tls, pem: bytes) -> None:
@@ -119,7 +121,7 @@ def write_bundle(
             tls = config.node_tls(other)
             if has_ca_key or (config.tls.mode != "off" and not Path(tls.cert_file).exists()):
                 issue_node(config, other, days=days)
-            files += [tls.cert_file, tls.key_file]
+            files += [tls.cert_file, tls.key_file, tls.database.cert_file]
             files += [] if is_reserved(config, tls.ca_file) else [tls.ca_file]
     base = Path(os.path.normpath(config.directory))
     bundle = base / BUNDLES / node

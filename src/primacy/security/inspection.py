@@ -19,15 +19,21 @@ def tls_problems(config: Config, node: str) -> Iterator[Problem]:
     tls = config.network(node).tls
     if tls is None:
         return
-    key = "tls.cert_file"
+    yield from _file_problems(tls, Identity(Kind.NODE, node))
+    if Path(tls.database.cert_file).exists():
+        yield from _file_problems(tls.database, Identity(Kind.DATABASE, node))
+
+
+def _file_problems(tls: Tls, expected: Identity) -> Iterator[Problem]:
+    key, node = "tls.cert_file", expected.name
     shown = repr(tls.cert_file)
     try:
-        holder = _verified_holder(tls)
+        holder = _verified_holder(tls, is_database=expected.kind is Kind.DATABASE)
     except (Rejected, ssl.SSLError) as error:
         yield Problem(key, shown, f"{error} (`primacy certs issue --node {node}` makes a new one)")
         return
-    if holder != Identity(Kind.NODE, node):
-        yield Problem(key, shown, f"the certificate is for {holder}, not for node {node}")
+    if holder != expected:
+        yield Problem(key, shown, f"the certificate is for {holder}, not for {expected}")
     private = Path(tls.key_file or tls.cert_file)
     if private.stat().st_mode & 0o007:
         yield Problem(key, shown, f"every user can read the key. Run: chmod 600 {private}")
@@ -39,6 +45,19 @@ def catch_up(tls: Tls | None) -> None:
         from primacy.security.successors import advance  # Slow to import at startup.
 
         advance(Path(tls.cert_file))
+        advance(Path(tls.database.cert_file))
+
+
+def shares_key(config: Config, node: str) -> bool:
+    """Whether the database's Unix user has, or may have kept, a key that opens the store."""
+    tls = config.network(node).tls
+    if tls is None or config.engine.is_builtin or os.geteuid() != 0:
+        return False
+    from primacy.security.authority import may_accept_shared_keys  # Slow to import at startup.
+
+    has_own = Path(tls.database.cert_file).exists()
+    lacks_own = node in config.data_nodes and not has_own
+    return lacks_own or may_accept_shared_keys(certificates_in(Path(tls.ca_file)))
 
 
 def load_error(tls: Tls | None) -> str:
@@ -59,8 +78,8 @@ def is_valid(tls: Tls) -> bool:
         return False
 
 
-def _verified_holder(tls: Tls) -> Identity | None:
-    client = TlsSession(tls, is_server=False)
+def _verified_holder(tls: Tls, *, is_database: bool = False) -> Identity | None:
+    client = TlsSession(tls, is_server=False, is_to_database=is_database)
     server = TlsSession(tls, is_server=True)
     while not server.is_established:
         client.decrypt(server.output())
@@ -69,12 +88,13 @@ def _verified_holder(tls: Tls) -> Identity | None:
 
 
 def expiry_times(tls: Tls | None) -> dict[str, float]:
-    """When the node's certificate and the newest trusted CA expire; 0 for an unreadable file."""
+    """When the node's certificates and the newest trusted CA expire; 0 for an unreadable file."""
     if tls is None:
         return {}
     trusted = certificates_in(Path(tls.ca_file))
+    files = [Path(tls.cert_file), *filter(Path.exists, [Path(tls.database.cert_file)])]
     return {
-        "node": valid_until_s(certificates_in(Path(tls.cert_file)), trusted),
+        "node": min(valid_until_s(certificates_in(each), trusted) for each in files),
         "ca": max((each.not_valid_after_utc.timestamp() for each in trusted), default=0.0),
     }
 

@@ -11,6 +11,7 @@ from primacy.engines.tls_files import ServerTlsFiles
 from primacy.net.tls import Tls
 from primacy.security.authority import (
     PEM,
+    PrivateKey,
     chain_pem,
     key_pem,
     new_key,
@@ -25,29 +26,32 @@ from primacy.security.successors import advance, successors_in
 class NodeCertificates:
     """Applies certificate requests to the files of one node. Its methods block."""
 
-    def __init__(self, tls: Tls, state_dir: Path) -> None:
+    def __init__(self, tls: Tls, state_dir: Path, *, is_builtin: bool) -> None:
         self._tls = tls
-        self._state_dir = state_dir
-        self._next_key = new_key()
+        self._server_files = ServerTlsFiles(tls, state_dir, needs_node_key=is_builtin)
+        self._database_file = Path(tls.database.cert_file)
+        self._is_builtin = is_builtin
+        self._next_key, self._next_database_key = new_key(), new_key()
         self._request = self._problem = ""
 
     def advance(self) -> None:
         advance(Path(self._tls.cert_file))
+        advance(self._database_file)
 
     def apply(self, request: CertificateRequest | None, report: NodeReport) -> NodeReport:
         """Apply the request if it is new, and return `report` with the certificates' state."""
         if request is not None and request.ident != self._request:
             self._problem = self._install(request)
             self._request = request.ident
-        is_loaded = ServerTlsFiles(self._tls, self._state_dir).is_loaded()
-        public_key = self._next_key.public_key()
+        is_loaded = self._server_files.is_loaded()
         path = Path(self._tls.cert_file)
         return msgspec.structs.replace(
             report,
             chain=chain_pem(read_certificates(path))
             + successors_pem(successors_in(path.read_bytes())),
             request=self._request if is_loaded else "",
-            public_key=public_key.public_bytes(PEM, PublicFormat.SubjectPublicKeyInfo),
+            public_key=_public_pem(self._next_key),
+            database_key=b"" if self._is_builtin else _public_pem(self._next_database_key),
             problem=self._problem,
         )
 
@@ -62,18 +66,28 @@ class NodeCertificates:
             certified = x509.load_pem_x509_certificate(request.chain).public_key()
             if certified != self._next_key.public_key():
                 return "its agent restarted during the rotation"
+            if request.database_chain:  # First, so that the server never gets the node's new key.
+                pem = request.database_chain + key_pem(self._next_database_key)
+                write_file(self._database_file, pem)
+            else:  # The command is of an earlier release, and may retire this certificate's CA.
+                self._database_file.unlink(missing_ok=True)
             write_credentials(tls, request.chain + key_pem(self._next_key))
-            self._next_key = new_key()
-        self._drop_retired_links(x509.load_pem_x509_certificates(request.trusted))
+            self._next_key, self._next_database_key = new_key(), new_key()
+        for path in filter(Path.exists, (Path(tls.cert_file), self._database_file)):
+            _drop_retired_links(path, x509.load_pem_x509_certificates(request.trusted))
         return ""
 
-    def _drop_retired_links(self, trusted: list[x509.Certificate]) -> None:
-        """Stop showing the current CA as signed by a retired one, which clients must not trust."""
-        path = Path(self._tls.cert_file)
-        subjects = {each.subject for each in trusted}
-        content = kept = path.read_bytes()
-        for link in read_certificates(path)[1:]:
-            if link.subject in subjects and link.issuer not in subjects:
-                kept = kept.replace(link.public_bytes(PEM), b"")
-        if kept != content:
-            write_file(path, kept)
+
+def _public_pem(key: PrivateKey) -> bytes:
+    return key.public_key().public_bytes(PEM, PublicFormat.SubjectPublicKeyInfo)
+
+
+def _drop_retired_links(path: Path, trusted: list[x509.Certificate]) -> None:
+    """Stop showing the current CA as signed by a retired one, which clients must not trust."""
+    subjects = {each.subject for each in trusted}
+    content = kept = path.read_bytes()
+    for link in read_certificates(path)[1:]:
+        if link.subject in subjects and link.issuer not in subjects:
+            kept = kept.replace(link.public_bytes(PEM), b"")
+    if kept != content:
+        write_file(path, kept)

@@ -48,7 +48,9 @@ class NodeSync:
         if (tls := config.network(node).tls) is not None:
             from primacy.security.node_certificates import NodeCertificates  # Slow to import.
 
-            self._certificates = NodeCertificates(tls, config.state_dir(node))
+            self._certificates = NodeCertificates(
+                tls, config.state_dir(node), is_builtin=config.engine.is_builtin
+            )
 
     async def run(self) -> None:
         while True:

@@ -29,12 +29,13 @@ POLL_S = 0.1
 _NONCE_BYTES = 12
 
 
-class CertificateRequest(msgspec.Struct, frozen=True):
+class CertificateRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """Asks a node to trust these CAs, and either to make a key or to install its certificate."""
 
     ident: str
     trusted: bytes
     chain: bytes = b""
+    database_chain: bytes = b""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -46,6 +47,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     request: str = ""
     """The last `CertificateRequest` that it has finished, or failed with `problem`."""
     public_key: bytes = b""
+    database_key: bytes = b""
+    """The public key for its database server's next certificate, if that can have its own."""
     problem: str = ""
 
 

@@ -22,6 +22,10 @@ from primacy.security import bundles
 from primacy.security.authority import Authority, PublicKey, chain_pem, read_certificates
 from primacy.security.records import REQUESTS_PREFIX, CertificateRequest, NodeReport, Records
 
+_Chains = tuple[bytes, bytes]
+"""The certificates of a node and of its database server."""
+_NO_CHAINS = (b"", b"")
+
 
 @dataclass(frozen=True, slots=True)
 class Rotation:
@@ -38,16 +42,24 @@ class Rotation:
         authority = bundles.authority_of(config)
         trusted = read_certificates(config.directory / config.tls.ca_file)
         if new_ca:
-            authority = Authority.create(config.cluster.name, previous=authority)
+            authority = await self._new_authority(previous=authority)
             trusted.append(authority.certificate)
         self.report(f"asking {', '.join(nodes)} for new keys")
-        reports = await self._ask(dict.fromkeys(nodes, b""), trusted)
+        reports = await self._ask(dict.fromkeys(nodes, _NO_CHAINS), trusted)
         bundles.write_file(config.directory / bundles.CA_KEY_FILE, authority.pem())
+
+        def certified(holder: Identity, key_pem: bytes) -> bytes:
+            if not key_pem:
+                return b""
+            key = cast(PublicKey, load_pem_public_key(key_pem))
+            return authority.certify(holder, key, bundles.certified_hosts(config), days)
+
         for node in nodes:
-            key = cast(PublicKey, load_pem_public_key(reports[node].public_key))
-            hosts = bundles.certified_hosts(config)
-            chain = authority.certify(Identity(Kind.NODE, node), key, hosts, days)
-            await self._ask({node: chain}, trusted)
+            chains = (
+                certified(Identity(Kind.NODE, node), reports[node].public_key),
+                certified(Identity(Kind.DATABASE, node), reports[node].database_key),
+            )
+            await self._ask({node: chains}, trusted)
             self.report(f"{node} uses its new certificate")
         admin = authority.issue(bundles.ADMIN, days=days)
         bundles.write_file(config.directory / config.tls.admin_file, admin)
@@ -58,9 +70,11 @@ class Rotation:
         They keep their certificates, because nothing could make a client trust new ones yet.
         """
         config = self.config
-        authority = Authority.create(config.cluster.name)
+        authority = await self._new_authority(previous=None)
         trusted = read_certificates(config.directory / config.tls.ca_file)
-        await self._ask(dict.fromkeys(config.members, b""), [*trusted, authority.certificate])
+        await self._ask(
+            dict.fromkeys(config.members, _NO_CHAINS), [*trusted, authority.certificate]
+        )
         bundles.save_authority(config, authority)
 
     async def retire(self) -> None:
@@ -79,11 +93,18 @@ class Rotation:
                 hint="Run `primacy certs rotate` first.",
             )
         bundles.write_file(config.directory / config.tls.admin_file, authority.issue(bundles.ADMIN))
-        await self._ask(dict.fromkeys(config.members, b""), [authority.certificate])
+        await self._ask(dict.fromkeys(config.members, _NO_CHAINS), [authority.certificate])
         bundles.write_file(config.directory / bundles.CA_KEY_FILE, authority.pem())
 
+    async def _new_authority(self, previous: Authority | None) -> Authority:
+        """A node of an earlier release would give its new key to its database server again."""
+        members = self.config.members
+        able = await self.records.reports(members, lambda each: bool(each.database_key), 0)
+        is_separate = len(able) == len(members)
+        return Authority.create(self.config.cluster.name, previous, has_separate_keys=is_separate)
+
     async def _ask(
-        self, chains: Mapping[NodeId, bytes], trusted: Sequence[x509.Certificate]
+        self, chains: Mapping[NodeId, _Chains], trusted: Sequence[x509.Certificate]
     ) -> dict[NodeId, NodeReport]:
         """Send one request to each node. The lease keeps a late node from acting on it."""
         records = self.records
@@ -94,8 +115,8 @@ class Rotation:
             ca_file = self.config.directory / self.config.tls.ca_file
             bundles.write_file(ca_file, pem, mode=bundles.PUBLIC)
             puts = tuple(
-                records.put(REQUESTS_PREFIX + node, CertificateRequest(ident, pem, chain), lease)
-                for node, chain in chains.items()
+                records.put(REQUESTS_PREFIX + node, CertificateRequest(ident, pem, *pair), lease)
+                for node, pair in chains.items()
             )
             sent = await records.store.txn(Txn(tuple(absent(put.key) for put in puts), puts))
             if not sent.is_success:

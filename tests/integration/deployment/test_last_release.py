@@ -39,7 +39,7 @@ def deploy_earlier_release(site, engine, tmp_path, release="0.4.0"):
 
 
 def successors(site):
-    script = "grep -c 'BEGIN PRIMACY SUCCESSOR' /etc/primacy/tls/node-*.pem || true"
+    script = "grep -c 'BEGIN PRIMACY SUCCESSOR' /etc/primacy/tls/node-?.pem || true"
     return {int(host.sh(script)) for host in site.hosts.values()}
 
 

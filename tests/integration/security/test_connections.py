@@ -57,6 +57,12 @@ def test_a_client_refuses_the_wrong_server(tmp_path, server, client, reason):
         handshake(Tls(tls.ca_file, **client), tls)
 
 
+def test_a_database_servers_certificate_does_not_pass_for_a_nodes(tmp_path):
+    tls = files(tmp_path, kind=Kind.DATABASE)
+    with pytest.raises(ssl.SSLCertVerificationError, match="for database a, not for a node"):
+        handshake(tls, tls)
+
+
 def test_records_survive_any_segmentation(tmp_path):
     tls, rng = files(tmp_path), random.Random(1)
     client, server = handshake(tls, tls)

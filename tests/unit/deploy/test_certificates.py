@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -9,11 +10,11 @@ from cryptography import x509
 from primacy.cli.main import exit_code_of
 from primacy.config import load
 from primacy.deploy import remote_files
-from primacy.deploy.certificates import is_due
+from primacy.deploy.certificates import Renewal, is_due
 from primacy.net.tls import Identity, Kind
 from primacy.security import authority, bundles
 from primacy.security.authority import Authority
-from primacy.security.inspection import catch_up, is_valid
+from primacy.security.inspection import catch_up, is_valid, shares_key, tls_problems
 from primacy.security.successors import advanced
 
 NODE = Identity(Kind.NODE, "a")
@@ -84,6 +85,48 @@ def test_renewal_keeps_the_key_on_the_host(config):
     )
     assert is_valid(tls)
     assert Path(tls.cert_file).stat().st_mode & 0o077 == 0
+
+
+@pytest.fixture
+def with_server(tmp_path):
+    line = "init --name=shop --engine=postgresql --node=a=127.0.0.1 --tls"
+    assert exit_code_of([*line.split(), f"-c{tmp_path}"]) == 0
+    return load(tmp_path / "bundles/a/primacy.toml")
+
+
+def test_database_server_shares_a_key_without_its_own_or_with_an_earlier_ca(
+    with_server, monkeypatch
+):
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    tls = with_server.node_tls("a")
+    assert not shares_key(with_server, "a")
+    trusted = Path(tls.ca_file).read_bytes()
+    Path(tls.ca_file).write_bytes(trusted + authority.chain_pem([EARLIER_CA.certificate]))
+    assert shares_key(with_server, "a")
+    Path(tls.ca_file).write_bytes(trusted)
+    Path(tls.database.cert_file).unlink()
+    assert shares_key(with_server, "a")
+
+
+def test_a_nodes_certificate_is_refused_in_place_of_its_databases(with_server):
+    tls = with_server.node_tls("a")
+    assert not list(tls_problems(with_server, "a"))
+    Path(tls.database.cert_file).write_bytes(Path(tls.cert_file).read_bytes())
+    [problem] = tls_problems(with_server, "a")
+    assert "for node a, not for database a" in str(problem)
+
+
+async def test_renewal_over_ssh_includes_the_database_server(with_server, tmp_path):
+    async def call(task, **arguments):
+        return task(**arguments)
+
+    config = load(tmp_path / "primacy.toml")
+    bundles.write_bundle(config, (tmp_path / "primacy.toml").read_text(), "a", days=0)
+    assert len(list(tls_problems(with_server, "a"))) == 2
+    renewal = Renewal(config, {"127.0.0.1": SimpleNamespace(call=call, show=lambda _: None)})
+    await renewal.read("127.0.0.1", with_server.directory)
+    assert await renewal.carry_out() == ["a"]
+    assert not list(tls_problems(with_server, "a"))
 
 
 def test_key_of_a_retired_ca_issues_nothing(config, capfd):

@@ -8,7 +8,7 @@ from primacy.engines.tls_files import ServerTlsFiles
 
 
 def tls_files(settings: MariaDbSettings) -> ServerTlsFiles | None:
-    """Return the server's copy of the node's certificate, or None if TLS is off."""
+    """Return the server's copy of its certificate, or None if TLS is off."""
     if settings.network.tls is None:
         return None
     owner = None

@@ -144,8 +144,10 @@ class SqliteSettings:
     @property
     def tls_files(self) -> ServerTlsFiles | None:
         tls = self.network.tls
+        if tls is None:
+            return None
         owner = self.account.owner if self.account else None
-        return None if tls is None else ServerTlsFiles(tls, self.state_dir, owner)
+        return ServerTlsFiles(tls, self.state_dir, owner, needs_node_key=True)
 
     def check_peer(self, node: NodeId) -> None:
         """Raise `Rejected` unless `node` is a data node."""

@@ -105,7 +105,7 @@ class Backend:
         self.link.write(messages.first_packet(SSL_REQUEST))
         answer = await self.link.read(1)
         if answer == b"S":
-            self.link.start_tls(TlsSession(tls, is_server=False))
+            self.link.start_tls(TlsSession(tls, is_server=False, is_to_database=True))
             await self.link.until_encrypted()
         elif answer != b"N" or is_required:
             raise ConnectionRefusedError("the server does not offer TLS")

@@ -379,7 +379,8 @@ class Connection(MovableSession):
         if tls is None or self._context.network.mode == "allow":  # It may have its own certificate.
             link.start_tls(UnverifiedSession(is_server=False))
         else:
-            link.start_tls(TlsSession(Tls(tls.ca_file, cluster=tls.cluster), is_server=False))
+            anonymous = Tls(tls.ca_file, cluster=tls.cluster)
+            link.start_tls(TlsSession(anonymous, is_server=False, is_to_database=True))
         await link.until_encrypted()
 
     async def _change_user(self, payload: bytes) -> bool:
