@@ -74,6 +74,10 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     """When the certificates of the "node" and the "ca" expire; 0 for an unreadable file."""
     tls_error: str = ""
     """Why its TLS files cannot be loaded. A running node keeps what it loaded before."""
+    shares_key: bool = False
+    """Whether its database's Unix user has, or may have kept, a key that opens the store."""
+    untrusted_code: list[str] = []
+    """The configured SQL functions that root loads, although another user can change them."""
     outdated: list[Outdated] = []
     failed_tasks: list[str] = []
     """The agent's background tasks that have met an unexpected error, with that error."""

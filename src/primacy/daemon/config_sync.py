@@ -241,8 +241,11 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
     return True, ""
 
 
-def untrusted_code(before: Config, after: Config) -> list[Problem]:
-    """Refuse new SQL functions that root would load from a file that another user can change."""
+def untrusted_code(before: Config | None, after: Config) -> list[Problem]:
+    """Find SQL functions that root would load from a file that another user can change.
+
+    Those that `before` has already are left out.
+    """
 
     def files(config: Config) -> set[tuple[str, str]]:
         modules = {("functions", each) for each in config.sql_functions if each.endswith(".py")}
@@ -250,10 +253,11 @@ def untrusted_code(before: Config, after: Config) -> list[Problem]:
         return modules | {("extensions", name + suffix) for name, suffix in libraries}
 
     problems = []
-    for key, name in sorted(files(after) - files(before)) if os.geteuid() == 0 else ():
+    known, current = (files(before), before) if before else (set(), after)
+    for key, name in sorted(files(after) - known) if os.geteuid() == 0 else ():
         try:
-            for node in before.members:
-                check_loadable(Path(name), before.state_dir(node), _owner_of(before.directory))
+            for node in current.members:
+                check_loadable(Path(name), current.state_dir(node), _owner_of(current.directory))
         except (Rejected, OSError, ValueError) as error:
             problems.append(Problem(f"sqlite.{key}", repr(name), str(error)))
     return problems

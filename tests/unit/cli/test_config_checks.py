@@ -17,7 +17,7 @@ from primacy.daemon.config_apply import ConfigChange, distribute
 from primacy.daemon.config_check.exchange import ask
 from primacy.daemon.config_check.host import check
 from primacy.daemon.config_check.records import UNFIT, Request, verdict
-from primacy.daemon.config_sync import ConfigRecord, ConfigSync, _take_over, parsed
+from primacy.daemon.config_sync import ConfigRecord, ConfigSync, _take_over, parsed, untrusted_code
 
 SQLITE = FILE.replace("mariadb", "sqlite")
 
@@ -145,7 +145,11 @@ def test_root_loads_no_functions_that_another_user_can_change(tmp_path, given_aw
     assert "belongs to user 65534" in problems(tmp_path, addition)
     assert "belongs to user 65534" in _take_over(path, record)[1]
     assert not witness.exists()
+    running = parsed(text, tmp_path)[0]
+    assert not untrusted_code(running, running)
+    assert "belongs to user 65534" in str(untrusted_code(None, running))
     os.chown(tmp_path / given_away, 0, -1)
+    assert not untrusted_code(None, running)
     assert not problems(tmp_path, addition)
     assert _take_over(path, record) == (True, "")
     assert witness.exists()

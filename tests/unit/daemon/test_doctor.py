@@ -76,6 +76,8 @@ CASES = [
     ("", {"history": tuple(map(failover, (2, 3, 4))), "drill": changed(DRILL, epoch=4)}),
     ("elections", {"vitals": {"store_elections": 11}}),
     ("tls", {"settings": {"tls": {"mode": "prefer"}}}),
+    ("tls", {"vitals": {"shares_key": True}}),
+    ("configuration", {"vitals": {"untrusted_code": ["own.py belongs to user 1000"]}}),
     ("tls", {"vitals": {"certificates": {"node": NOW_S + 29 * DAY_S}}}),
     ("tls", {"vitals": {"certificates": {"ca": NOW_S + 29 * DAY_S}}}),
     ("", {"vitals": {"certificates": {"node": NOW_S + 31 * DAY_S, "ca": NOW_S + 31 * DAY_S}}}),

@@ -25,5 +25,11 @@ def check_configuration(evidence: Evidence) -> Iterator[Finding]:
         if len(evidence.config.data_nodes) < 2:
             remedy = f"Restart {', '.join(late)} by hand: a rolling restart needs two data nodes."
         yield warning(message, remedy)
-    if not unfit and not late:
+    exposed = [each for each in evidence.vitals if each.untrusted_code]
+    for vitals in exposed:
+        yield warning(
+            f"another user can make {vitals.node} run code as root: {vitals.untrusted_code[0]}",
+            "Give the file and the directories above it to root, and let only root write to them.",
+        )
+    if not (unfit or late or exposed):
         yield ok("no node is waiting for a configuration")

@@ -12,6 +12,7 @@ from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.records import read
 from primacy.daemon.agent_tasks.releases import outdated_processes
 from primacy.daemon.components import Components
+from primacy.daemon.config_sync import untrusted_code
 from primacy.daemon.doctor.checks import examine
 from primacy.daemon.doctor.evidence import read_evidence
 from primacy.daemon.doctor.restarts import Restarts
@@ -33,7 +34,7 @@ from primacy.replication.records import (
     encoded,
 )
 from primacy.runtime.features import FeatureGate, Level
-from primacy.security.inspection import expiry_times, load_error
+from primacy.security.inspection import expiry_times, load_error, shares_key
 from primacy.telemetry import Event
 
 FIRST_PAUSE_S = 1.0
@@ -115,6 +116,9 @@ class Monitor:
             tls = self._parts.config.network(self._parts.node).tls
             if shown and shown.certificates != await asyncio.to_thread(expiry_times, tls):
                 return
+            config, node = self._parts.config, self._parts.node
+            if shown and shown.shares_key and not await asyncio.to_thread(shares_key, config, node):
+                return
             if shown and shown.restarts != self._restarts.findings(self._parts.clock.now_s()):
                 return
         await self._parts.clock.sleep(pause_s)
@@ -154,6 +158,8 @@ class Monitor:
             usage=await self._usage() if gate.allows(Level.V4) else None,
             certificates=await asyncio.to_thread(expiry_times, config.network(node).tls),
             tls_error=await asyncio.to_thread(load_error, config.network(node).tls),
+            shares_key=await asyncio.to_thread(shares_key, config, node),
+            untrusted_code=list(map(str, await asyncio.to_thread(untrusted_code, None, config))),
             outdated=await self._outdated(),
             failed_tasks=self._failures.described(),
             impaired=await self._impaired(),

@@ -1,4 +1,4 @@
-"""The check `tls`: whether connections must be encrypted, and when the certificates expire."""
+"""The check `tls`: whether connections must be encrypted, who has keys, and when they expire."""
 
 from collections.abc import Iterator
 
@@ -29,6 +29,13 @@ def check_tls(evidence: Evidence) -> Iterator[Finding]:
                 " to that host.",
                 is_problem=True,
             )
+    if sharing := [each.node for each in evidence.vitals if each.shares_key]:
+        yield warning(
+            f"the database's Unix user on {', '.join(sharing)} has had a key that opens the store",
+            "Once every node runs this release, run `primacy certs rotate --ca`, give clients the"
+            " new CA, and run `primacy certs retire`. If you issue your own certificates, see"
+            " docs/guides/security.md.",
+        )
     yield from _expiry(evidence)
 
 
