@@ -58,7 +58,7 @@ class Prover:
         archive.write(VERIFIED + base.id + SAMPLE, [msgspec.json.encode(taken)])
         with recording_failure(archive, base), scratch_directory(parent) as scratch:
             plan = plan_restore(catalog, Target(taken.position.sequence), base.id)
-            engine.keep_own_tables()
+            engine.prepare_for_proof()
             replay(archive, plan, engine, scratch / "data", self.report)
             withheld = self._compare(base, taken, scratch / "data")
             verdict = judge(engine.check(scratch / "data", self.report), self.look_up)

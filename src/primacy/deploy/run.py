@@ -34,6 +34,7 @@ from primacy.deploy.release import running_release, untested_note, wheels_in
 from primacy.deploy.request import OUTDATED_NOTE, Options, Outcome
 from primacy.deploy.servers import server_of
 from primacy.deploy.survey import facts_of, local_files, version_of_data, with_server
+from primacy.engines.lending import PROOF_USERS
 from primacy.errors import Rejected, Unavailable
 from primacy.security import bundles
 
@@ -321,6 +322,8 @@ class Deployment:
         if not self._plans[host].installs:
             return
         session.show(f"installing primacy {release.version}")
+        if not self._config.engine.is_builtin:
+            await session.call(remote.add_user, name=PROOF_USERS[0])
         try:
             await session.upload(
                 remote.install,

@@ -288,8 +288,12 @@ class Restorer(Protocol):
 class ComparableRestorer(Restorer, Protocol):
     """A restorer whose result can be compared with the data of a node."""
 
-    def keep_own_tables(self) -> None:
-        """Make later replays leave primacy's tables in the data, as a node has them."""
+    def prepare_for_proof(self) -> None:
+        """Make later replays leave primacy's tables in the data, as a node has them.
+
+        Under root, a server also stops running as the live server's user, because whoever can
+        write to the archive decides what it does.
+        """
         ...
 
     def opened(self, info: BaseInfo, output: Path) -> AbstractContextManager[object]:

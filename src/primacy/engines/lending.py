@@ -1,11 +1,39 @@
 """Lets a program work on a directory of root as the server's user."""
 
 import os
+import pwd
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from primacy.engines.programs import Owner, run_briefly
+from primacy.errors import Unavailable
+
+PROOF_USERS = ("primacy-proof", "nobody", "daemon")
+"""In the order of preference. `primacy deploy` creates the first."""
+
+
+class ProofOwner(NamedTuple):
+    """The IDs of a proof's programs, for which root never stands in."""
+
+    uid: int
+    gid: int
+
+
+def proof_owner(live: Owner) -> ProofOwner | None:
+    """Choose a user who shares no ID with the live server's, or None if this is not root."""
+    if os.geteuid() != 0:
+        return None
+    for name in PROOF_USERS:
+        with suppress(KeyError):
+            account = pwd.getpwnam(name)
+            if live is None or (account.pw_uid != live[0] and account.pw_gid != live[1]):
+                return ProofOwner(account.pw_uid, account.pw_gid)
+    raise Unavailable(
+        "this host has no user for the server of a test restore",
+        hint=f"Run `useradd --system {PROOF_USERS[0]}`.",
+    )
 
 
 @contextmanager
@@ -16,9 +44,13 @@ def lent(owner: Owner, program: str, *directories: Path) -> Iterator[Owner]:
     None and changes nothing. Afterwards the directories are root's again, so that root can write
     there without following a link that another process of that user puts in its way. Blocks.
     """
-    if owner is None or not _can_search(
-        owner, program, *(x.absolute().parent for x in directories)
-    ):
+    needed = [program, *(str(each.absolute().parent) for each in directories)]
+    if owner is None or not _can_search(owner, *needed):
+        if isinstance(owner, ProofOwner):
+            raise Unavailable(
+                f"the user {pwd.getpwuid(owner.uid).pw_name} cannot reach {' or '.join(needed)}",
+                hint="Let that user enter the directories above them.",
+            )
         yield None
         return
     try:

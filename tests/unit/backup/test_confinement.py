@@ -1,11 +1,13 @@
 """A program that works on archived data stays inside its directory."""
 
+import os
 import socket
 import struct
 import sys
 
 import pytest
 
+from primacy.engines.lending import lent, proof_owner
 from primacy.engines.postgresql.backup import tablespaces
 from primacy.engines.postgresql.backup.records import PAGE_BYTES, WalRange
 from primacy.engines.programs import Sandbox, run_blocking
@@ -34,6 +36,16 @@ def test_program_writes_only_inside_and_cannot_connect(tmp_path):
             with pytest.raises(Unavailable, match="PermissionError"):
                 run(code)
     assert live.read_text() == "rows"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
+def test_a_proof_runs_neither_as_the_live_servers_user_nor_as_root(tmp_path):
+    first = proof_owner(None)
+    second = proof_owner(first)
+    assert len({0, first.uid, second.uid}) == 3
+    (closed := tmp_path / "closed").mkdir(mode=0o700)
+    with pytest.raises(Unavailable, match="cannot reach"), lent(second, "/bin/sh", closed / "data"):
+        pass
 
 
 def record(manager, main):

@@ -86,7 +86,9 @@ class Directory(DataDirectory[ServerMark]):
         write_secrets(layout.secrets, self._settings.cluster_secret, self._settings.node, version)
         layout.guard.mkdir(mode=0o700, exist_ok=True)
         layout.run.mkdir(exist_ok=True)
-        self._chown_to_server(layout.run)
+        if self.unix_user is not None:
+            os.chown(layout.run, 0, pwd.getpwnam(self.unix_user).pw_gid)
+            layout.run.chmod(0o1770)  # The server may add its socket, but not replace the agent's.
         layout.temporary.mkdir(mode=0o700, exist_ok=True)
         self._chown_to_server(layout.temporary)
         if not layout.server_log.exists():

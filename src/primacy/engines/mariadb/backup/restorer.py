@@ -27,7 +27,7 @@ from primacy.engines.archiving import (
     prepared_warnings,
 )
 from primacy.engines.installations import program_version, short_version
-from primacy.engines.lending import lent
+from primacy.engines.lending import lent, proof_owner
 from primacy.engines.mariadb import variables
 from primacy.engines.mariadb.backup import checks, summary
 from primacy.engines.mariadb.backup.frames import read_frames
@@ -185,8 +185,8 @@ class MariaDbRestorer:
         with self._server(output.absolute()) as server:
             return checks.check_tables(server.sql, report)
 
-    def keep_own_tables(self) -> None:
-        """Only a new cluster replaces them."""
+    def prepare_for_proof(self) -> None:
+        self._owner = proof_owner(self._owner)
 
     @contextmanager
     def opened(self, info: BaseInfo, output: Path) -> Iterator[Callable[[], Connection]]:

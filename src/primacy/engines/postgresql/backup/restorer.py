@@ -26,6 +26,7 @@ from primacy.engines.archiving import (
     abridged,
     prepared_warnings,
 )
+from primacy.engines.lending import proof_owner
 from primacy.engines.postgresql import unlogged, unlogged_queries
 from primacy.engines.postgresql.backup import tablespaces
 from primacy.engines.postgresql.backup.chunks import WalChunk
@@ -35,7 +36,7 @@ from primacy.engines.postgresql.backup.scratch import ScratchServer
 from primacy.engines.postgresql.backup.summary import Summariser
 from primacy.engines.postgresql.programs import data_version, find_bin_dir
 from primacy.engines.postgresql.timelines import History, format_lsn, history_name
-from primacy.engines.programs import DIRECTORY, ProgramFailed
+from primacy.engines.programs import DIRECTORY, Owner, ProgramFailed
 from primacy.engines.seed import Report
 from primacy.engines.unpacking import BaseReader, unpack_tar
 from primacy.errors import Corrupt, Rejected, Unavailable
@@ -101,7 +102,7 @@ class PostgresRestorer:
         """`chosen` returns the directory that an upgrade has chosen for a major version."""
         self._chosen = chosen
         self._bin_dir = bin_dir
-        self._unix_user = unix_user
+        self._owner = _owner(unix_user)
         self._configured = configured or {}
         self._periods: Sequence[Settings] = ()
         """The settings of the last restore."""
@@ -173,8 +174,8 @@ class PostgresRestorer:
         checksums = ", valid page checksums" * has_checksums
         return Checked(f"{tables} table{'s' * (tables != 1)}{checksums}, {checked}", checked.faults)
 
-    def keep_own_tables(self) -> None:
-        """A restore leaves them in any case."""
+    def prepare_for_proof(self) -> None:
+        self._owner = proof_owner(self._owner)
 
     def opened(self, info: BaseInfo, output: Path) -> AbstractContextManager[object]:
         return self._server(output).serving(info.details["superuser"])
@@ -206,18 +207,19 @@ class PostgresRestorer:
         return ScratchServer(
             pgdata=pgdata,
             bin_dir=find_bin_dir(bin_dir, pgdata=pgdata),
-            owner=self._owner(),
+            owner=self._owner,
             periods=self._periods,
             configured=self._configured,
         )
 
-    def _owner(self) -> tuple[int, int] | None:
-        """The server refuses to run as root."""
-        for name in (self._unix_user, "nobody") if os.geteuid() == 0 else ():
-            with suppress(KeyError):
-                account = pwd.getpwnam(name)
-                return account.pw_uid, account.pw_gid
-        return None
+
+def _owner(unix_user: str) -> Owner:
+    """The server refuses to run as root."""
+    for name in (unix_user, "nobody") if os.geteuid() == 0 else ():
+        with suppress(KeyError):
+            account = pwd.getpwnam(name)
+            return account.pw_uid, account.pw_gid
+    return None
 
 
 def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> list[str]:

@@ -113,7 +113,7 @@ class SqliteRestorer:
         del output, prefix
         return ()
 
-    def keep_own_tables(self) -> None:
+    def prepare_for_proof(self) -> None:
         self._keeps_own_tables = True
 
     def opened(self, info: BaseInfo, output: Path) -> AbstractContextManager[Path]:
