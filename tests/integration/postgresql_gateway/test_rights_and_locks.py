@@ -207,6 +207,11 @@ def test_an_interrupted_schema_change_runs_only_as_its_author(site, session, mon
     with pytest.raises(psycopg.Error, match="schema change of deputy"):
         session().execute("CREATE TABLE unrelated (id int)")
     with deputy() as again:
+        with pytest.raises(primacy.Error, match="schema change of deputy"):
+            again.execute(sql)  # The record names another role than the session has.
+        again.execute("SET ROLE clerk")
+        again.execute(sql)
+        again.execute("RESET ROLE")
         again.execute("CREATE TABLE unrelated (id int)")
     owners = "SELECT array_agg(tableowner::text ORDER BY tablename) FROM pg_tables"
     owners += " WHERE tablename IN ('by_deputy', 'unrelated')"

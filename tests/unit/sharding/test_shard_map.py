@@ -160,6 +160,34 @@ def test_the_map_holds_passwords_only_encrypted():
         url.shard_url(replace(shard, url="postgresql://app@127.0.0.2/app"))
 
 
+@pytest.mark.parametrize(
+    "address",
+    [
+        "postgresql://postgres@/app",
+        "postgresql://postgres@%2Frun%2Fpostgresql/app",
+        "postgresql://postgres@127.0.0.1,/app",
+        "postgresql://postgres@127.0.0.1/app?host=/run/postgresql",
+        "postgresql://postgres@127.0.0.1/app?host=%40abstract",
+        "postgresql://postgres@127.0.0.1/app?passfile=/etc/passwords",
+        "postgresql://postgres@127.0.0.1/app?service=live",
+        "primacy://127.0.0.1/db",
+    ],
+)
+def test_the_map_names_no_socket_and_no_file_of_logins(address):
+    url = ShardedUrl("postgresql", "", secret="key")
+    shard = url.new_shard("a", "postgresql://app@[::1]:1,db-2.example:2/app?connect_timeout=4")
+    with pytest.raises(Rejected):
+        url.shard_url(replace(shard, url=address))
+    with pytest.raises(Rejected):
+        url.new_shard("a", address, "password")
+
+
+def test_the_map_does_not_choose_the_user_of_a_client_that_has_its_own():
+    shard = ShardedUrl("postgresql", "").new_shard("a", "postgresql://127.0.0.1/app?user=postgres")
+    own = ShardedUrl("postgresql", "", "bob", "own")
+    assert own.shard_url(shard) == "postgresql://bob:own@127.0.0.1/app"
+
+
 def test_a_damaged_url_is_parsed_or_rejected():
     rng, refused = random.Random(3), []
     text = ShardedUrl("sqlite", "etcd://127.0.0.1", secret="hunter2").render()

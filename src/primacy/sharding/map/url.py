@@ -29,9 +29,19 @@ _CONNECTION_OPTIONS = frozenset(
     | {"reads", "found_rows"}
 )
 """These configure a sharded connection, and are not passed on."""
+_LOGIN_OPTIONS = ("user", "tls_cert", "tls_key")
 _NONCE_BYTES = 12
 _QUESTION_MARK_IN_PASSWORD = re.compile(r"[^/]*//[^/?@:]*:[^/?@]*\?.*@")
 _FILE_OPTION = re.compile("(tls_|ssl_?)(ca|cert|key|rootcert|crl)")
+_TCP_HOST = r"(\[[\w:.%]+\]|\w[\w.-]*)(:\d*)?"
+_TCP_HOSTS = re.compile(f"{_TCP_HOST}(,{_TCP_HOST})*")
+_LIBPQ_OPTION = re.compile(
+    r"host|hostaddr|port|dbname|user|options|(fallback_)?application_name|client_encoding"
+    r"|connect_timeout|tcp_user_timeout|keepalives\w*|target_session_attrs|load_balance_hosts"
+    r"|channel_binding|require_auth|gssencmode|ssl_m(in|ax)_protocol_version"
+    r"|ssl(mode|rootcert|cert|key|crl|crldir|sni|negotiation)"
+)
+"""Not `passfile` or `service`, for example, with which libpq would take a login from a file."""
 _URL = re.compile(r"([\w+]+)://(?:([^:/?]*)(?::([^/?]*))?@)?([^?@\s]*)(?:\?(\S*))?")
 
 
@@ -67,10 +77,11 @@ class ShardedUrl:
     def shard_url(self, shard: Shard) -> str:
         """The URL, with credentials, that the engine's driver connects to."""
         scheme, user, password, place, options = _split(shard.url)
+        self._check_address(shard.name, scheme, place, options)
         if self.user:
             user = self.user
             password = self.secret
-            options = {k: v for k, v in options.items() if k not in ("tls_cert", "tls_key")}
+            options = {k: v for k, v in options.items() if k not in _LOGIN_OPTIONS}
         elif shard.sealed_password:
             password = self._unseal(shard)
         if self.find_authority and (path := self.find_authority(shard)):
@@ -85,21 +96,37 @@ class ShardedUrl:
     def new_shard(self, name: str, url: str, password: str | None = None) -> Shard:
         """Describe the cluster at `url` for the map, with its password encrypted."""
         scheme, user, given, place, options = _split(url)
-        if scheme not in (allowed := DIALECTS[self.engine].url_schemes):
-            raise Rejected(
-                f"a {scheme}:// URL cannot be a shard of this {self.engine} database",
-                hint=f"All shards run the same engine. Give a {allowed[0]}:// URL.",
-            )
         password = options.pop("password", given) or password
+        self._check_address(name, scheme, place, options)
         for key, path in options.items():  # Agents and applications run in other directories.
             if _FILE_OPTION.fullmatch(key) and Path(path).is_file():
                 options[key] = os.path.abspath(path)  # noqa: PTH100 - links stay unresolved.
-        public = _join(allowed[0], user, "", place, options)
+        public = _join(DIALECTS[self.engine].url_schemes[0], user, "", place, options)
         sealed = b""
         if password:
             nonce = secrets.token_bytes(_NONCE_BYTES)
             sealed = nonce + self._cipher().encrypt(nonce, password.encode(), public.encode())
         return Shard(name=name, url=public, sealed_password=sealed)
+
+    def _check_address(self, name: str, scheme: str, place: str, options: dict[str, str]) -> None:
+        """Applications can write the map, and an agent's own socket would trust the agent."""
+        if scheme not in (allowed := DIALECTS[self.engine].url_schemes):
+            raise Rejected(
+                f"a {scheme}:// URL cannot be a shard of this {self.engine} database",
+                hint=f"All shards run the same engine. Give a {allowed[0]}:// URL.",
+            )
+        if self.engine != "postgresql":
+            return
+        if not _TCP_HOSTS.fullmatch(options.get("host", place.partition("/")[0])):
+            raise Rejected(
+                f"the URL of shard {name} does not name TCP hosts",
+                hint="Give the addresses of its routers, not a Unix socket.",
+            )
+        if refused := [key for key in options if not _LIBPQ_OPTION.fullmatch(key)]:
+            raise Rejected(
+                f"the URL of shard {name} cannot have the option {refused[0][:40]!r}",
+                hint="Register the shard without it, and with its password.",
+            )
 
     def _unseal(self, shard: Shard) -> str:
         from cryptography.exceptions import InvalidTag

@@ -5,6 +5,7 @@ from contextlib import closing
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 from tests.integration.sharding.clusters import engines, patient_settings
 from tests.integration.sharding.queries.connecting import command, connect
 from tests.polling import until
@@ -13,6 +14,7 @@ import primacy
 from primacy.driver.exceptions import Error, NotSupportedError, OutcomeUnknown, Unavailable
 from primacy.local.shards import local_shards
 from primacy.sharding.query.ddl.change import SchemaChanger
+from primacy.sharding.query.drift import fingerprint
 from primacy.sharding.sessions import open_session
 
 pytestmark = pytest.mark.integration
@@ -84,7 +86,7 @@ def test_change_that_one_shard_rejects(group, db):
     assert command(group, "schema") == CLEAN
 
 
-@pytest.mark.parametrize("how", ["repeat", "resume", pytest.param("other", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("how", ["repeat", "resume"])
 def test_interrupted_change_is_finished(group, db, monkeypatch, how):
     sql = f"ALTER TABLE users ADD COLUMN by_{how} int"
 
@@ -101,12 +103,35 @@ def test_interrupted_change_is_finished(group, db, monkeypatch, how):
         "pending": sql,
         "drift": ["table users differs between s1 and s2"],
     }
+    with pytest.raises(Error, match="has reached only some shards"):
+        db.execute("CREATE INDEX by_n ON users (n)")
     if how == "resume":
         command(group, "schema", "--resume")
     else:
-        db.execute(sql if how == "repeat" else "CREATE INDEX by_n ON users (n)")
+        db.execute(sql)
     assert command(group, "schema") == CLEAN
     assert db.execute(f"SELECT count(by_{how}) FROM users").fetchall() == [(0,)]
+
+
+@pytest.mark.parametrize("claims_next_statement", [False, True])
+def test_a_recorded_change_is_not_run_unasked(group, db, monkeypatch, claims_next_statement):
+    """Whoever may write below `sharding/` can leave such a record."""
+    own = f"CREATE TABLE own_{claims_next_statement:d} (id int PRIMARY KEY)"
+
+    def record_witness(changer, pending, catalogs):
+        before = {name: fingerprint(each) for name, each in catalogs.items()}
+        changes = {"sql": "CREATE TABLE witness (id int)", "given": own * claims_next_statement}
+        changer._record(replace(pending, before=before, **changes))  # noqa: SLF001
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, connect(group) as writer:
+        patch.setattr(SchemaChanger, "_finish", record_witness)
+        with pytest.raises(KeyboardInterrupt):
+            writer.execute(own)
+    db.execute(own)
+    db.execute("CREATE TABLE witness (id int)")  # It would fail if the table existed.
+    db.execute("DROP TABLE witness")
+    assert command(group, "schema") == CLEAN
 
 
 def test_concurrent_clients_migrate_and_get_distinct_ids(group, db):

@@ -59,13 +59,10 @@ def schema_lock(shards: Shards, engine: str) -> Iterator["SchemaChanger"]:
         shards.with_store(journal.release)
 
 
-def _check_adoption(pending: Pending, again: str | None) -> None:
-    """Refuse to run another user's statement. One without an author must be asked for."""
-    if pending.author is None and again in (None, pending.sql):
-        return
+def _unfinished(pending: Pending) -> StatementRefused:
     author = "the registered user" if pending.author == "" else pending.author or "an unknown user"
     resume = "check it, and run" if pending.author is None else "as that user, run"
-    raise StatementRefused(
+    return StatementRefused(
         f"a schema change of {author} has reached only some shards",
         hint=f"See `primacy shard schema`. Then {resume} it with --resume, or use --abandon.",
     )
@@ -113,14 +110,24 @@ class SchemaChanger:
             self.publish()
             return None
         lacking = {name: each for name, each in catalogs.items() if pending.is_due(name, each)}
-        if lacking and pending.author != self._identity()[0]:
+        if lacking and not self._is_asked_for(pending, again):
             if len(lacking) == len(self._sessions):  # It has had no effect, so drop it.
                 self.publish()
                 return None
-            _check_adoption(pending, again)
+            raise _unfinished(pending)
         with self._as_recorded(pending if lacking else Pending("", {})):
             self._finish(pending, lacking)
         return pending.given or pending.sql
+
+    def _is_asked_for(self, pending: Pending, again: str | None) -> bool:
+        """Anyone with a grant on `sharding/` can write the record, and name any author in it."""
+        user, role = self._identity()
+        if pending.author not in (None, user):
+            return False
+        if again is None:
+            return True
+        has_same_path = pending.search_path in ("", self._search_path())
+        return pending.sql == again and pending.role in ("", role) and has_same_path
 
     def publish(self, *, is_in_doubt: bool = False) -> None:
         """Make all routers read the schema again, and end the change."""
