@@ -122,6 +122,12 @@ def test_adopt_under_load_and_leave(source):
         source.query(
             "CREATE FUNCTION format(text, name, text) RETURNS text RETURN 'ran as ' || current_user"
         )
+    if source.engine == "mariadb":  # The server counts the signals.
+        witness = "CREATE OR REPLACE FUNCTION witness() RETURNS int DETERMINISTIC"
+        source.admin("SET GLOBAL log_bin_trust_function_creators = 1")
+        source.query(f"{witness} RETURN 1")
+        source.query("CREATE VIEW seen AS SELECT LEFT('abc', witness()) AS a")
+        source.query(f"{witness} BEGIN SIGNAL SQLSTATE '45000'; RETURN 1; END")
     (finding,) = begin(source, "--dry-run", code=2)["must_change"]
     assert finding["problem"].endswith("odd")
     assert list(source.root.parent.iterdir()) == [source.root]
@@ -129,6 +135,9 @@ def test_adopt_under_load_and_leave(source):
 
     with writing(source) as acknowledged, source.connect() as idle:
         assert begin(source)["state"] == "following"
+        if source.engine == "mariadb":
+            signals = "information_schema.global_status WHERE variable_name = 'COM_SIGNAL'"
+            assert source.admin(f"SELECT variable_value FROM {signals}") == ["0"]
         source.query("CREATE TABLE later (id serial PRIMARY KEY)")
         if not is_postgres:
             source.query("CREATE EVENT off ON SCHEDULE EVERY 1 DAY DISABLE DO SELECT 1")

@@ -13,6 +13,7 @@ from tests import servers
 from tests.integration.backup.server_clusters import admin, sql, start
 from tests.integration.backup.sqlite_clusters import state
 from tests.integration.postgresql.conftest import findings, query, superuser_url
+from tests.integration.security import high_rights
 from tests.integration.verification.databases import cli
 from tests.polling import until
 
@@ -69,7 +70,7 @@ def running(request, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", str(servers.directory(request.param) / "bin"), prepend=os.pathsep)
         archive = tmp_path_factory.mktemp("owners") / "archive"
-        with start("postgresql", backup=archive, nodes=2) as cluster:
+        with start("postgresql", backup=archive, nodes=2, tls=True) as cluster:
             define_witness(cluster)
             sql(
                 cluster,
@@ -151,6 +152,16 @@ def test_proofs_and_comparisons_read_every_kind_of_table_as_its_owner(cluster):
     assert source.look_up([Fault(("app", *map(str, identity), "toast"), "", "")]) == [
         Presence.ABSENT
     ]
+
+
+@high_rights.needs_root
+def test_the_servers_certificate_opens_no_port_of_primacy(cluster):
+    high_rights.check_servers_certificate(cluster)
+
+
+@high_rights.needs_root
+def test_a_proof_cannot_reach_the_live_server(cluster, monkeypatch):
+    high_rights.check_proofs_user(cluster, "run/postgresql", "data/pgdata", monkeypatch)
 
 
 def test_an_error_of_a_function_is_no_damage_of_a_node(cluster):
@@ -290,3 +301,9 @@ def test_the_heartbeat_does_not_use_an_ordinary_roles_table(cluster):
     query(url, "DROP SCHEMA primacy CASCADE")
     until(lambda: query(url, "SELECT to_regclass('primacy.heartbeat')"))
     until(lambda: query(url, "SELECT max(number) FROM primacy.heartbeat"))
+
+
+@pytest.mark.soak
+def test_no_command_runs_a_function_with_high_rights(cluster, tmp_path):
+    for line in high_rights.commands(cluster, tmp_path):
+        assert witnessed(cluster) <= {"app", "clerk", "reader"}, line

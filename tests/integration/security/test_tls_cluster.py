@@ -4,16 +4,20 @@ import asyncio
 import os
 import shutil
 import socket
-import ssl
 import time
 from contextlib import closing, suppress
 from pathlib import Path
 
-import msgspec
 import pytest
 from tests.integration.apps.support import pipeline
 from tests.integration.security.support import LONG_LEASE, cli, query, writing
-from tests.integration.security.tls_clients import ca_of, http, store_client
+from tests.integration.security.tls_clients import (
+    ca_of,
+    first_message,
+    http,
+    reply_to,
+    store_client,
+)
 from tests.polling import until
 
 import primacy
@@ -21,18 +25,11 @@ from primacy.coordination.api import Delete, Put, Txn, absent
 from primacy.daemon.store.access import store_of
 from primacy.engines.sqlite.privileges import account_for
 from primacy.errors import PrimacyError, Rejected, Unavailable
-from primacy.net.proxy import Ends
-from primacy.net.tcp import Hello
 from primacy.net.tls import TRUST_CHECK_S, Identity, Kind, Tls
-from primacy.replication.log.record import ORIGIN_POINT
-from primacy.replication.pull import messages as pull
-from primacy.routing.proxyprotocol import Forwarded, encode
-from primacy.routing.route import Intent
 from primacy.runtime.outgoing import parsed
 from primacy.security.authority import Authority
 from primacy.web.health import PATHS
 from primacy.web.openapi import document
-from primacy.wire import encode_frame
 
 pytestmark = pytest.mark.integration
 
@@ -63,34 +60,6 @@ def listening_ports(cluster, node):
     tables = Path("/proc/net").glob("tcp*")
     sockets = [parsed(line) for each in tables for line in each.read_text().splitlines()[1:]]
     return {s.local_port for s in sockets if s.state == 0x0A and f"socket:[{s.inode}]" in links}
-
-
-def reply_to(port, message, tls):
-    sock = socket.create_connection(("127.0.0.1", port), timeout=60)
-    try:
-        if tls is not None:
-            sock = tls.context(is_server=False).wrap_socket(sock)
-        sock.sendall(message)
-        return sock.recv(1000)
-    except (ssl.SSLError, ConnectionError):
-        return b""
-    finally:
-        sock.close()
-
-
-def first_message(key, sender):
-    """What another node sends first on a port for nodes."""
-    common = {"cluster": "local", "node": sender, "nonce": "00"}
-    clone = msgspec.json.encode(common)
-    hello = pull.Hello(
-        protocol=1, log_version=1, incarnation="i", epoch=1, point=ORIGIN_POINT, **common
-    )
-    return {
-        "peer_port": encode_frame(msgspec.msgpack.encode(Hello(1, "local", sender, newest=9))),
-        "clone_port": len(clone).to_bytes(4, "big") + clone,
-        "pull_port": pull.message_frame(hello),
-        "peer_router_port": encode(Ends(("::1", 1), ("::1", 2)), Forwarded(Intent.RW, 1)),
-    }[key]
 
 
 def check_sql_port(cluster, port, outsiders):

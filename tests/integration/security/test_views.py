@@ -4,11 +4,14 @@ The witness is a function that counts its calls by other accounts, and then repo
 """
 
 import asyncio
+import subprocess
+from collections import Counter
 from contextlib import closing
 
 import pymysql
 import pytest
 from tests.integration.backup.sqlite_clusters import state
+from tests.integration.security import high_rights
 from tests.integration.verification.databases import cli, connect, sql, started
 
 from primacy.daemon.adapter import adapter_for
@@ -41,13 +44,18 @@ VIEW = "VIEW {} AS SELECT id, LEFT('abc', witness()) AS a FROM queue WHERE id = 
 @pytest.fixture(scope="module", params=["mariadb", *_SOAK])
 def running(request, tmp_path_factory):
     archive = tmp_path_factory.mktemp("views") / "archive"
-    with started(request.param, backup=archive, nodes=2) as cluster:
+    with started(request.param, backup=archive, nodes=2, tls=True) as cluster:
         sql(
             cluster,
             "INSERT INTO queue VALUES (1)",
             WITNESS,
             f"CREATE SQL SECURITY INVOKER {VIEW.format('invoked')}",
             f"CREATE SQL SECURITY DEFINER {VIEW.format('defined')}",
+            "CREATE PROCEDURE called() SQL SECURITY INVOKER DO witness()",
+            "CREATE TABLE watched (id int PRIMARY KEY)",
+            "CREATE TRIGGER fired BEFORE INSERT ON watched FOR EACH ROW DO witness()",
+            "INSERT INTO watched VALUES (1)",
+            "CREATE EVENT planned ON SCHEDULE EVERY 1 DAY DISABLE DO DO witness()",
         )
         yield cluster
 
@@ -61,11 +69,11 @@ def as_root(cluster, node):
 
 def calls(cluster):
     """Count the signals, since the server turns some of them into warnings."""
-    counts = []
+    counts = Counter()
     for node in cluster.nodes:
         with as_root(cluster, node) as connection:
-            counts.append(int(rows(connection, "SHOW GLOBAL STATUS LIKE 'Com_signal'")[0]["Value"]))
-    return sum(counts)
+            counts[node] = int(rows(connection, "SHOW GLOBAL STATUS LIKE 'Com_signal'")[0]["Value"])
+    return counts
 
 
 @pytest.fixture
@@ -135,3 +143,31 @@ def test_a_held_table_keeps_its_name(cluster):
             with lock(holder, "app.queue"), pytest.raises(pymysql.MySQLError, match="Lock wait"):
                 user.query("RENAME TABLE queue TO other")
         user.query("RENAME TABLE queue TO other, other TO queue")
+
+
+@high_rights.needs_root
+def test_the_servers_certificate_opens_no_port_of_primacy(cluster):
+    high_rights.check_servers_certificate(cluster)
+
+
+@high_rights.needs_root
+def test_a_proof_cannot_reach_the_live_server(cluster, monkeypatch):
+    high_rights.check_proofs_user(cluster, "run", "data", monkeypatch)
+
+
+@high_rights.needs_root
+def test_the_servers_user_cannot_replace_the_agents_files(cluster):
+    user, group = high_rights.server_ids(cluster)
+    run = cluster.config.state_dir(cluster.primary) / "run"
+    (marker := run / "marker").touch()
+    subprocess.run(["rm", "-f", marker], user=user, group=group, extra_groups=[], check=False)
+    assert marker.exists()
+    assert run.stat().st_uid == 0
+
+
+@pytest.mark.soak
+def test_no_command_runs_a_function_with_high_rights(running, tmp_path):
+    before = calls(running)
+    for line in high_rights.commands(running, tmp_path):
+        earlier, before = before, calls(running)
+        assert all(count in (0, earlier[node]) for node, count in before.items()), line

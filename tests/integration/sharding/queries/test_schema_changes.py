@@ -121,7 +121,8 @@ def test_a_recorded_change_is_not_run_unasked(group, db, monkeypatch, claims_nex
     def record_witness(changer, pending, catalogs):
         before = {name: fingerprint(each) for name, each in catalogs.items()}
         changes = {"sql": "CREATE TABLE witness (id int)", "given": own * claims_next_statement}
-        changer._record(replace(pending, before=before, **changes))  # noqa: SLF001
+        record = replace(pending, before=before, **changes)
+        changer._record(record)  # noqa: SLF001 - as any writer of the store could.
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, connect(group) as writer:
