@@ -6,13 +6,17 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.integration.backup.clusters import run, start
+from tests.integration.backup import clusters
+from tests.integration.backup.clusters import run, sql, start
+from tests.integration.backup.server_clusters import admin
 from tests.integration.backup.sqlite_clusters import state
 from tests.integration.membership.hosts import wait_for
 
 import primacy
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]
+
+engine = clusters.engine
 
 FUNCTION = """
 import os
@@ -53,3 +57,32 @@ def test_one_new_backup_follows_a_record_that_only_the_primary_can_run(tmp_path,
         run(cluster, "restore", "--output", tmp_path / "copy.db")
     with closing(sqlite3.connect(tmp_path / "copy.db")) as copy:
         assert copy.execute("SELECT count(*), min(v) FROM t").fetchall() == [(2, 0)]
+
+
+def break_the_replicas(cluster):
+    """Give the primary something that the next record needs and that no other node has."""
+    if cluster.config.cluster.engine != "postgresql":
+        admin(cluster, "SET sql_log_bin = 0", "CREATE TABLE t (n int PRIMARY KEY)")
+        admin(cluster, "ALTER TABLE t ADD m int")
+        return
+    admin(cluster, "CREATE DATABASE source")
+    [oid] = sql(cluster, "SELECT oid FROM pg_database WHERE datname = 'source'")
+    for node in cluster.replicas:
+        folder = wait_for(
+            lambda node=node: next(cluster.config.state_dir(node).glob(f"data/**/base/{oid}"), None)
+        )
+        wait_for((folder / "PG_VERSION").exists)
+        (folder / "unreadable").touch(0)
+    admin(cluster, "CREATE DATABASE copy TEMPLATE source STRATEGY FILE_COPY")
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("engine", ["mariadb", "postgresql"], indirect=True)
+def test_new_backup_follows_a_record_that_stops_the_replicas_of_a_server(tmp_path, engine):
+    with start(tmp_path, engine) as cluster:
+        cluster.wait_until_archived()
+        break_the_replicas(cluster)
+        wait_for(lambda: state(cluster).backups == 2 and not state(cluster).error)
+        listed = run(cluster, "backup", "list")
+        assert len(listed["ranges"]) == 2
+        assert "cannot be replayed" in listed["gaps"][0]
