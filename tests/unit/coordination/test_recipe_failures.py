@@ -172,6 +172,18 @@ async def test_partition_moves_only_after_its_worker_has_stopped(store):
 
 
 @in_loop
+async def test_worker_waits_for_its_name_to_become_free(store):
+    group, started = recipes.Group(store, "x"), asyncio.Queue()
+    async with group.join("a"):
+        with pytest.raises(Conflict, match="already exists"):
+            await recipes.Group(store, "x", ttl_s=1).work("a", 1, None)
+        task = await start(group.work("a", 1, lambda partition, _: started.put(partition)))
+        assert not task.done()
+    assert await started.get() == 0
+    await stop(task)
+
+
+@in_loop
 async def test_cache_reloads_after_compaction(store, monkeypatch):
     monkeypatch.setattr("primacy.coordination.embedded.keyspace.HISTORY_MAX", 2)
     async with recipes.WatchedConfig(store, "c/") as cache:

@@ -16,7 +16,7 @@ from primacy.coordination.contention import line_prefix
 from primacy.coordination.pagination import read_all
 from primacy.coordination.recipes.cache import WatchedConfig, snapshots
 from primacy.coordination.recipes.keys import DEFAULT_TTL_S, HeldKey, create, ephemeral_key, lost
-from primacy.coordination.recipes.operations import background, next_change, retried
+from primacy.coordination.recipes.operations import background, change_within, next_change, retried
 from primacy.errors import Conflict, Rejected
 
 PARTITIONS_MAX = 512
@@ -70,6 +70,9 @@ class Group:
         if not 1 <= partitions <= PARTITIONS_MAX:
             hint = f"Use 1 to {PARTITIONS_MAX}."
             raise Rejected(f"a group cannot have {partitions} partitions", hint=hint)
+        # The lease of a killed process with this name ends within one TTL, which a store can delay.
+        if (found := await self._store.range(self._members + member)).items:
+            await change_within(self._store, found.items[0].key, found.revision, 2 * self._ttl_s)
         async with self.join(member, b"partitions=%d" % partitions) as own:
             try:
                 # In a task of its own: before Python 3.13, a failed TaskGroup breaks timeouts.
