@@ -50,8 +50,13 @@ class ServerProcess:
         port: int,
         launcher: Path | None,
         unix_user: str | None = None,
+        relay_log: str = "",
     ) -> None:
-        """`port` is the server's client port. If `launcher` is given, it starts the guard."""
+        """`port` is the server's client port. If `launcher` is given, it starts the guard.
+
+        `relay_log` has the meaning that it has in `GuardSpec`.
+        """
+        self._relay_log = relay_log
         self._guard_dir = guard_dir
         self._page = page
         self._port = port
@@ -165,7 +170,7 @@ class ServerProcess:
         with suppress(OSError):  # Only a later agent needs the file.
             (self._guard_dir / STARTING_NAME).touch()
         note_release(self._guard_dir / RELEASE_NAME, installed_release())
-        spec = replace(spec, has_death_pipe=has_death_pipe)
+        spec = replace(spec, has_death_pipe=has_death_pipe, relay_log=self._relay_log)
         self.program_stamp = file_stamp(program_path(argv[0]))
         try:
             self._guarded = await start_guard(spec, launcher=self._launcher)

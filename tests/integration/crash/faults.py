@@ -12,6 +12,7 @@ from functools import partial
 from tests.integration.crash.schedule import CRASHES, PHASES, Fault
 from tests.integration.crash.testbed import WITHIN_S, Testbed
 from tests.integration.crash.work import Work
+from tests.integration.mariadb.relays import relay_of
 from tests.power import Disk, cut_power
 
 from primacy.daemon.adapter import adapter_for
@@ -171,7 +172,12 @@ class Faults:
 
     def _kill_part(self, victims: Sequence[str], part: str) -> None:
         for node in victims:
-            if process := node_parts(self._bed.config.state_dir(node), node).get(part):
+            state_dir = self._bed.config.state_dir(node)
+            relay = relay_of(state_dir) if part == "database" else None
+            if relay is not None and self._rng.random() < 0.5:
+                self._bed.report.count("Faults", "kill-database by killing its relay")
+                send([relay], signal.SIGKILL)
+            elif process := node_parts(state_dir, node).get(part):
                 send([process], signal.SIGKILL)
             if part == "agent":
                 self._bed.processes.reap(node)

@@ -30,19 +30,9 @@ async def observed(trio, work):
 async def drift_is_repaired(trio):
     assert (await trio[A].engine.observe()).findings == ()
     await trio[A].sql("SET GLOBAL rpl_semi_sync_master_timeout = 1000, GLOBAL sync_binlog = 0")
-    await trio[B].sql("SET GLOBAL sync_relay_log = 0")
     await trio[A].until(warns("rpl_semi_sync_master_timeout was changed to '1000'"))
-    await trio[B].until(warns("sync_relay_log"))
     assert await trio[A].number("SELECT @@rpl_semi_sync_master_timeout") == NEVER_MS
     assert await trio[A].number("SELECT @@sync_binlog") == 1
-    assert await trio[B].number("SELECT @@sync_relay_log") == 1
-
-
-async def only_acknowledging_replicas_sync_every_event(trio):
-    for acknowledge, events in ((False, 1000), (True, 1)):
-        await trio[C].engine.follow(A, Epoch(1), acknowledge=acknowledge)
-        assert (await trio[C].engine.observe()).findings == ()
-        assert await trio[C].number("SELECT @@sync_relay_log") == events
 
 
 async def flush_on_every_node_costs_no_restart(trio):
@@ -84,7 +74,6 @@ async def test_running_cluster_survives_operator_statements(trio: Trio):
     async with trio:
         await trio.up()
         await drift_is_repaired(trio)
-        await only_acknowledging_replicas_sync_every_event(trio)
         await flush_on_every_node_costs_no_restart(trio)
         await dump_cannot_drop_the_system_database(trio)
         await accounts_follow_the_nodes(trio)

@@ -10,6 +10,8 @@ import pytest
 from tests.freezing import freeze
 from tests.integration.mariadb.conftest import A, B, Node, Trio
 
+from primacy.engines.mariadb.relay_control import RelayControl
+
 pytestmark = pytest.mark.soak
 
 COMMITS = 300
@@ -51,9 +53,9 @@ def hold_little(replica: Node, port: int) -> None:
             each.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
 
 
-async def test_stalled_receiver_is_not_reported_as_receiving(trio: Trio) -> None:
-    """The receiver thread would block on the full socket for a minute, stalling the primary."""
-
+async def test_stalled_receiver_is_not_reported_as_receiving(trio: Trio, monkeypatch) -> None:
+    """Without a relay, the receiver would block on the full socket for a minute."""
+    monkeypatch.setattr(RelayControl, "address", None)
     async with trio:
         await trio.up()
         take_little(trio[A])

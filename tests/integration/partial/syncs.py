@@ -6,6 +6,7 @@ filter reaches servers that are started with an empty environment. It needs root
 
 import ctypes
 import fcntl
+import math
 import os
 import platform
 import select
@@ -25,7 +26,7 @@ SET_MODE_FILTER, NEW_LISTENER, WAIT_KILLABLE = 1, 8, 32
 RECEIVE, SEND, CONTINUE = 0xC0502100, 0xC0182101, 1
 NOTIFICATION = struct.Struct("QI20xQ40x")  # The call's id, its thread and its first argument.
 RESPONSE = struct.Struct("QqiI")
-POLL_MS = 50
+POLL_S = 0.05
 
 
 class SyncFault(NamedTuple):
@@ -53,7 +54,11 @@ class Syncs:
         poll = select.poll()
         poll.register(listener, select.POLLIN)
         delayed: dict[int, float] = {}
-        while not (events := dict(poll.poll(POLL_MS)).get(listener, 0)) & select.POLLHUP:
+        while True:
+            left_s = min(delayed.values(), default=math.inf) - time.monotonic()
+            select.select([listener], [], [], min(max(left_s, 0), POLL_S))  # It is more exact.
+            if (events := dict(poll.poll(0)).get(listener, 0)) & select.POLLHUP:
+                break
             fault = self.fault
             if events & select.POLLIN and (received := _receive(listener)):
                 call, path = received

@@ -60,6 +60,7 @@ CASES = [
     ("links", {"withheld_rows": 2}),
     ("availability", {"nodes": reports(error="duplicate key")}),
     ("availability lag", {"nodes": reports(lag_s=30)}),
+    ("lag", {"nodes": reports(lag_s=6)}),
     ("durability objectives", {"durability": ASYNCHRONOUS}),
     ("objectives", {"history": (failover(2, took_s=11),)}),
     ("timeouts", {"vitals": {"round_trip_s": 0.3}}),

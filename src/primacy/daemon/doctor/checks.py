@@ -43,6 +43,7 @@ STALLS_PER_LEASE = 3
 """A lease must outlast a stall that is followed by an election in the store."""
 ROUND_TRIPS_PER_DEGRADE = 5
 CLOCK_SKEW_MAX_S = 1.0
+BACKLOG_AFTER_S = 5.0
 FAILOVERS_PER_HOUR_MAX = 2
 STORE_ELECTIONS_PER_HOUR_MAX = 10
 DRILL_AGE_MAX_S = 90 * DAY_S
@@ -218,6 +219,13 @@ def _lag(evidence: Evidence) -> Iterator[Finding]:
         elif node.lag_s is not None and node.lag_s >= limit_s:
             remedy = "Check the replica's disk, its network connection and its long queries."
             yield warning(f"{name} is {node.lag_s:.0f} s behind", remedy)
+    successors = set(evidence.config.candidates) - {snapshot.primary.node}
+    lags_s = [snapshot.nodes[it].lag_s or 0 for it in successors if is_reporting(snapshot, it)]
+    if (least_s := min(lags_s, default=0)) >= BACKLOG_AFTER_S:
+        yield warning(
+            f"a failover would wait for a backlog of at least {least_s:.0f} s of writes",
+            "Write less at once, or give the replicas faster disks or more applier threads.",
+        )
     yield ok(f"no replica is {LAGGING_AFTER_S:g} s late")
 
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
+from primacy.engines.guard.ack_relay import RunningRelay, fork_relay
 from primacy.engines.guard.child import (
     Forked,
     GuardSpec,
@@ -33,6 +34,7 @@ from primacy.engines.guard.child import (
 )
 from primacy.errors import Conflict, PrimacyError
 from primacy.runtime.page import PageWriter, boottime_ns
+from primacy.runtime.pidfd import pidfd_open
 from primacy.runtime.process_tree import reap_children
 from primacy.runtime.processes import boot_id, own_name
 
@@ -137,6 +139,8 @@ class Guard:
         become_subreaper()
         self._database: Forked = fork_database(spec, after_fork=self._page.release)
         self._death_pipe: list[int] | None = None if spec.has_death_pipe else []
+        self._relay = self._start_relay()
+        self._relay_pidfds = [pidfd_open(self._relay.process.pid)] if self._relay else []
         self._harden()
         self._write_status("running", exit_code=None)
 
@@ -147,20 +151,20 @@ class Guard:
         poll = select.poll()
         for fd in (self._wakeup, self._timer.fd, self._listener.fileno(), self._database.pidfd):
             poll.register(fd, select.POLLIN)
-        watched: dict[int, Connection] = {}
+        watched: set[int] = set()
         while True:
-            poll.poll()
-            self._install_signal_handlers()
-            self._read_inbox()
-            self._judge()
-            if self._has_exited():
-                return self._reap()
-            now = {connection.fileno(): connection for connection in self._connections}
-            for fd in watched.keys() - now.keys():
+            now = {*self._relay_pidfds, *(each.fileno() for each in self._connections)}
+            for fd in watched - now:
                 poll.unregister(fd)
             for fd in now:
                 poll.register(fd, select.POLLIN)
             watched = now
+            poll.poll()
+            self._install_signal_handlers()
+            self._read_inbox()
+            self._judge()
+            if _has_exited(self._database.pidfd):
+                return self._reap()
 
     def _install_signal_handlers(self) -> None:
         """Drain the wakeup pipe. The signal handlers have already run."""
@@ -195,6 +199,9 @@ class Guard:
             self._kill(f"the deadline of epoch {self._page.page.epoch} passed")
         elif self._is_terminated:
             self._kill("SIGTERM")
+        elif any(map(_has_exited, self._relay_pidfds)):
+            self._kill("its acknowledgement relay exited")
+            os.close(self._relay_pidfds.pop())
         else:
             self._timer.set(deadline_ns)
 
@@ -205,11 +212,6 @@ class Guard:
         if not self._kill_reason:
             self._kill_reason = reason
             self._database.kill()
-
-    def _has_exited(self) -> bool:
-        poll = select.poll()
-        poll.register(self._database.pidfd, select.POLLIN)
-        return bool(poll.poll(0))
 
     def _reap(self) -> int:
         """Reap the exited database, kill its orphans, then record and return its exit code."""
@@ -294,6 +296,14 @@ class Guard:
     def _on_sigterm(self, _number: int, _frame: object) -> None:
         self._is_terminated = True
 
+    def _start_relay(self) -> RunningRelay | None:
+        """Without a relay the database is slower, but as safe."""
+        try:
+            return fork_relay(self._spec, self._page.release) if self._spec.relay_log else None
+        except OSError as error:
+            self._notes.append(f"the acknowledgement relay is not running: {error}")
+            return None
+
     def _harden(self) -> None:
         """Protect the guard from swapping and the OOM killer. `status` reports any failure."""
         if _LIBC.mlockall(_MCL_CURRENT_AND_FUTURE) != 0:
@@ -316,6 +326,7 @@ class Guard:
         """Write the status file for operators and later agents. A write error is not fatal."""
         status = self.guard_state() | {
             "process": state,
+            "relay": self._relay,
             "exit_code": exit_code,
             "why_killed": self._kill_reason,
             "boot": boot_id().hex(),
@@ -327,6 +338,12 @@ class Guard:
             beside.replace(self._spec.status_path)
         except OSError as error:
             sys.stderr.write(f"guard: {self._spec.status_path} was not written: {error}\n")
+
+
+def _has_exited(pidfd: int) -> bool:
+    poll = select.poll()
+    poll.register(pidfd, select.POLLIN)
+    return bool(poll.poll(0))
 
 
 def _listen(path: Path) -> socket.socket:

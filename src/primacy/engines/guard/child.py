@@ -53,6 +53,8 @@ class GuardSpec:
     umask: int = 0o077
     has_death_pipe: bool = False
     """Whether the database's children learn of its death from a pipe, as PostgreSQL's do."""
+    relay_log: str = ""
+    """The relay log's path without a number, if the database needs `ack_relay.py` beside it."""
 
     def encode(self) -> bytes:
         paths = ("page_path", "socket_path", "status_path", "log_path", "directory")
@@ -76,6 +78,7 @@ def read_spec(path: Path) -> GuardSpec:
             rlimits={str(k): (int(v[0]), int(v[1])) for k, v in raw.get("rlimits", {}).items()},
             umask=int(raw.get("umask", 0o077)),
             has_death_pipe=bool(raw.get("has_death_pipe")),
+            relay_log=str(raw.get("relay_log", "")),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise StartRefused(f"{path} is not a guard specification: {error!r}") from error
@@ -149,7 +152,7 @@ def fork_database(spec: GuardSpec, after_fork: Callable[[], None] = lambda: None
     The watchdog calls `after_fork` first. Must be called from the main thread of a subreaper.
     Raises `StartRefused` on failure.
     """
-    account = _account(spec)
+    account = account_of(spec)
     _check_death_signal_survives(spec.argv[0], os.geteuid() if account is None else account.pw_uid)
     limits = _limits(spec)
     log_fd = _open_log(spec.log_path, account)
@@ -227,12 +230,7 @@ def _become_database(
         for limit, values in limits:
             resource.setrlimit(limit, values)
         step = "change to the user of"
-        if account is not None:
-            os.initgroups(account.pw_name, account.pw_gid)
-        apparmor.enter(apparmor.profile_to_enter(spec.argv[0]))
-        if account is not None:
-            os.setresgid(account.pw_gid, account.pw_gid, account.pw_gid)
-            os.setresuid(account.pw_uid, account.pw_uid, account.pw_uid)
+        become_user(account, apparmor.profile_to_enter(spec.argv[0]))
         step = "bind to the guard"  # Must follow the user change, which clears the signal.
         bind_to_parent(parent_pid, signal.SIGKILL)
         step = "enter the directory of"
@@ -246,7 +244,17 @@ def _become_database(
         os._exit(127)
 
 
-def _account(spec: GuardSpec) -> pwd.struct_passwd | None:
+def become_user(account: pwd.struct_passwd | None, profile: str = "") -> None:
+    """Give up root for good, and enter an AppArmor profile if one is named."""
+    if account is not None:
+        os.initgroups(account.pw_name, account.pw_gid)
+    apparmor.enter(profile)
+    if account is not None:
+        os.setresgid(account.pw_gid, account.pw_gid, account.pw_gid)
+        os.setresuid(account.pw_uid, account.pw_uid, account.pw_uid)
+
+
+def account_of(spec: GuardSpec) -> pwd.struct_passwd | None:
     if spec.user is None:
         return None
     try:

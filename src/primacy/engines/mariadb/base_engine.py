@@ -90,12 +90,14 @@ class BinlogEngine(ReleasedNames, ABC):
             port=settings.port,
             launcher=settings.launcher,
             unix_user=self._directory.unix_user,
+            relay_log=str(settings.layout.data / "relay"),
         )
         self._receiver = make.receiver(settings, self._server, self._process, events, self._restart)
         self._overruling = Overruling(settings, self._server, self._receiver, self._seals)
         self._upkeep.is_overruling = lambda: notes.notes.overruled_epoch > 0
+        self._upkeep.is_relayed = self._receiver.relay.serves
         self._stalled = StalledReceiver(settings.node, self._process, clock, events)
-        self._follower = make.follower(settings, self._server, self._receiver)
+        self._follower = make.follower(settings, self._server, self._receiver, self._notices)
         self._scheduler = Scheduler(settings, self._notices)
         self._source = make.source(settings, self._server, self._scheduler, self._notices)
         self._continuity = Continuity(settings, self._seals, self._source, self._notices, self.kill)

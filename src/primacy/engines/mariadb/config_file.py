@@ -108,7 +108,7 @@ def _log(settings: MariaDbSettings) -> list[Option]:
         ("read_only", "ON", "only the agent enables writes"),
         ("relay_log", "relay", "a fixed name: survives a new host name"),
         ("relay_log_recovery", "OFF", "the relay log may hold the only copy of a commit"),
-        ("sync_relay_log", "1", "relaxed only while the replica does not acknowledge"),
+        ("sync_relay_log", "1", "relaxed if the replica's relay syncs, or it is silent"),
         ("max_relay_log_size", str(RELAY_LOG_BYTES_MAX), "a salvage reads little"),
         (EVENT_SCHEDULER, "OFF", "the agent switches it on while this node is primary"),
     ]

@@ -1,7 +1,7 @@
 """Resets server variables that the guarantees depend on after a `SET GLOBAL` changed them."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import pymysql
 
@@ -61,11 +61,17 @@ def required_variables(connection: Connection, settings: MariaDbSettings) -> dic
     return {**required, "server_id": options.get("server_id", "0")}
 
 
-def repair_drift(connection: Connection, required: Mapping[str, str], ack_switch: str) -> list[str]:
+def repair_drift(
+    connection: Connection,
+    required: Mapping[str, str],
+    ack_switch: str,
+    receives_directly: Callable[[], bool],
+) -> list[str]:
     """Reset each variable that differs from `required`, and describe what was done.
 
-    `sync_relay_log` is required only while the variable `ack_switch` is on. Both are read in one
-    statement because the agent changes them too.
+    `sync_relay_log` is required only while the variable `ack_switch` is on, and the receiver does
+    not use the acknowledgement relay. Both variables are read in one statement because the agent
+    changes them too.
     """
     columns = ", ".join(f"@@global.{name} AS {name}" for name in (*required, ack_switch))
     actual = rows(connection, f"SELECT {columns}, IS_USED_LOCK('{LINKS_LOCK}') AS is_linking")[0]
@@ -80,9 +86,10 @@ def repair_drift(connection: Connection, required: Mapping[str, str], ack_switch
     reports = []
     for name, wanted in required.items():
         found = "" if actual[name] is None else str(actual[name])
-        is_exempt = name == "sync_relay_log" and not actual[ack_switch]
-        is_exempt |= name == "sql_select_limit" and found != "0"  # At 0, no replica can connect.
+        is_exempt = name == "sql_select_limit" and found != "0"  # At 0, no replica can connect.
         if is_exempt or found in (wanted, _AS_SELECTED.get(wanted)):
+            continue
+        if name == "sync_relay_log" and not (actual[ack_switch] and receives_directly()):
             continue
         outcome = f"it was reset to {wanted!r}"
         try:

@@ -30,13 +30,14 @@ from primacy.engines.mariadb.errors import (
 )
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.late_acknowledgement import acknowledge_received
+from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tls import replication_tls
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
-from primacy.model import Epoch, NodeId, Position
+from primacy.model import Address, Epoch, NodeId, Position
 from primacy.replication.gtid import GtidSet
 
 T = TypeVar("T")
@@ -44,7 +45,7 @@ T = TypeVar("T")
 HEARTBEAT_S = 0.5
 """The replication heartbeat period of an idle primary: a quarter of `slave_net_timeout`."""
 CATCH_UP_SYNC_EVENTS = 1000
-"""A replica that does not acknowledge syncs its relay log once in this many events. With a sync
+"""A replica that does not acknowledge and has no relay syncs once in this many events. With a sync
 for each, it would be no faster than the replica that paces the primary, and never catch up."""
 CATCH_UP_WAIT_S = 2.0
 """The longest wait for a receiver to reach the primary's position before it acknowledges."""
@@ -118,7 +119,11 @@ def divergence(own_epochs: tuple[EpochRow, ...], own: Position, theirs: History)
 class Follower:
     """Points the local server to a primary."""
 
-    def __init__(self, settings: MariaDbSettings, server: LocalServer, receiver: Receiver) -> None:
+    def __init__(
+        self, settings: MariaDbSettings, server: LocalServer, receiver: Receiver, notices: Notices
+    ) -> None:
+        self._notices = notices
+        self._relay = receiver.relay
         self._settings = settings
         self._server = server
         self._receiver = receiver
@@ -137,10 +142,8 @@ class Follower:
             return self.refusal.primary
         if upstream is None or self.unserved_by is not None:
             return self.unserved_by
-        for node, address in self._settings.peers.items():
-            if (address.host, address.port) == (upstream.host, upstream.port):
-                return node
-        return None
+        destination = self._relay.destination(upstream)
+        return next((node for node, it in self._settings.peers.items() if it == destination), None)
 
     async def attach(
         self, primary: NodeId, epoch: Epoch, *, acknowledge: bool, via: NodeId | None = None
@@ -162,9 +165,9 @@ class Follower:
         )
         if is_attached:
             if {status.acknowledges, status.acknowledges_next} != {acknowledge}:
-                if acknowledge:
+                if acknowledge and not self._relay.serves(upstream):
                     await self._catch_up(primary)
-                await self._switch_acknowledging(source, acknowledge=acknowledge)
+                await self._switch_acknowledging(source, status, acknowledge=acknowledge)
             return Attached(status.position_of(status.received_sequence), History((), 0))
         _check_closed(status)
         self._check_own(primary, status)  # Nothing can be applied after an errant transaction.
@@ -267,11 +270,18 @@ class Follower:
         self._accepted[primary] = version
         return history
 
-    async def _ask(self, primary: NodeId, version: int, purpose: str, query: Query[T]) -> T:
+    async def _ask(
+        self,
+        primary: NodeId,
+        version: int,
+        purpose: str,
+        query: Query[T],
+        via: Address | None = None,
+    ) -> T:
         """Run `query` on a new connection to a peer, under this node's replication account."""
         timing = self._settings.timing
         tls = self._settings.network.client_tls
-        address = self._settings.peer(primary)
+        address = via or self._settings.peer(primary)
         session = Session(
             f"{purpose} of {primary}",
             Target(
@@ -314,8 +324,30 @@ class Follower:
             )
         return divergence(status.epochs, status.position_of(status.applied_sequence), theirs)
 
-    def _connection_clauses(self, upstream: NodeId) -> str:
-        address = self._settings.peer(upstream)
+    async def _route_to(self, upstream: NodeId) -> Address:
+        """Return the relay's address if a login through it works, and otherwise the upstream's.
+
+        The receiver must be stopped, and the upstream's history must have been checked.
+        """
+        address, relay = self._settings.peer(upstream), self._relay.address
+        if relay is None:
+            return address
+        try:
+            await self._relay.point_to(address)
+            await self._ask(upstream, self._version_for(upstream), "relay", bool, via=relay)
+        except (PrimacyError, OSError) as error:
+            await self.history_of(upstream)  # This raises if the relay is not to blame.
+            reason = error.what if isinstance(error, PrimacyError) else error
+            self._notices.add_event(
+                "relay-bypassed",
+                f"it acknowledges slowly, because it cannot reach {upstream} through its"
+                f" acknowledgement relay: {reason}",
+                remedy=f"With TLS, certificates must name {relay.host}. Restart this database.",
+            )
+            return address
+        return relay
+
+    def _connection_clauses(self, upstream: NodeId, address: Address) -> str:
         prefix = self._settings.dialect.source.upper()
         user, password = replication_account(self._settings.node), self._stored_password(upstream)
         return (
@@ -344,6 +376,7 @@ class Follower:
         self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
         is_own_ahead = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
+        address = await self._route_to(primary)
         ignored = ",".join(self._settings.dialect.local_tables)
         # Stopping both threads discards the relay log, which `settle` has already applied.
         statements = ["STOP SLAVE"] if status.upstream is not None else []
@@ -356,8 +389,9 @@ class Follower:
             *(f"SET GLOBAL replicate_{each} = ''" for each in _FILTERS),
             f"SET GLOBAL replicate_ignore_table = '{ignored}'",
             "SET GLOBAL read_only = 1",
-            *self._acknowledging(is_on=acknowledge),
-            f"CHANGE MASTER TO {self._connection_clauses(primary)}, MASTER_USE_GTID = slave_pos,"
+            *self._acknowledging(address, is_on=acknowledge),
+            f"CHANGE MASTER TO {self._connection_clauses(primary, address)},"
+            " MASTER_USE_GTID = slave_pos,"
             " IGNORE_SERVER_IDS = (), DO_DOMAIN_IDS = (), IGNORE_DOMAIN_IDS = ()",
         ]
         try:
@@ -370,19 +404,27 @@ class Follower:
             f"START SLAVE UNTIL master_gtid_pos = '{until}'" if until else "START SLAVE"
         )
 
-    def _acknowledging(self, *, is_on: bool) -> list[str]:
-        """Return the statements for a stopped receiver. It never acknowledges without syncing."""
+    def _acknowledging(self, address: Address | None, *, is_on: bool) -> list[str]:
+        """Return the statements for a stopped receiver that connects to `address`.
+
+        Either the relay or the server itself syncs before each acknowledgement.
+        """
         switch = f"SET GLOBAL {self._settings.dialect.ack_switch} = {int(is_on)}"
+        if address is not None and address == self._relay.address:
+            return ["SET GLOBAL sync_relay_log = 0", switch]
         if is_on:
             return ["SET GLOBAL sync_relay_log = 1", switch]
         return [switch, f"SET GLOBAL sync_relay_log = {CATCH_UP_SYNC_EVENTS}"]
 
-    async def _switch_acknowledging(self, source: NodeId, *, acknowledge: bool) -> None:
+    async def _switch_acknowledging(
+        self, source: NodeId, before: Status, *, acknowledge: bool
+    ) -> None:
         """Restart the receiver, which reads the switch when it starts. The applier keeps running,
         and reading the status syncs what was received so far."""
         await self._receiver.stop_receiving()
         await self._server.finish_health_check()  # It might report "receiving and acknowledging".
-        await self._server.execute(*self._acknowledging(is_on=acknowledge))
+        address = before.upstream.address if before.upstream else None
+        await self._server.execute(*self._acknowledging(address, is_on=acknowledge))
         status = await self._server.status()
         if are_threads_down(status.upstream):
             raise Conflict(

@@ -29,7 +29,7 @@ from primacy.engines.mariadb.errors import (
 )
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse_list, sequence_of
 from primacy.engines.node_state import NodeState
-from primacy.model import Epoch, Incarnation, NodeId, Position
+from primacy.model import Address, Epoch, Incarnation, NodeId, Position
 
 _HEALTH = "UPDATE primacy.health SET n = n + 1 WHERE id = 1"
 _POSITIONS = (
@@ -87,6 +87,11 @@ class Upstream:
     relay_file: str = ""
     relay_offset: int = 0
     """The place in the relay log after the last applied transaction."""
+
+    @property
+    def address(self) -> Address:
+        """Where the receiver connects, which is normally the acknowledgement relay."""
+        return Address(self.host, self.port)
 
     @property
     def is_io_stopped(self) -> bool:

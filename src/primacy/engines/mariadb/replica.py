@@ -18,6 +18,7 @@ from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, sequence_of
 from primacy.engines.mariadb.log_correction import find_correction, log_as_applied
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, read_upstream
+from primacy.engines.mariadb.relay_control import RelayControl
 from primacy.engines.mariadb.salvage import AlreadyChanged, Salvage
 from primacy.engines.mariadb.server import LocalServer, maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -74,6 +75,7 @@ class Receiver:
         self._server = server
         self._process = process
         self._events = events
+        self.relay = RelayControl(settings, process)
         self._backlog = BacklogReader(settings)
         self._salvage = Salvage(settings, server)
         self._unfinished = UnfinishedTable(settings)
@@ -106,7 +108,7 @@ class Receiver:
         if not await _ends(stopping, within_s=STOP_TIMEOUT_S):
             await self._kill_receiver()
             if not await _ends(stopping, within_s=DISCONNECT_TIMEOUT_S):
-                await self._cut_receiver(stopping, Address(upstream.host, upstream.port))
+                await self._cut_receiver(stopping, upstream.address)
         await self._server.end(stopping)
 
     async def _cut_receiver(self, stopping: "asyncio.Future[None]", upstream: Address) -> None:

@@ -49,7 +49,7 @@ class StalledReceiver:
             self._since_s = now_s
         elif now_s - self._since_s >= TIMEOUT_S:
             self._since_s = now_s
-            await self._cut(Address(upstream.host, upstream.port))
+            await self._cut(upstream.address)
 
     async def _cut(self, upstream: Address) -> None:
         names: dict[str, Value] = {"node": self._node, "upstream": str(upstream)}

@@ -42,6 +42,7 @@ class Upkeep:
         self._ran_s = self._replica_ran_s = float("-inf")
         self.is_overruling: Callable[[], bool] = bool
         """Whether the agent itself has relaxed the applier's mode."""
+        self.is_relayed: Callable[[Upstream], bool] = lambda _: False
         self._is_suspended = False
         self._stalled: tuple[int, float] | None = None
         """During a change of primary: the applied sequence, and when it was reached."""
@@ -119,7 +120,13 @@ class Upkeep:
         required = self._required
         if self.is_overruling():
             required = {name: it for name, it in required.items() if "exec_mode" not in name}
-        return repair_drift(connection, required, self._settings.dialect.ack_switch)
+
+        def receives_directly() -> bool:
+            upstream = self._server.read_upstream(connection)
+            return not (upstream is None or upstream.is_io_stopped or self.is_relayed(upstream))
+
+        ack_switch = self._settings.dialect.ack_switch
+        return repair_drift(connection, required, ack_switch, receives_directly)
 
     async def _repair_replica(self, upstream: Upstream, *, has_other_delay: bool) -> None:
         """The receiver must be running, or starting the applier would discard the relay log."""

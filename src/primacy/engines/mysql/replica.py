@@ -21,7 +21,7 @@ from primacy.engines.mysql.logs import read_log
 from primacy.engines.mysql.server import read_logged, read_upstream
 from primacy.engines.mysql.settings import replica_format
 from primacy.errors import Conflict, Unavailable
-from primacy.model import Address, NodeId
+from primacy.model import NodeId
 from primacy.runtime.threads import to_its_end
 
 STOP_WAIT_S = 0.1
@@ -54,7 +54,7 @@ class MySqlReceiver(Receiver):
             return
         stopping = self._server.begin(_stop_receiver)
         if not (await asyncio.wait([stopping], timeout=STOP_WAIT_S))[0]:  # Its host may be dead.
-            await self._cut_receiver(stopping, Address(upstream.host, upstream.port))
+            await self._cut_receiver(stopping, upstream.address)
         await self._server.end(stopping)
 
     async def has_unapplied_relay_log(self) -> bool:
@@ -161,14 +161,15 @@ class MySqlFollower(Follower):
         own = written_by(parse_set(status.logged_text), GtidNotes.load(settings.layout).uuid)
         await to_its_end(GtidNotes.update, settings.layout, shared=str(own))
         await self._receiver.detach()
+        address = await self._route_to(primary)
         await self._server.execute(
             "SET GLOBAL rpl_semi_sync_source_enabled = 0",  # It would block the applier.
             f"SET GLOBAL binlog_format = {replica_format(settings)}",
             *unlocking(status.excluded.intersection(settings.peers)),
-            *self._acknowledging(is_on=acknowledge),
+            *self._acknowledging(address, is_on=acknowledge),
             f"CHANGE REPLICATION FILTER {_NO_FILTERS},"
             f" REPLICATE_IGNORE_TABLE = ({', '.join(settings.dialect.local_tables)})",
-            f"CHANGE REPLICATION SOURCE TO {self._connection_clauses(primary)},"
+            f"CHANGE REPLICATION SOURCE TO {self._connection_clauses(primary, address)},"
             " SOURCE_AUTO_POSITION = 1, SOURCE_RETRY_COUNT = 0, GET_SOURCE_PUBLIC_KEY = 1",
         )
         await self._server.start_receiver(f"START REPLICA{self._start_options(primary)}")

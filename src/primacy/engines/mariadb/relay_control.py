@@ -1,0 +1,70 @@
+"""The agent's side of the acknowledgement relay, which is in `engines/guard/ack_relay.py`."""
+
+from contextlib import suppress
+
+import msgspec
+
+from primacy.engines.guard.ack_relay import HOST, TARGET_BYTES, TARGET_NAME, RunningRelay
+from primacy.engines.guard.supervisor import STATUS_NAME
+from primacy.engines.mariadb.observe import Upstream
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.process import ServerProcess
+from primacy.model import Address
+from primacy.runtime.processes import ProcessName
+from primacy.runtime.threads import to_its_end
+
+
+class _GuardStatus(msgspec.Struct, frozen=True):
+    guard: ProcessName
+    relay: RunningRelay | None = None
+
+
+class RelayControl:
+    def __init__(self, settings: MariaDbSettings, process: ServerProcess) -> None:
+        self._folder = settings.layout.guard
+        self._connect_s = settings.timing.peer_s
+        self._process = process
+        self._guard: ProcessName | None = None
+        self._address: Address | None = None
+        self._target: Address | None = None
+
+    @property
+    def address(self) -> Address | None:
+        """Where the running server's relay listens. An earlier release's guard has none."""
+        guarded = self._process.guarded
+        if guarded is None:
+            return None
+        if guarded.guard.name != self._guard:
+            self._address, self._target = self._read(guarded.guard.name)
+            self._guard = guarded.guard.name
+        return self._address
+
+    def _read(self, guard: ProcessName) -> tuple[Address | None, Address | None]:
+        address = target = None
+        with suppress(OSError, ValueError, msgspec.DecodeError):
+            raw = (self._folder / STATUS_NAME).read_bytes()
+            status = msgspec.json.decode(raw, type=_GuardStatus)
+            if status.guard == guard and status.relay is not None:
+                address = Address(HOST, status.relay.port)
+                host, port, _ = (self._folder / TARGET_NAME).read_text(encoding="utf-8").split()
+                target = Address(host, int(port))
+        return address, target
+
+    def serves(self, upstream: Upstream | None) -> bool:
+        return upstream is not None and upstream.address == self.address
+
+    def destination(self, upstream: Upstream) -> Address | None:
+        """Return the address of the server that the receiver really reads from."""
+        return self._target if self.serves(upstream) else upstream.address
+
+    async def point_to(self, target: Address) -> None:
+        """The receiver must be stopped, or its next connection would go there unchecked."""
+        text = f"{target.host} {target.port} {self._connect_s}"
+        self._target = None
+        await to_its_end(self._overwrite, text.encode().ljust(TARGET_BYTES))
+        self._target = target
+
+    def _overwrite(self, content: bytes) -> None:
+        """The relay holds the file open, because its user cannot read the directory."""
+        with (self._folder / TARGET_NAME).open("r+b") as file:
+            file.write(content)
