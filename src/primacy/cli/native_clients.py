@@ -105,7 +105,7 @@ def psql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
         "port": ",".join(str(each.port) for each in login.addresses),
         "user": login.user,
         "connect_timeout": str(CONNECT_WITHIN_S),
-        **libpq_keepalive(),
+        **libpq_keepalive(is_bulk=True),
     }
     if login.database:
         settings["dbname"] = login.database

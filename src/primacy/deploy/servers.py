@@ -91,6 +91,10 @@ class Server:
         """Return the URL for applications, with a placeholder for the password."""
         return self.plain_url(config, user)
 
+    def bulk_url(self, config: Config, user: str) -> str:
+        """Return the URL for loads and migrations, without the timeouts that would end them."""
+        return self.url(config, user)
+
     def plain_url(self, config: Config, user: str) -> str:
         """Return that URL without the timeouts, which only some drivers accept."""
         path = f"{_addresses(config)}/{config.sqlite.database}"
@@ -146,9 +150,14 @@ class Postgresql(Server):
         return _in_directory(needs, version.bin_dir)
 
     def url(self, config: Config, user: str) -> str:
+        return self._url(config, user, libpq_keepalive(max(SILENT_S, config.lease_ttl_s)))
+
+    def bulk_url(self, config: Config, user: str) -> str:
+        return self._url(config, user, libpq_keepalive(is_bulk=True))
+
+    def _url(self, config: Config, user: str, keepalive: dict[str, str]) -> str:
         plain = self.plain_url(config, user)
         connect_s = max(CONNECT_TO_ONE_S, CONNECT_TO_ALL_S // len(config.members))
-        keepalive = libpq_keepalive(max(SILENT_S, config.lease_ttl_s))
         return _with_options(plain, {"connect_timeout": connect_s, **keepalive})
 
     def plain_url(self, config: Config, user: str) -> str:
@@ -204,6 +213,9 @@ class MariaDb(Server):
     def url(self, config: Config, user: str) -> str:
         timeouts = {"connect_timeout": 4, "read_timeout": 30, "write_timeout": 30}
         return _with_options(self.plain_url(config, user), timeouts)
+
+    def bulk_url(self, config: Config, user: str) -> str:
+        return _with_options(self.plain_url(config, user), {"connect_timeout": 4})
 
     def plain_url(self, config: Config, user: str) -> str:
         address = config.node(config.members[0]).rw

@@ -1,7 +1,10 @@
 """The socket options with which the kernel notices a peer that has gone silent."""
 
 import math
+import os
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 SILENT_S = 10.0
@@ -32,10 +35,29 @@ def keepalive_within(silent_s: float, *, limits_sending: bool = False) -> Keepal
     return Keepalive(idle_s, interval_s, PROBES, int(1000 * silent_s) if limits_sending else 0)
 
 
-def libpq_keepalive(silent_s: float = PATIENT_SILENT_S) -> dict[str, str]:
-    """Return the connection parameters with which libpq gives up a silent server."""
-    values = keepalive_within(silent_s, limits_sending=True)
+def libpq_keepalive(silent_s: float = PATIENT_SILENT_S, *, is_bulk: bool = False) -> dict[str, str]:
+    """Return the connection parameters with which libpq gives up a silent server.
+
+    A bulk job may send more than the server takes while it waits for a lock or a disk.
+    """
+    values = keepalive_within(silent_s, limits_sending=not is_bulk)
     return dict(zip(LIBPQ_NAMES, map(str, values), strict=True))
+
+
+@contextmanager
+def sending_in_bulk(descriptor: int) -> Iterator[None]:
+    """Lift `user_timeout_ms` meanwhile from a connection that a library owns."""
+    with socket.socket(fileno=os.dup(descriptor)) as sock:
+        if sock.family == socket.AF_UNIX or not hasattr(socket, "TCP_USER_TIMEOUT"):
+            yield
+            return
+        option = (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+        before_ms = sock.getsockopt(*option)
+        sock.setsockopt(*option, 0)
+        try:
+            yield
+        finally:
+            sock.setsockopt(*option, before_ms)
 
 
 def set_keepalive(sock: socket.socket, keepalive: Keepalive) -> None:

@@ -61,7 +61,7 @@ def test_psql_gets_every_router_and_no_password_in_its_arguments(tmp_path, insta
     assert invocation.arguments[1:] == [
         "--dbname=host='::1,127.0.0.1' port='1,2' user='app' connect_timeout='5'"
         " keepalives_idle='18' keepalives_interval='2' keepalives_count='6'"
-        " tcp_user_timeout='30000'"
+        " tcp_user_timeout='0'"
         r" dbname='it\'s' sslmode='verify-full' sslrootcert='/ca.crt'",
         "--set=ON_ERROR_STOP=1",
         "--command=SELECT 1",

@@ -178,6 +178,7 @@ def _summary(outcome: Outcome) -> dict[str, Json]:
         "primary": outcome.status.primary,
         "url": server_of(config).plain_url(config, user),
         "url_with_timeouts": server_of(config).url(config, user),
+        "url_for_bulk_jobs": server_of(config).bulk_url(config, user),
         "password_file": str(config.directory / f"{user}.password") if user else None,
         "login_error": outcome.refused.get(user),
         "warnings": list(outcome.warnings),
@@ -193,6 +194,8 @@ def _print_summary(config: Config, result: Mapping[str, Json]) -> None:
     echo(f"URL:        {result['url_with_timeouts']}")
     if advice := server_of(config).url_advice:
         echo(f'            {advice}; see "Connecting applications" in the manual.')
+    if result["url_for_bulk_jobs"] != result["url_with_timeouts"]:
+        echo(f"Bulk jobs:  {result['url_for_bulk_jobs']}")
     if error := result["login_error"]:
         echo(printable(f"Password:   a login with {result['password_file']} failed: {error}"))
         if WRONG_PASSWORD.search(str(error)):

@@ -15,6 +15,7 @@ from psycopg.pq import TransactionStatus
 
 from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError
 from primacy.errors import Rejected
+from primacy.net.keepalive import sending_in_bulk
 from primacy.sharding.sessions import postgresql_fence as fence_sql
 from primacy.sharding.sessions.base import (
     CONNECT_TIMEOUT_S,
@@ -236,7 +237,7 @@ class PostgresSession(ShardSession):
 
     def _copy(self, sql: str, data: CopyInput) -> Result:
         try:
-            with self._cursor.copy(sql) as copy:
+            with sending_in_bulk(self._connection.fileno()), self._cursor.copy(sql) as copy:
                 for chunk in data.chunks():
                     copy.write(chunk)
         except psycopg.Error as error:
