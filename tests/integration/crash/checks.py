@@ -80,6 +80,12 @@ def _explain(bed: Testbed, clone: Decision, causes: Causes) -> str:
         return "interrupted rewind"
     if causes.elections and re.search(bed.dialect.irreversible, clone.reason):
         return "irreversible divergence"
+    has_diverged = any(
+        it.node == clone.node and "will be truncated" in it.reason for it in bed.logs.decisions
+    )
+    may_have_copied = bed.config.cluster.engine == "mariadb" and "copy" in bed.setup.work
+    if has_diverged and may_have_copied and "no longer matches its log" in clone.reason:
+        return "diverged CREATE TABLE ... SELECT"  # Recovery drops the table and keeps the GTID.
     if clone.node in causes.stopped and (change := UNLOGGED.search(clone.reason)):
         return f"crash near {change[1]}"
     has_short_log = bed.setup.log_file_bytes and clone.node in causes.stopped
