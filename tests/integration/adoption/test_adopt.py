@@ -126,12 +126,17 @@ def test_adopt_under_load_and_leave(source):
         witness = "CREATE OR REPLACE FUNCTION witness() RETURNS int DETERMINISTIC"
         source.admin("SET GLOBAL log_bin_trust_function_creators = 1")
         source.query(f"{witness} RETURN 1")
-        source.query("CREATE VIEW seen AS SELECT LEFT('abc', witness()) AS a")
+        source.query("CREATE VIEW seen AS SELECT ROUND(1.5, witness()) AS a FROM ledger")
         source.query(f"{witness} BEGIN SIGNAL SQLSTATE '45000'; RETURN 1; END")
     (finding,) = begin(source, "--dry-run", code=2)["must_change"]
     assert finding["problem"].endswith("odd")
     assert list(source.root.parent.iterdir()) == [source.root]
     source.query("DROP TABLE odd")
+    if source.engine == "mariadb":
+        source.admin(f"CREATE TABLE shop.`far-off` (id int) DATA DIRECTORY '{source.root}/far'")
+        (finding,) = begin(source, "--dry-run", code=2)["must_change"]
+        assert finding["problem"].endswith("shop.`far-off`")
+        source.query("DROP TABLE `far-off`")
 
     with writing(source) as acknowledged, source.connect() as idle:
         assert begin(source)["state"] == "following"

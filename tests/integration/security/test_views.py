@@ -38,7 +38,7 @@ CREATE FUNCTION witness() RETURNS int DETERMINISTIC SQL SECURITY INVOKER BEGIN
   END IF;
   RETURN 1;
 END"""
-VIEW = "VIEW {} AS SELECT id, LEFT('abc', witness()) AS a FROM queue WHERE id = witness()"
+VIEW = "VIEW {} AS SELECT id, ROUND(1.5, witness()) AS a FROM queue WHERE id = witness()"
 
 
 @pytest.fixture(scope="module", params=["mariadb", *_SOAK])
@@ -88,6 +88,13 @@ def test_the_witness_notices_an_administrators_query(running):
     with as_root(running, running.primary) as connection, pytest.raises(pymysql.MySQLError):
         rows(connection, "SELECT * FROM app.invoked")
     assert calls(running) > before
+
+
+def test_the_witness_notices_a_listing_on_mariadb(running):
+    before = calls(running)
+    with as_root(running, running.primary) as connection:
+        rows(connection, "SELECT SUM(data_length) FROM information_schema.tables")
+    assert (calls(running) > before) == (running.config.cluster.engine == "mariadb")
 
 
 def test_comparisons_backups_and_proofs_open_no_view(cluster):

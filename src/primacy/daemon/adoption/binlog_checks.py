@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from primacy.daemon.adoption.api import Finding, about
 from primacy.engines.mariadb.config_file import SQL_MODE
-from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.connection import Connection, is_mariadb, rows, value
 from primacy.engines.mariadb.data_checks import (
     RESERVED_NAME,
     SYSTEM_SCHEMAS,
@@ -25,6 +25,11 @@ _WITHOUT_KEY = (
     "table_type = 'BASE TABLE' AND (table_schema, table_name) NOT IN"
     " (SELECT table_schema, table_name FROM information_schema.statistics WHERE non_unique = 0)"
 )
+_OUTSIDE_ON_MARIADB = """
+SELECT DISTINCT CONVERT(BINARY SUBSTRING_INDEX(name, '/', 1) USING filename) AS db,
+  CONVERT(BINARY SUBSTRING_INDEX(SUBSTRING_INDEX(name, '/', -1), '#', 1) USING filename) AS name
+FROM information_schema.innodb_sys_tablespaces WHERE name LIKE '%/%' AND filename LIKE '/%'"""
+"""For the column CREATE_OPTIONS, MariaDB would open every view and call users' functions."""
 _SYSTEM_USERS = r"^(root|mysql|mysql[.].*|mariadb[.]sys|debian-sys-maint)$"
 _MYSQL_PRIVILEGES = {"SELECT", "PROCESS", "SUPER", "EVENT", "REPLICATION SLAVE", "BACKUP_ADMIN"}
 _FILE_FORMAT = {
@@ -125,19 +130,20 @@ def _mysql(connection: Connection, variables: Mapping[str, str]) -> Iterator[Fin
 
 
 def _contents(connection: Connection) -> Iterator[Finding]:
-    def tables(condition: str) -> list[Table]:
-        found = rows(connection, f"{_USER_TABLES} AND {condition} ORDER BY 1, 2")
+    def tables(query: str) -> list[Table]:
+        found = rows(connection, f"{query} ORDER BY 1, 2")
         return [Table(*map(str, row.values())) for row in found]
 
+    with_directory = f"{_USER_TABLES} AND create_options LIKE '%DATA DIRECTORY%'"
     has_reserved_name = column(connection, "SHOW DATABASES LIKE 'primacy'")
     for each in (
         *([RESERVED_NAME] if has_reserved_name else []),
-        *not_innodb(tables("engine <> 'InnoDB'")),
-        *outside(tables("create_options LIKE '%DATA DIRECTORY%'")),
+        *not_innodb(tables(f"{_USER_TABLES} AND engine <> 'InnoDB'")),
+        *outside(tables(_OUTSIDE_ON_MARIADB if is_mariadb(connection) else with_directory)),
     ):
         yield Finding(each.problem, each.remedy)
     yield from about(
-        list(map(str, tables(_WITHOUT_KEY))),
+        list(map(str, tables(f"{_USER_TABLES} AND {_WITHOUT_KEY}"))),
         "these tables have no primary key, so their changes replicate slowly",
         "Add a primary key.",
         is_blocking=False,
