@@ -1,12 +1,15 @@
 """Statements whose caller has given up must not take effect after the caller's next step."""
 
 import asyncio
+import gc
 import threading
 
 import pytest
 from tests.integration.mariadb.conftest import A, B, Trio
 
 from primacy.engines.mariadb import connection, server
+from primacy.engines.mariadb.accounts import Login
+from primacy.engines.mariadb.connection import Session, Target
 from primacy.model import Epoch
 
 DELAY_S = 1.0
@@ -67,3 +70,14 @@ async def test_statement_is_not_sent_if_it_was_cancelled_while_connecting(
         may_connect.set()
         await asyncio.to_thread(threads[0].join)
         assert sent == []
+
+
+async def test_a_failure_that_nobody_waits_for_is_not_logged(tmp_path, caplog):
+    where = tmp_path / "no-server.sock"
+    session = Session("test", Target(login=Login("a", "b"), where=where, connect_s=1, read_s=1))
+    await asyncio.wait([session.begin(bool)])
+    await asyncio.wait([last := session.begin(bool)])  # The thread now forgets the first.
+    assert last.exception()
+    session.reset()
+    gc.collect()
+    assert not caplog.records

@@ -257,6 +257,8 @@ class _Worker:
 
     def ask(self, ask: Query[T], loop: asyncio.AbstractEventLoop) -> "asyncio.Future[T]":
         answer: asyncio.Future[object] = loop.create_future()
+        # The caller of `begin` may fail before it waits, for example because the server has died.
+        answer.add_done_callback(lambda it: it.cancelled() or it.exception())
         self._given_count += 1
         self._jobs.put(_Job(ask, answer, loop))
         return cast("asyncio.Future[T]", answer)  # `ask` returns T, and nothing else sets it.
