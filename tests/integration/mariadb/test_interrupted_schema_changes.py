@@ -116,3 +116,21 @@ async def test_replica_has_the_primarys_data_and_log_after_a_crash(pair, moment,
                 assert await contents(b) == await contents(a), number
             assert await logged(b) == await logged(a), number
             await b.engine.kill()
+
+
+@pytest.mark.soak
+async def test_partitions_that_recovery_cannot_find_do_not_stop_the_applier(pair):
+    a, b = pair[A], pair[B]
+    async with pair:
+        await pair.up()
+        await b.sql("STOP SLAVE SQL_THREAD")
+        create = "CREATE TABLE `n é` (id INT) PARTITION BY HASH (id) PARTITIONS 2"
+        await in_one_session(a, create, "INSERT INTO `n é` VALUES (1), (2)")
+        await b.engine.kill()
+        assert await crash_while_applying(b, 0)
+        (definition,) = b.settings.layout.data.glob("shop/*.par")
+        definition.unlink()
+        b.restart_agent()
+        assert (await b.engine.seal(Epoch(2))).replication.error is None
+        assert await contents(b) == await contents(a)
+        assert await logged(b) == await logged(a)

@@ -246,6 +246,8 @@ class Receiver:
         creation = creation_in(first)
         if creation and not creation.replaces and not self._salvage.has_begun:
             await self._undo(creation)  # Otherwise the applier would have to replace it.
+        if not self._salvage.has_begun:
+            await self._unfinished.remove_orphans(first)
         try:
             await self._salvage.apply(self._backlog, end_text)
         except AlreadyChanged:

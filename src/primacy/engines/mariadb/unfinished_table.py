@@ -8,7 +8,7 @@ the complete transaction or a new copy can make good. A file records that loss u
 import msgspec
 
 from primacy.engines.mariadb.binlog.transactions import Transaction
-from primacy.engines.mariadb.connection import Connection, Query, Row, T, rows
+from primacy.engines.mariadb.connection import Connection, Query, Row, T, rows, value
 from primacy.engines.mariadb.gtid import parse
 from primacy.engines.mariadb.observe import Status, unless_missing
 from primacy.engines.mariadb.server import maintenance_session
@@ -19,6 +19,11 @@ from primacy.runtime.threads import to_its_end
 from primacy.sqlwire.volatile_defaults import TableName, leading_name
 
 NOTE_NAME = "primacy-lost-table.json"
+
+_FILE_NAME = "SELECT CONVERT(BINARY CONVERT(%s USING filename) USING ascii)"
+_STARTING_WITH = (
+    "SELECT NAME FROM information_schema.INNODB_SYS_TABLES WHERE LOCATE(BINARY %s, NAME) = 1"
+)
 
 
 class Creation(msgspec.Struct, frozen=True):
@@ -90,6 +95,27 @@ class UnfinishedTable:
         if creation.replaces:
             await to_its_end(replace_file, self._note, [msgspec.json.encode(creation)])
         await self._drop(creation.table, is_logged=False)
+
+    async def remove_orphans(self, first: Transaction) -> None:
+        """Drop the partitions of a `CREATE TABLE` that recovery has undone only in part.
+
+        Recovery finds them through the `.par` file, which a power failure can have taken.
+        """
+        code = first.statement.head() if first.statement else []
+        if first.statement is None or [each.keyword for each in code[:2]] != ["CREATE", "TABLE"]:
+            return
+        table = leading_name(code[2:]).within(first.statement.schema)
+
+        def drop(connection: Connection) -> None:
+            folder, stem = (str(value(connection, _FILE_NAME, each)) for each in table)
+            if (self._settings.layout.data / folder / f"{stem}.frm").exists():
+                return
+            rows(connection, "SET SESSION sql_log_bin = 0")
+            for row in rows(connection, _STARTING_WITH, f"{folder}/{stem}#P#"):
+                orphan = TableName(table.schema, f"#mysql50#{str(row['NAME']).partition('/')[2]}")
+                rows(connection, f"DROP TABLE IF EXISTS {orphan.quoted}")
+
+        await self._run(drop)
 
     async def log_loss(self, loss: Creation) -> None:
         """As the new primary, drop a lost table through the log, so that a restore lacks it too."""
