@@ -8,7 +8,7 @@ from functools import partial
 from tests.integration.crash.dialects import query
 from tests.integration.crash.faults import Causes
 from tests.integration.crash.ledger import COMMITS, read_tables
-from tests.integration.crash.logs import UNLOGGED, Decision
+from tests.integration.crash.logs import UNSAFE_MOMENT, Decision
 from tests.integration.crash.testbed import WITHIN_S, Testbed
 from tests.integration.crash.work import commit_row
 from tests.integration.partial.clients import ERRORS
@@ -59,7 +59,7 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
             claimants.clear()
             elected.append(each.node)
     handovers = {it.node for it in decisions if it.action == "AskSwitchover"}
-    doubted = {it.node for it in decisions if UNLOGGED.search(it.reason)} & causes.stopped
+    doubted = {it.node for it in decisions if UNSAFE_MOMENT.search(it.reason)} & causes.stopped
     assert len(elected) <= causes.elections + len(handovers & doubted), (
         f"the faults explain {causes.elections} election(s), but {elected} were elected"
     )
@@ -86,8 +86,8 @@ def _explain(bed: Testbed, clone: Decision, causes: Causes) -> str:
     may_have_copied = bed.config.cluster.engine == "mariadb" and "copy" in bed.setup.work
     if has_diverged and may_have_copied and "no longer matches its log" in clone.reason:
         return "diverged CREATE TABLE ... SELECT"  # Recovery drops the table and keeps the GTID.
-    if clone.node in causes.stopped and (change := UNLOGGED.search(clone.reason)):
-        return f"crash near {change[1]}"
+    if clone.node in causes.stopped and (change := UNSAFE_MOMENT.search(clone.reason)):
+        return f"crash at an unsafe moment ({change[0]})"
     has_short_log = bed.setup.log_file_bytes and clone.node in causes.stopped
     if has_short_log and re.search(bed.dialect.log_is_gone, clone.reason):
         return "log expired"

@@ -15,8 +15,8 @@ ALARM = re.compile(
     r"PANIC|Traceback \(most|got signal (6|11)\b|by signal (6|11)\b|Assertion.*fail|\[FATAL\]"
     r"|decided action=Report(Damage|Mismatch)|router-session-failed"
 )
-UNLOGGED = re.compile(r"crashed during or just after (a TRUNCATE|a change of partitions)")
-"""MariaDB can keep these without logging them, so the copy of a crashed primary is replaced."""
+UNSAFE_MOMENT = re.compile(r"just after (a TRUNCATE|a change of partitions)|\.par is lost")
+"""The crashes of MariaDB after which the guarantees have the node copied anew."""
 
 
 class Decision(NamedTuple):
@@ -52,7 +52,7 @@ class Logs:
             for line in self._read(node, name)
         ]
         for line, node in sorted(lines, key=lambda each: each[0].partition(" ")[0]):
-            if ALARM.search(line) and not (UNLOGGED.search(line) and "ReportDamage" in line):
+            if ALARM.search(line) and not (UNSAFE_MOMENT.search(line) and "ReportDamage" in line):
                 self.alarms.append(f"{node} logged: {line}")
             if decided := DECISION.search(line):
                 self.decisions.append(Decision(node, *decided.groups()))
