@@ -65,8 +65,8 @@ class Callbacks:
         self.progress_instructions = 0
         self.error: Exception | None = None
         """What a function of the latest request has raised."""
-        self.spent_s = 0.0
-        """For how long the connection's functions have run in all."""
+        self.call_count = 0
+        """How often the server has called the connection's functions."""
         self._now_s = now_s
         self._functions: tuple[ClientFunction, ...] = ()
         self._aggregates: dict[int, Any] = {}
@@ -139,7 +139,7 @@ class Callbacks:
 
     def _answer(self, call: Call) -> Return:
         value, method = None, "call"
-        start_s = self._now_s()
+        self.call_count += 1
         self.is_running = True
         try:
             for invocation in call.invocations:
@@ -155,7 +155,6 @@ class Callbacks:
             return Return(call.serial, None, _message(error, method), type(error) is OverflowError)
         finally:
             self.is_running = False
-            self.spent_s += self._now_s() - start_s
         return Return(call.serial, value)
 
     def _invoke(self, invocation: Invocation) -> Value:

@@ -164,3 +164,15 @@ class Transactions(TransactionTestCase):
         with self.assertRaises(transaction.TransactionManagementError):  # noqa: PT027 - Django's runner.
             create_twice(gives_up=False)
         assert not Group.objects.exists()
+
+    def test_connection_that_has_lost_a_temporary_table_is_replaced(self):
+        connection.cursor().execute("CREATE TEMP TABLE scratch (n)")
+        assert connection.is_usable()
+        with lost_request(), self.assertRaisesMessage(DatabaseError, "was lost"):
+            connection.cursor().execute("SELECT * FROM scratch")
+        connection.close_at = None  # As with persistent connections.
+        connection.close_if_unusable_or_obsolete()
+        assert connection.connection is None
+        connection.cursor().execute("CREATE TEMP TABLE scratch (n)")
+        assert connection.is_usable()
+        connection.close()

@@ -124,7 +124,7 @@ def test_django_test_runner(workers):
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert "Ran 10 tests" in done.stderr
+    assert "Ran 11 tests" in done.stderr
 
 
 @pytest.mark.soak

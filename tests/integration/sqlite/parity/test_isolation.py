@@ -208,6 +208,28 @@ def test_beyond_the_limit_on_queries_any_commit_counts(pair, url, monkeypatch, c
     assert outcome(own, WITHDRAW) == expected
 
 
+@pytest.mark.parametrize("query", ["SELECT keep(n) FROM log", "SELECT 1 FROM empty WHERE keep(n)"])
+def test_value_that_only_a_function_sees_counts_as_read(pair, url, query):
+    for place in (None, url):
+        own, other = pair(place)
+        other.executescript("DROP TABLE IF EXISTS empty; CREATE TABLE empty (n)")
+        own.create_function("keep", 1, [].append)
+        own.execute(query).fetchall()
+        other.executescript("UPDATE log SET n = n + 50; INSERT INTO empty VALUES (1)")
+        assert outcome(own, WITHDRAW) == LOCKED
+
+
+@pytest.mark.parametrize(("added", "expected"), [("A", LOCKED), ("b", [])])
+def test_read_is_checked_with_the_settings_that_it_had(pair, url, added, expected):
+    own, other = pair(url)
+    other.execute("INSERT INTO log VALUES ('A')")
+    assert outcome(own, "SELECT count(*) FROM log WHERE n LIKE 'a'") == [(1,)]
+    own.execute("PRAGMA case_sensitive_like = 1")
+    other.execute("UPDATE log SET n = 'a' WHERE n = 'A'")
+    other.execute("INSERT INTO log VALUES (?)", [added])
+    assert outcome(own, WITHDRAW) == expected
+
+
 def test_every_result_of_a_repeated_query_is_checked(pair, url):
     """The check alone would give the first result again, although the second no longer holds."""
     own, other = pair(url)
@@ -246,6 +268,13 @@ def test_statement_that_changes_nothing_is_a_read(pair, hasty, opening, read):
         read(own)
         assert outcome(own, READ) == [(100, 0)]
         other.execute(WITHDRAW)
+
+
+def test_table_of_query_only_shows_the_connections_own_value(pair, url):
+    _, own = pair(url)
+    for value in (0, 1, 0):
+        own.execute(f"PRAGMA query_only = {value}")
+        assert outcome(own, "SELECT * FROM pragma_query_only") == [(value,)]
 
 
 def test_dump_is_part_of_the_transaction(pair, url):

@@ -56,7 +56,10 @@ class ClientContext:
         self._connection = connection
         self._rules = rules
         self._defaults = dict.fromkeys(pragmas.FLAGS, 0) | settings.flags
-        self._has_version_table = False
+        self._tables_to_replace: dict[str, Callable[[], int]] = {
+            "data_version": lambda: self.data_version,
+            "query_only": lambda: self.overrides.get("query_only", 0),
+        }
         self._is_reader = is_reader
         connection.create_scalar_function("total_changes", self._running_total, 0)
         if is_reader:  # The writer primes SQLite's own counters, which triggers also change.
@@ -146,14 +149,17 @@ class ClientContext:
         return self.total_changes + self._connection.total_changes() - self.total_at_start
 
     def prepare_for(self, sql: str) -> None:
-        """Replace the table-valued form of `PRAGMA data_version` when it is first used."""
-        if self._has_version_table or "pragma_data_version" not in sql.lower():
+        """Replace the table-valued form of a client's own pragma when it is first used."""
+        if "pragma_" not in (text := sql.lower()):
             return
+        for name in [each for each in self._tables_to_replace if f"pragma_{each}" in text]:
+            self._replace_table(name, self._tables_to_replace.pop(name))
+
+    def _replace_table(self, name: str, value: Callable[[], int]) -> None:
         from apsw import ext  # Slow to import, and rarely needed.
 
         def rows() -> Iterator[tuple[int]]:
-            yield (self.data_version,)
+            yield (value(),)
 
-        vars(rows).update(columns=("data_version",), column_access=ext.VTColumnAccess.By_Index)
-        ext.make_virtual_module(self._connection, "pragma_data_version", rows)  # type: ignore[arg-type]  # Its attributes are set above.
-        self._has_version_table = True
+        vars(rows).update(columns=(name,), column_access=ext.VTColumnAccess.By_Index)
+        ext.make_virtual_module(self._connection, f"pragma_{name}", rows)  # type: ignore[arg-type]  # Its attributes are set above.
