@@ -1,12 +1,15 @@
 """Django's settings are global, so this runs in a process of its own. It prints what it read."""
 
 import json
+import random
 import sys
+from contextlib import ExitStack
 
 import django
 import pymysql
 from django.conf import settings
 from django.db import connection, models, transaction
+from django.db.models.expressions import RawSQL
 
 from primacy.integrations.middleware import HEADER, ReadYourWritesWSGI
 from primacy.integrations.replicas.django import ReplicaRouter
@@ -68,6 +71,11 @@ def after(*statements):
 
 
 def connection_state():
+    early = Note.objects.raw("SELECT * FROM notes")
+    with transaction.atomic():
+        Note.objects.update(n=-1)
+        assert early[0].n == -1
+        transaction.set_rollback(True)
     after("SELECT abs(1)")
     after("BEGIN", "UPDATE notes SET n = 13")
     after("CREATE TEMPORARY TABLE notes (id int, n int)", "INSERT INTO notes VALUES (1, 14)")
@@ -97,6 +105,48 @@ def postgresql_state():
     read()
 
 
+def postgresql_differences():
+    def value(sql):
+        return Note.objects.annotate(value=RawSQL(sql, [])).get().value
+
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE UNLOGGED TABLE scratch AS SELECT 7 AS n")
+    assert value("SELECT n FROM scratch") == 7
+    connection.close()
+    connection.settings_dict["OPTIONS"]["options"] = "-c app.tenant=b"
+    assert value("current_setting('app.tenant', true)") == "b"
+
+
+def routed_and_unrouted_reads_agree(seed):
+    """Each query is built before a random step, and runs after it."""
+    draw, blocks = random.Random(seed), ExitStack()
+    tenant = RawSQL("current_setting('app.tenant', true)", [])
+    queries = [
+        lambda notes: notes.annotate(tenant=tenant),
+        lambda notes: notes.annotate(tenant=tenant).iterator(),
+        lambda notes: notes.raw(f"SELECT *, {tenant.sql} AS tenant FROM notes"),
+    ]
+    steps = [
+        *3 * [lambda: Note.objects.update(n=models.F("n") + 1)],
+        *2 * [lambda: (blocks.close(), connection.close())],
+        lambda: blocks.enter_context(transaction.atomic()),
+        lambda: connection.cursor().execute("SET app.tenant = 2"),
+        lambda: connection.cursor().execute("SELECT enter()"),
+    ]
+    sources = set()
+    with blocks:
+        for step in range(30):
+            query = draw.choice(queries)
+            both = query(Note.objects), query(Note.objects.using("default"))
+            draw.choice(steps)()
+            (routed,), (unrouted,) = both
+            assert (routed.n, routed.tenant) == (unrouted.n, unrouted.tenant), step
+            sources.add(routed._state.db)  # noqa: SLF001  # Documented by Django.
+    assert sources == {"default", "replica"}
+
+
 connection_state()
 if connection.vendor == "postgresql":
     postgresql_state()
+    routed_and_unrouted_reads_agree(seed=0)
+    postgresql_differences()

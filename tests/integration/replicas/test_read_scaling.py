@@ -9,7 +9,18 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import pytest
-from sqlalchemy import create_engine, event, false, func, make_url, select, text, true, update
+from sqlalchemy import (
+    create_engine,
+    event,
+    false,
+    func,
+    insert,
+    make_url,
+    select,
+    text,
+    true,
+    update,
+)
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
@@ -182,6 +193,102 @@ def test_a_pool_with_a_temporary_table_uses_the_primary_until_it_reconnects(app)
         assert app.read(session) == (1, "replica")
 
 
+def answer(app, query, *earlier, primary=None, replica=None):
+    """The result of a query after a commit of other statements, and whether a replica gave it."""
+    primary, replica = primary or create_engine(app.urls[0]), replica or create_engine(app.urls[1])
+    replicas = Replicas(replica, max_lag_s=0, wait_s=PATIENT_S)
+    with ReplicaSession(primary, replicas=replicas) as session:
+        for each in earlier:
+            session.execute(text(each) if isinstance(each, str) else each)
+        session.commit()
+        result = session.scalar(select(text(query))), bool(replica.pool.checkedout())
+    primary.dispose()
+    replica.dispose()
+    return result
+
+
+def define(app, *statements):
+    with app.primary.begin() as connection:
+        for each in statements:
+            connection.exec_driver_sql(each)
+    app.primary.dispose()
+
+
+def test_ordinary_writes_leave_later_reads_on_a_replica(app):
+    writes = insert(Note).values(id=2, n=func.abs(-2)), "DELETE FROM notes WHERE id IN (2)"
+    assert answer(app, "count(*) FROM notes", *writes) == (1, True)
+
+
+@pytest.mark.only_on("postgresql", reason="its custom settings")
+def test_the_tenant_is_the_primarys_however_it_was_set(app):
+    def engine(url, tenant):
+        return create_engine(url, connect_args={"options": f"-c app.tenant={tenant}"})
+
+    def enter(connection):
+        connection.exec_driver_sql("SET LOCAL app.tenant = 'b'")
+
+    tenant = "current_setting('app.tenant', true)"
+    body = "SELECT length(set_config('app.tenant', 'b', false))"
+    define(app, f"CREATE FUNCTION enter_b() RETURNS int AS $${body}$$ LANGUAGE sql")
+    for statement in (
+        select(func.enter_b()),
+        update(Note).values(n=func.enter_b()),
+        "DO $$ BEGIN PERFORM enter_b(); END $$",
+    ):
+        assert answer(app, tenant, statement) == ("b", False)
+    change = "UPDATE pg_settings SET setting = '77' WHERE name = 'geqo_threshold'"
+    assert answer(app, "current_setting('geqo_threshold')", change) == ("77", False)
+    for replica in (None, "a", "b"):
+        engines = {"replica": replica and engine(app.urls[1], replica)}
+        assert answer(app, tenant, primary=engine(app.urls[0], "b"), **engines) == (
+            "b",
+            replica == "b",
+        )
+    for count in (1, 2):
+        primary, replica = engines = [create_engine(url) for url in app.urls]
+        for each in engines[:count]:
+            event.listen(each, "begin", enter)
+        assert answer(app, tenant, primary=primary, replica=replica) == ("b", count == 2)
+
+
+@pytest.mark.only_on("postgresql", reason="its kinds of relation")
+def test_relations_that_differ_on_a_replica_are_read_on_the_primary(app):
+    define(
+        app,
+        "CREATE SEQUENCE counter; SELECT nextval('counter')",
+        'CREATE UNLOGGED TABLE "Größe" AS SELECT 1 AS n; CREATE VIEW sizes AS TABLE "Größe"',
+    )
+    for query in (
+        "last_value FROM public.counter",
+        "last_value FROM pg_sequences WHERE sequencename = 'counter'",
+        'n FROM "Größe"',
+        "sizes.n FROM notes, sizes",
+    ):
+        assert answer(app, query) == (1, False)
+
+
+@pytest.mark.only_on("mariadb", "mysql", reason="their variables")
+def test_variables_and_what_other_code_has_set_come_from_the_primary(app):
+    define(app, "CREATE PROCEDURE total(OUT x int) SET x = 5")
+    prepare = "PREPARE shift FROM 'SET time_zone = \"+05:00\"'"
+    assert answer(app, "@x", "CALL total(@x)") == (5, False)
+    assert answer(app, "@@last_insert_id", "SELECT last_insert_id(5)") == (5, False)
+    assert answer(app, "hour(from_unixtime(0))", prepare, "EXECUTE shift") == (5, False)
+
+
+@pytest.mark.only_on("mariadb", "mysql", reason="REPEATABLE READ is their default")
+@pytest.mark.parametrize(("level", "second"), [(None, 2), ("REPEATABLE READ", 1)])
+def test_snapshot_outlasts_the_first_write_if_the_engine_asks_for_it(app, level, second):
+    primary = create_engine(app.urls[0], isolation_level=level)
+    replicas = Replicas(app.replica, wait_s=PATIENT_S)
+    with ReplicaSession(primary, replicas=replicas, token=app.write(1)) as session:
+        assert session.scalar(select(Note.n)) == 1
+        app.write(2)
+        session.execute(text("SELECT 1"))
+        assert session.scalar(select(Note.n)) == second
+    primary.dispose()
+
+
 def test_django_reads_its_writes_from_a_replica_unless_its_connection_has_state(app):
     reads = app.django(PATIENT_S)
     assert reads[:4] == ["replica:10", "replica:11", "default:12", "replica:12"]
@@ -201,6 +308,11 @@ async def test_an_asyncio_session_reads_its_writes_from_a_replica(app):
         await session.commit()
         assert await session.scalar(select(Note.n)) == 3
         assert (primary.pool.checkedout(), replica.pool.checkedout()) == (0, 1)
+    if app.engine == "postgresql":
+        own = create_async_engine(primary.url, connect_args={"server_settings": {"app.a": "b"}})
+        async with AsyncSession(own, sync_session_class=ReplicaSession, replicas=replicas) as other:
+            assert await other.scalar(select(func.current_setting("app.a", true()))) == "b"
+        await own.dispose()
     await primary.dispose()
     await replica.dispose()
 

@@ -20,6 +20,11 @@ from primacy.integrations.replicas.statements import effects_of
         ("postgresql", "DO $$ BEGIN END $$", "runs_code"),
         ("mysql", "/*!40101 SET LOCAL time_zone = '+01:00' */", "sets_state"),
         ("mysql", "UPDATE t SET a = @a := 1", "sets_state"),
+        ("postgresql", "UPDATE pg_catalog.pg_settings SET setting = 'a'", "sets_state"),
+        ("mariadb", "BEGIN NOT ATOMIC SET @a = 1; END", "runs_code"),
+        ("mysql", "EXECUTE prepared", "runs_code"),
+        ("mysql", "SELECT @@session.last_insert_id", ""),
+        ("mysql", "SELECT @@read_only, 'a@b'", "only_reads"),
         ("mysql", "USE other", "sets_state"),
         ("mysql", "SELECT 1 FROM t LOCK IN SHARE MODE", ""),
         ("mariadb", "SELECT NEXT VALUE FOR s", ""),
@@ -30,3 +35,20 @@ from primacy.integrations.replicas.statements import effects_of
 def test_effects_of_a_statement(engine, sql, expected):
     effects = effects_of(sql, engine)._asdict()
     assert "".join(name for name, value in effects.items() if value is True) == expected
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("INSERT INTO s.\"a-b\" (c) VALUES (F /**/ (1), 'g()')", {"values", "f"}),
+        ('CREATE TABLE t AS SELECT "my f"()', {"my f"}),
+        ("CREATE TABLE t (a int DEFAULT f())", set()),
+    ],
+)
+def test_functions_that_a_statement_calls(sql, expected):
+    assert effects_of(sql, "postgresql").functions == expected
+
+
+def test_each_page_of_a_query_has_the_same_names():
+    names = effects_of('SELECT $1 FROM "T", U OFFSET 120', "postgresql").names
+    assert names == {"select", "from", "T", "u", "offset"}

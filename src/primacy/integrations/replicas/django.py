@@ -1,7 +1,7 @@
 """A Django database router that reads from replicas and still sees its own writes."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,11 +13,17 @@ from django.db.backends.signals import connection_created
 from primacy.integrations.replicas.django_tracking import (
     ConnectionState,
     Tracker,
+    is_building_raw_query,
     is_in_transaction,
     is_read_by_queryset,
     text_of,
 )
-from primacy.integrations.replicas.equivalence import SESSION_QUERIES, Functions, Reach
+from primacy.integrations.replicas.equivalence import (
+    SESSION_QUERIES,
+    Catalog,
+    Reach,
+    custom_settings,
+)
 from primacy.integrations.replicas.policy import ReadPolicy, unscoped
 from primacy.integrations.replicas.positions import SQLITE_POSITION, positions_of
 from primacy.integrations.replicas.statements import effects_of
@@ -39,9 +45,9 @@ class ReplicaRouter:
             if alias not in connections:
                 raise ImproperlyConfigured(f"{type(self).__name__} needs DATABASES[{alias!r}].")
         self._policy = ReadPolicy(max_lag_s=self.max_lag_s, wait_s=self.wait_s)
-        self._functions = Functions()
-        self._initial_state: ConnectionState | None = None
-        """That of a new connection to the primary, so that a read does not have to open one."""
+        self._catalog = Catalog()
+        self._initial_states: dict[str, ConnectionState] = {}
+        """That of a new connection to the primary by its settings, so that a read opens none."""
         connection_created.connect(self._on_connection)
 
     def db_for_read(self, model: Any, **hints: Any) -> str | None:
@@ -49,7 +55,7 @@ class ReplicaRouter:
         replica = connections[self.replica]
         if not self._is_ours(hints.get("instance")):
             return None
-        if is_in_transaction(primary) or _is_in_event_loop():
+        if is_in_transaction(primary) or _is_in_event_loop() or is_building_raw_query():
             return self.primary
         ours, theirs = self._track(primary), self._track(replica)
         try:
@@ -85,7 +91,7 @@ class ReplicaRouter:
             if isinstance(wrapper, Tracker):
                 return wrapper
         is_primary = connection.alias == self.primary
-        tracker = Tracker(connection, self._functions, is_primary=is_primary)
+        tracker = Tracker(connection, self._catalog, is_primary=is_primary)
         # Django removes its own wrappers from the end.
         connection.execute_wrappers[:0] = [tracker] if is_primary else [self._divert, tracker]
         if not is_new and connection.connection is not None:
@@ -93,13 +99,17 @@ class ReplicaRouter:
         return tracker
 
     def _has_same_state(self, ours: Tracker, theirs: Tracker) -> bool:
-        if ours.connection.connection is not None:
+        primary = ours.connection
+        if primary.connection is not None:
             state = _state_of(ours)
-        elif (state := self._initial_state) is None and (state := _state_of(ours)) is not None:
-            self._initial_state = replace(state, called=set(state.called))
+        else:
+            key = repr(primary.settings_dict)
+            state = self._initial_states.get(key)
+            if state is None and (state := _state_of(ours)) is not None:
+                self._initial_states = {key: replace(state, called=set(state.called))}
         if state is None or (other := _state_of(theirs)) is None:
             return False
-        reach = self._reach(state.called)
+        reach = self._catalog.reach(tuple(state.called), primary.vendor, partial(_value, primary))
         if reach is None:
             return False
         if reach is Reach.SESSION:
@@ -107,23 +117,16 @@ class ReplicaRouter:
         state.called.clear()
         return state.settings == other.settings and state.changes in (b"", other.changes)
 
-    def _reach(self, names: Collection[str]) -> Reach | None:
-        primary = connections[self.primary]
-        return self._functions.reach(tuple(names), primary.vendor, partial(_value, primary))
-
     def _divert(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
-        """Run a queryset on the primary if it locks or sets something.
+        """Run a queryset on the primary if it locks or sets something, or reads what only that has.
 
         This wraps the replica's statements, because Django asks a router before it has the SQL.
         """
         parameters, _, context = arguments
         replica, primary = context["connection"], connections[self.primary]
         text = text_of(sql, replica)
-        effects = effects_of(text, replica.vendor)
-        if (
-            (effects.only_reads and self._functions.are_known_to_read(effects.functions))
-            or not is_read_by_queryset(text, replica.vendor)
-            or (effects.only_reads and self._reach(effects.functions) is Reach.RESULT)
+        if not is_read_by_queryset(text, replica.vendor) or self._catalog.suits_replica(
+            effects_of(text, replica.vendor), replica.vendor, partial(_value, primary)
         ):
             return execute(sql, *arguments)
         cursor = primary.cursor()
@@ -138,7 +141,7 @@ def _state_of(tracker: Tracker) -> ConnectionState | None:
         query = SESSION_QUERIES[tracker.connection.vendor].settings
         if (settings := unscoped(partial(_value, tracker.connection), query)) is None:
             return None
-        tracker.state.settings = settings
+        tracker.state.settings = settings + custom_settings(tracker.connection.connection)
     return tracker.state
 
 

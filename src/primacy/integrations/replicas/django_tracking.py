@@ -3,13 +3,13 @@
 import hashlib
 import inspect
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from primacy.integrations.replicas.equivalence import FUNCTIONS_MAX, Functions
+from primacy.integrations.replicas.equivalence import NAMES_MAX, Catalog
 from primacy.integrations.replicas.policy import TokenSlot
 from primacy.integrations.replicas.statements import ROW_CHANGES, Effects, effects_of
 from primacy.sqlwire.lexer import first_word
@@ -46,10 +46,10 @@ _states: WeakKeyDictionary[Any, ConnectionState] = WeakKeyDictionary()
 class Tracker:
     """An execute wrapper, which therefore sees raw SQL too."""
 
-    def __init__(self, connection: Any, functions: Functions, *, is_primary: bool) -> None:
+    def __init__(self, connection: Any, catalog: Catalog, *, is_primary: bool) -> None:
         self.token = TokenSlot(connection.alias)
         self.connection = connection
-        self._functions = functions
+        self._catalog = catalog
         self._is_primary = is_primary
         for name in ("make_cursor", "make_debug_cursor") if is_primary else ():
             setattr(connection, name, partial(self._watched_cursor, getattr(connection, name)))
@@ -72,13 +72,13 @@ class Tracker:
         )
 
     def note(self, effects: Effects) -> None:
-        has_other_calls = not self._functions.are_known_to_read(effects.functions)
+        has_other_calls = not self._catalog.are_known_to_read(effects.functions)
         if self.connection.in_atomic_block or has_other_calls or not effects.only_reads:
             self.note_write()
-        if has_other_calls and len(self.state.called) < FUNCTIONS_MAX:
-            self.state.called |= effects.functions
-        elif has_other_calls or effects.runs_code:
+        if effects.runs_code or (has_other_calls and len(self.state.called) >= NAMES_MAX):
             self.state.note_unknown_change()
+        elif has_other_calls:
+            self.state.called |= effects.functions
 
     def note_write(self) -> None:
         if self._is_primary:
@@ -123,12 +123,21 @@ def is_in_transaction(connection: Any) -> bool:
 
 def is_read_by_queryset(sql: str, engine: str) -> bool:
     """Whether the statement that is being executed is of the kind that `db_for_read` routes."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "connect":
-        module = frame.f_globals.get("__name__")
-        if module == "django.db.models.sql.query":  # That of raw().
-            return True
+    for module, function in _callers():
+        if function == "connect":
+            break
         if module == "django.db.models.sql.compiler":
             return first_word(sql, engine) not in ROW_CHANGES
-        frame = frame.f_back
     return False
+
+
+def is_building_raw_query() -> bool:
+    """`raw()` asks the router at once, and the answer may not hold when the query runs."""
+    return ("django.db.models.query", "raw") in _callers()
+
+
+def _callers() -> Iterator[tuple[str, str]]:
+    frame = inspect.currentframe()
+    while frame is not None:
+        yield frame.f_globals.get("__name__", ""), frame.f_code.co_name
+        frame = frame.f_back

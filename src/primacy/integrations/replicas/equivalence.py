@@ -4,13 +4,16 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import Any
 
 from primacy.integrations.replicas.policy import Query, unscoped
+from primacy.integrations.replicas.statements import Effects
 
-FUNCTIONS_MAX = 10_000
-"""How many names of functions are remembered."""
+NAMES_MAX = 10_000
+"""How many names of functions, and how many of relations, are remembered."""
 
 _PLAIN_NAME = re.compile(r"\w{1,64}", re.ASCII)
+_OPTION = re.compile(r"(?:-c|--)?((?:\\.|[^\s=])+)=((?:\\.|\S)*)")
 
 
 class Reach(IntEnum):
@@ -33,19 +36,34 @@ class SessionQueries:
     """1 if a transaction fails or waits rather than overwrite a change to what it has read."""
     reach: str
     """The `Reach` of the functions that are called `{name}`."""
+    local_relations: str = ""
+    """Those of the `{names}` whose rows a replica does not share, one on each line."""
 
 
 _POSTGRESQL = SessionQueries(
     settings="SELECT concat_ws('|', current_database(), pg_my_temp_schema() <> 0,"
     " current_setting('role'), current_setting('search_path'), current_setting('row_security'),"
     " current_setting('TimeZone'), current_setting('DateStyle'), current_setting('IntervalStyle'),"
-    " current_setting('default_text_search_config'))",
+    " current_setting('default_text_search_config'),"
+    " (SELECT current_user FROM pg_catalog.pg_policy LIMIT 1))",
     protects_reads="SELECT (current_setting('transaction_isolation')"
     " IN ('repeatable read', 'serializable'))::int",
-    reach="SELECT coalesce(max(CASE WHEN pronamespace <> 'pg_catalog'::regnamespace THEN 2"
-    " WHEN proname IN ('random', 'clock_timestamp', 'gen_random_uuid', 'system', 'bernoulli')"
-    " THEN 0 ELSE 1 END), 0) FROM pg_catalog.pg_proc WHERE lower(proname) = '{name}' AND"
+    reach="SELECT coalesce(max(CASE WHEN lanname IN ('internal', 'c') AND proname ~"
+    " '^(random|clock_timestamp|gen_random_.*|gen_salt|uuid_generate_.*|system|bernoulli)$' THEN 0"
+    " WHEN pronamespace = 'pg_catalog'::regnamespace THEN 1 ELSE 2 END), 0)"
+    " FROM pg_catalog.pg_proc JOIN pg_catalog.pg_language l ON l.oid = prolang"
+    " WHERE lower(proname) = '{name}' AND"
     " (provolatile = 'v' OR proname ~ '^(txid_current|pg_current_xact_id|pg_backend_pid)')",
+    local_relations="WITH RECURSIVE used (name, oid) AS (SELECT relname, oid"
+    " FROM pg_catalog.pg_class WHERE relname = ANY (string_to_array("
+    "convert_from(decode('{names}', 'hex'), 'utf8'), chr(10))::name[])"
+    " UNION SELECT name, part FROM used, LATERAL ("
+    "SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = used.oid UNION ALL"
+    " SELECT refobjid FROM pg_catalog.pg_rewrite r JOIN pg_catalog.pg_depend ON objid = r.oid"
+    " WHERE ev_class = used.oid AND classid = r.tableoid AND refclassid = 'pg_class'::regclass"
+    ") parts (part)) SELECT coalesce(string_agg(DISTINCT name::text, chr(10)), '')"
+    " FROM used JOIN pg_catalog.pg_class USING (oid) WHERE relpersistence = 'u' OR relkind = 'S'"
+    " OR (relkind = 'v' AND relnamespace = 'pg_catalog'::regnamespace)",
 )
 _MYSQL_SETTINGS = (
     "SELECT CONCAT_WS('|', DATABASE(), @@time_zone, @@sql_mode, @@collation_connection,"
@@ -81,11 +99,43 @@ SESSION_QUERIES = {
 }
 
 
-class Functions:
-    """What one cluster has said about its functions. Threads and tasks may share it."""
+def custom_settings(driver: Any) -> str:
+    """Those with a dot that a connection to PostgreSQL began with. The server cannot list them."""
+    given = getattr(getattr(driver, "_params", None), "server_settings", None) or {}  # asyncpg
+    options = given.get("options") or getattr(getattr(driver, "info", None), "options", "")
+    settings = {
+        name.lower(): value for name, value in (*_OPTION.findall(str(options)), *given.items())
+    }
+    return repr(sorted(each for each in settings.items() if "." in each[0]))
+
+
+class Catalog:
+    """What a cluster has said about its functions and relations. Threads and tasks may share it."""
 
     def __init__(self) -> None:
         self._known: dict[str, Reach] = {}
+        self._is_shared: dict[str, bool] = {}
+
+    def suits_replica(self, effects: Effects, engine: str, primary: Query) -> bool:
+        """Whether a statement only reads, and only what every node has."""
+        return (
+            effects.only_reads
+            and self.reach(effects.functions, engine, primary) is Reach.RESULT
+            and self._are_shared(effects.names, engine, primary)
+        )
+
+    def _are_shared(self, names: Collection[str], engine: str, primary: Query) -> bool:
+        if not (query := SESSION_QUERIES[engine].local_relations):
+            return True
+        if len(self._is_shared) >= NAMES_MAX:
+            self._is_shared = {}
+        is_shared = self._is_shared
+        if new := [name for name in names if name not in is_shared]:
+            answer = unscoped(primary, query.format(names="\n".join(new).encode().hex()))
+            if answer is None:
+                return False
+            is_shared.update({name: name not in answer.split("\n") for name in new})
+        return all(is_shared[name] for name in names)
 
     def are_known_to_read(self, names: Collection[str]) -> bool:
         return all(self._known.get(name) is Reach.RESULT for name in names)
@@ -99,7 +149,7 @@ class Functions:
                 answer = unscoped(primary, SESSION_QUERIES[engine].reach.format(name=name))
                 if answer is None:
                     return None
-                if len(self._known) >= FUNCTIONS_MAX:
+                if len(self._known) >= NAMES_MAX:
                     self._known = {}
                 reach = self._known[name] = Reach(int(answer))
             widest = max(widest, reach)

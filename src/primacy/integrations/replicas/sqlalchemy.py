@@ -9,7 +9,13 @@ from sqlalchemy import CompoundSelect, Connection, Dialect, Engine, Pool, Select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
-from primacy.integrations.replicas.equivalence import SESSION_QUERIES, Functions, Reach
+from primacy.integrations.replicas.equivalence import (
+    NAMES_MAX,
+    SESSION_QUERIES,
+    Catalog,
+    Reach,
+    custom_settings,
+)
 from primacy.integrations.replicas.policy import ReadPolicy, TokenSlot, unscoped
 from primacy.integrations.replicas.positions import SQLITE_POSITION, positions_of
 from primacy.integrations.replicas.statements import Effects, effects_of
@@ -21,24 +27,32 @@ STATEMENTS_MAX = 1000
 """How many statements are remembered, so that they need not be compiled twice."""
 
 _PRIMARY_OPTIONS = ("primary", "schema_translate_map", "isolation_level")
-_SETTINGS, _CHANGED = "primacy_settings", "primacy_changed"
+_SETTINGS, _MARK = "primacy_settings", "primacy_mark"
+_ANY_CODE = "*"
+"""Stands for a statement that may change its connection's state. Its reach is `SESSION`."""
 
 
-class _Change:
-    """Lives in the `info` of a pooled connection whose state a statement has changed."""
+class _Mark:
+    """Lives in the `info` of a pooled connection, and so for as long as that connection's state."""
 
 
-_changes: WeakKeyDictionary[Pool, WeakSet[_Change]] = WeakKeyDictionary()
+_callers: WeakKeyDictionary[Pool, dict[str, WeakSet[_Mark]]] = WeakKeyDictionary()
+"""The connections that have called each function, until it is known to leave their state alone."""
 
 
 @event.listens_for(Engine, "before_cursor_execute")
-def _note_change(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
+def _note_calls(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
     """Watches all engines, because a pool may be used before its first `ReplicaSession`."""
-    engine = _engine_of(connection.dialect)
-    if engine in SESSION_QUERIES and effects_of(sql, engine).sets_state:
-        change = connection.info.setdefault(_CHANGED, _Change())
+    if (engine := _engine_of(connection.dialect)) not in SESSION_QUERIES:
+        return
+    effects = effects_of(sql, engine)
+    callers = _callers.setdefault(connection.engine.pool, {})
+    names = effects.functions
+    if effects.sets_state or effects.runs_code or len(callers) >= NAMES_MAX:
+        names = frozenset([_ANY_CODE])
         connection.info.pop(_SETTINGS, None)
-        _changes.setdefault(connection.engine.pool, WeakSet()).add(change)
+    for name in names:
+        callers.setdefault(name, WeakSet()).add(connection.info.setdefault(_MARK, _Mark()))
 
 
 class Replicas:
@@ -62,13 +76,13 @@ class Replicas:
         self.engine = engine if isinstance(engine, Engine) else engine.sync_engine
         self.name = name
         self._policy = ReadPolicy(max_lag_s=max_lag_s, wait_s=wait_s)
-        self._functions = Functions()
+        self._catalog = Catalog()
         self._effects: dict[object, Effects] = {}
         self._settings: WeakKeyDictionary[Pool, dict[str | None, str]] = WeakKeyDictionary()
 
     def can_answer(self, primary: Engine, statement: Any) -> bool:
         """Whether a statement only reads, and does not depend on which connection runs it."""
-        if not isinstance(statement, Select | CompoundSelect) or _changes.get(primary.pool):
+        if not isinstance(statement, Select | CompoundSelect):
             return False
         if statement._for_update_arg is not None:  # noqa: SLF001  # SQLite's text would omit it.
             return False
@@ -76,14 +90,26 @@ class Replicas:
         own_map = self.engine.get_execution_options().get("schema_translate_map")
         if options.get("primary") or options.get("schema_translate_map") != own_map:
             return False
+        if any(hook not in list(self.engine.dispatch.begin) for hook in primary.dispatch.begin):
+            return False
         if _wants_primary(statement.get_execution_options()) or not self._settings_of(primary):
             return False
         effects = self._effects_of(statement, primary.dialect)
         engine, ask_primary = _engine_of(primary.dialect), partial(_ask, primary)
-        return (
-            effects.only_reads
-            and self._functions.reach(effects.functions, engine, ask_primary) is Reach.RESULT
+        return not self._may_have_state(primary) and self._catalog.suits_replica(
+            effects, engine, ask_primary
         )
+
+    def _may_have_state(self, primary: Engine) -> bool:
+        """Whether any connection of the pool has run something that can change its state."""
+        callers = _callers.get(primary.pool, {})
+        for name, marks in callers.copy().items():
+            reach = self._catalog.reach([name], _engine_of(primary.dialect), partial(_ask, primary))
+            if reach in (Reach.RESULT, Reach.PRIMARY):
+                callers.pop(name, None)
+            elif marks:
+                return True
+        return False
 
     def connect(self, primary: Engine, token: TokenSlot) -> Connection | None:
         """Return a connection to a replica that is current enough, if there is one."""
@@ -118,7 +144,10 @@ class Replicas:
             is_protected = ask(SESSION_QUERIES[_engine_of(primary.dialect)].protects_reads)
             if is_protected is None:
                 return ""
-            known[level] = "" if int(is_protected) else settings
+            # MariaDB and MySQL have this level by default, so only a request for it counts.
+            asked = level or getattr(primary.dialect, "_on_connect_isolation_level", None) or ""
+            wants_snapshot = asked.upper().startswith("REPEATABLE")
+            known[level] = "" if int(is_protected) or wants_snapshot else settings
         return known[level]
 
     def _effects_of(self, statement: Any, dialect: Dialect) -> Effects:
@@ -223,6 +252,8 @@ def _value(connection: Connection, statement: str) -> str | None:
         driver: Any = connection.connection.driver_connection
         if statement == SESSION_QUERIES["sqlite"].protects_reads:
             value = int(driver.in_transaction)
+        elif statement == SESSION_QUERIES["postgresql"].settings:
+            value = f"{value}{custom_settings(driver)}"
         connection.rollback()
     except DBAPIError:
         return None

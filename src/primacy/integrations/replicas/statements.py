@@ -1,7 +1,7 @@
 """Finds out from its text what a statement may do besides reading. No I/O.
 
-A kind of statement that is not listed here may do anything. What its functions do is for the server
-to say; see `equivalence.py`.
+A kind of statement that is not listed here may do anything. What its functions and relations are
+is for the server to say; see `equivalence.py`.
 """
 
 import re
@@ -20,14 +20,19 @@ _LEAVE_NO_STATE = ROW_CHANGES | {
     *("BEGIN", "START", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "LOCK", "UNLOCK"),
     *("CREATE", "ALTER", "DROP", "RENAME", "TRUNCATE", "COMMENT", "GRANT", "REVOKE", "REFRESH"),
     *("COPY", "NOTIFY", "LISTEN", "UNLISTEN", "SHOW", "DESCRIBE", "EXPLAIN", "ANALYZE", "VACUUM"),
-    *("REINDEX", "OPTIMIZE", "SET", "PRAGMA", "USE"),
+    *("REINDEX", "OPTIMIZE", "SET", "PRAGMA", "USE", "XA"),
 }
 _FOR_ONE_TRANSACTION = {"TRANSACTION", "CONSTRAINTS"}
 _NOT_ONLY_READING = {
     *(("FOR", each) for each in ("UPDATE", "SHARE", "NO", "KEY")),
     *(("SHARE", "MODE"), ("VALUE", "FOR"), ("SELECT", "SQL_CALC_FOUND_ROWS")),
 }
-_MAY_HIDE_STATE = re.compile(r";|@|set_config", re.IGNORECASE)
+_NAME_THE_SERVER = {"READ_ONLY", "HOSTNAME", "PORT", "SERVER_ID"}
+"""The variables of MariaDB and MySQL with which a query asks where it runs."""
+_MAY_HIDE_STATE = re.compile(r";|@|set_config|pg_settings", re.IGNORECASE)
+_NAME = r"""(?:"[^"]*+")++|(?:`[^`]*+`)++|(?<![\w$])(?![0-9$])[\w$]++"""
+_NAME_OR_CALL = re.compile(rf"({_NAME})\s*+(\()?")
+_INSERT_TARGET = re.compile(rf"\A[\w\s]*?\bINTO\s+(?:(?:{_NAME})\.?)++", re.IGNORECASE)
 
 
 class Effects(NamedTuple):
@@ -38,51 +43,70 @@ class Effects(NamedTuple):
     runs_code: bool = False
     """It may do anything, as CALL does."""
     functions: frozenset[str] = frozenset()
-    """The lower-case names before a query's parentheses, which include some keywords."""
+    """The lower-case names before its parentheses, which include some keywords."""
+    names: frozenset[str] = frozenset()
+    """The other names in a query, among which are those of its relations."""
 
 
 def effects_of(sql: str, engine: str) -> Effects:
-    if lexer.first_word(sql, engine) in ROW_CHANGES and not _MAY_HIDE_STATE.search(sql):
-        return Effects()
     return (_remembered if len(sql) <= REMEMBERED_CHARS_MAX else _of_text)(sql, engine)
 
 
 def _of_text(sql: str, engine: str) -> Effects:
+    text = _INSERT_TARGET.sub("", lexer.without_data(sql, engine))
+    names = set(_NAME_OR_CALL.findall(text))
+    functions = frozenset(name.strip('"`').lower() for name, is_call in names if is_call)
+    if lexer.first_word(sql, engine) in ROW_CHANGES and not _MAY_HIDE_STATE.search(text):
+        return Effects(functions=functions)  # A bulk insert has too many tokens to look at each.
     code = (each for each in lexer.tokens(sql, engine) if not each.is_blank)
-    parts = [
-        _of_statement(list(tokens), engine)
+    statements = [
+        [each.keyword or each.text for each in tokens]
         for is_separator, tokens in groupby(code, lambda each: each.text == ";")
         if not is_separator
     ]
+    if not any(map(_evaluates_expressions, statements)):
+        functions = frozenset()
+    sets_state = "set_config" in functions or any(_sets_state(each, engine) for each in statements)
     return Effects(
-        all(each.only_reads for each in parts),
-        any(each.sets_state for each in parts),
-        any(each.runs_code for each in parts),
-        frozenset().union(*(each.functions for each in parts)),
+        only_reads=not sets_state and all(_only_reads(each, engine) for each in statements),
+        sets_state=sets_state,
+        runs_code=any(map(_runs_code, statements)),
+        functions=functions,
+        names=frozenset(_as_stored(name) for name, is_call in names if not is_call),
     )
 
 
 _remembered = lru_cache(maxsize=500)(_of_text)
 
 
-def _of_statement(tokens: list[lexer.Token], engine: str) -> Effects:
-    words = [each.keyword or each.text for each in tokens]
-    verb = next((each for each in words if each != "("), "")
-    functions = frozenset(
-        name.text.strip('"`').lower()
-        for name, following in pairwise(tokens)
-        if following.text == "(" and name.kind in ("word", "quoted")
-    )
-    sets_state = "set_config" in functions or _sets_state(words, engine)
-    if verb not in _QUERIES:
-        return Effects(sets_state=sets_state, runs_code=verb not in _LEAVE_NO_STATE)
-    has_other_work = any(
+def _as_stored(name: str) -> str:
+    """PostgreSQL folds only ASCII letters, and only outside quotes."""
+    return name[1:-1].replace('""', '"') if name[0] == '"' else name.encode().lower().decode()
+
+
+def _verb_of(words: list[str]) -> str:
+    return next((each for each in words if each != "("), "")
+
+
+def _evaluates_expressions(words: list[str]) -> bool:
+    """A definition names functions without calling them."""
+    return _verb_of(words) in {*_QUERIES, *ROW_CHANGES, "EXPLAIN"} or "SELECT" in words
+
+
+def _runs_code(words: list[str]) -> bool:
+    is_block = words[:3] == ["BEGIN", "NOT", "ATOMIC"]
+    return is_block or _verb_of(words) not in _QUERIES | _LEAVE_NO_STATE
+
+
+def _only_reads(words: list[str], engine: str) -> bool:
+    has_variables = engine in ("mysql", "mariadb")
+    return _verb_of(words) in _QUERIES and not any(
         (word, following) in _NOT_ONLY_READING
         or word == "INTO"
         or (word in ROW_CHANGES and following != "(")
+        or (has_variables and word == "@" and following not in {"@", *_NAME_THE_SERVER})
         for word, following in pairwise(words)
     )
-    return Effects(not (has_other_work or sets_state), sets_state, functions=functions)
 
 
 def _sets_state(words: list[str], engine: str) -> bool:
@@ -94,6 +118,8 @@ def _sets_state(words: list[str], engine: str) -> bool:
         return any(each.lower() in QUERY_FLAGS for each in words)
     if verb == "CREATE":
         return not {"TEMP", "TEMPORARY", "PG_TEMP"}.isdisjoint(words[:6])
+    if "UPDATE" in words and not {"PG_SETTINGS", '"pg_settings"'}.isdisjoint(words):
+        return True
     pairs = set(pairwise(words))
     assigns = engine in ("mysql", "mariadb") and bool(pairs & {(":", "="), ("INTO", "@")})
     return verb == "USE" or assigns or bool(pairs & {("INTO", "TEMP"), ("INTO", "TEMPORARY")})
