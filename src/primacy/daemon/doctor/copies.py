@@ -16,6 +16,10 @@ AGE_MAX_S = 30 * DAY_S
 """The limit if nothing compares the copies in the background."""
 
 _VERIFY = "Run `primacy verify`."
+_REMOVE_CAUSE = (
+    'Remove the cause if it lasts, and run `primacy verify`. The manual\'s "Tables that their owner'
+    ' cannot read" lists the remedies for PostgreSQL.'
+)
 _SCHEDULE = "Run `primacy verify`, and set verify.every_s to repeat it in the background."
 
 
@@ -51,7 +55,7 @@ def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
         return
     for each in summary.unchecked:
         if not each.is_lasting:
-            yield warning(f"{each.table} could not be compared: {each.reason}", _VERIFY)
+            yield warning(f"{each.table} could not be compared: {each.reason}", _REMOVE_CAUSE)
             return
     for node, result in summary.nodes.items():
         is_on_its_way = every_s and result.incarnation is None
