@@ -17,7 +17,7 @@ AGE_MAX_S = 30 * DAY_S
 
 _VERIFY = "Run `primacy verify`."
 _REMOVE_CAUSE = (
-    'Remove the cause if it lasts, and run `primacy verify`. The manual\'s "Tables that their owner'
+    "Remove the cause if it lasts, and run `primacy verify`. The manual's \"Tables that their owner"
     ' cannot read" lists the remedies for PostgreSQL.'
 )
 _SCHEDULE = "Run `primacy verify`, and set verify.every_s to repeat it in the background."
