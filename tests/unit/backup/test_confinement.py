@@ -38,6 +38,7 @@ def test_program_writes_only_inside_and_cannot_connect(tmp_path):
     assert live.read_text() == "rows"
 
 
+@pytest.mark.servers
 @pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
 def test_a_proof_runs_neither_as_the_live_servers_user_nor_as_root(tmp_path):
     first = proof_owner(None)
