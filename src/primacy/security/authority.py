@@ -163,7 +163,7 @@ class Authority:
         return self.certify(holder, key.public_key(), hosts, days) + key_pem(key)
 
 
-def _subject(cluster: str, unit: str, name: str, *marks: x509.NameAttribute[str]) -> x509.Name:
+def _subject(cluster: str, unit: str, name: str, *marks: "x509.NameAttribute[str]") -> x509.Name:
     return x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
