@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from primacy.driver.channel import Channel, Clock
@@ -65,8 +66,9 @@ class Callbacks:
         self.progress_instructions = 0
         self.error: Exception | None = None
         """What a function of the latest request has raised."""
-        self.call_count = 0
-        """How often the server has called the connection's functions."""
+        self._calls_digest = 0
+        self.spent_s = 0.0
+        """For how long the connection's functions have run in all."""
         self._now_s = now_s
         self._functions: tuple[ClientFunction, ...] = ()
         self._aggregates: dict[int, Any] = {}
@@ -139,7 +141,7 @@ class Callbacks:
 
     def _answer(self, call: Call) -> Return:
         value, method = None, "call"
-        self.call_count += 1
+        start_s = self._now_s()
         self.is_running = True
         try:
             for invocation in call.invocations:
@@ -155,10 +157,17 @@ class Callbacks:
             return Return(call.serial, None, _message(error, method), type(error) is OverflowError)
         finally:
             self.is_running = False
+            self.spent_s += self._now_s() - start_s
         return Return(call.serial, value)
+
+    def take_calls_digest(self) -> int:
+        """Return a sum of hashes of all that functions were given since the last call."""
+        digest, self._calls_digest = self._calls_digest, 0
+        return digest
 
     def _invoke(self, invocation: Invocation) -> Value:
         method = invocation.method
+        self._calls_digest += hash(encode((invocation.function, method, invocation.arguments)))
         if method == "call":
             return _value_of(self._functions[invocation.function].code(*invocation.arguments))
         if invocation.instance not in self._aggregates:  # Its group has no rows.

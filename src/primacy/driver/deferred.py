@@ -70,7 +70,7 @@ class DeferredTransaction:
         self._generation = core.generation
         self._commit_count: int | None = None
         """The server's count at a time when the reads held. Releases up to 0.4.0 report none."""
-        self._earlier_call_count = core.callbacks.call_count
+        self._spent_before_s = core.callbacks.spent_s
         core.is_deferred = True
         core.trace_sql("BEGIN")
 
@@ -152,19 +152,18 @@ class DeferredTransaction:
             reason = "what it had read has changed"
             if self.reads.is_over_limit:
                 reason = "it has run too many queries to check them again"
-            elif self._has_called_functions:
-                reason = "it cannot check what it has passed to the connection's functions"
             raise Unavailable(
                 f"the transaction has lost its snapshot, and {reason}", hint=FROM_THE_BEGINNING
             )
+        core.callbacks.take_calls_digest()
         try:
             done = yield from core.run(replace(request, begin=begin, is_deferred=True))
         except StatementRefused as error:
             if error.is_from_sqlite and core.is_in_transaction:
-                self.reads.add(request, error, core.state)
+                self.reads.add(request, error, core)
             raise
         self._generation, self._commit_count = core.generation, done.commit_count
-        self.reads.add(request, done, core.state)
+        self.reads.add(request, done, core)
         return done
 
     def _write(self, request: RunRequest) -> Steps[Done]:
@@ -225,19 +224,14 @@ class DeferredTransaction:
         yield from self._release_lock() if keeps_snapshot else self._end_on_server()
         return False
 
-    @property
-    def _has_called_functions(self) -> bool:
-        """A function can keep its arguments, so the results no longer show all that was read."""
-        has_calls = self._core.callbacks.call_count != self._earlier_call_count
-        return has_calls and not self.reads.is_empty
-
     def _check_reads(self, access: Access) -> Steps[bool]:
-        """Others wait while it holds the lock. A query may call a function only for new rows."""
-        if self._has_called_functions:
+        """Others wait while it holds the lock, and nothing can interrupt the application's code."""
+        core = self._core
+        if access is not Access.WRITE:
+            return (yield from self.reads.still_holds(core, None))
+        if core.callbacks.spent_s - self._spent_before_s > CHECK_S:
             return False
-        cancel_at_s = self._now_s() + CHECK_S if access is Access.WRITE else None
-        are_same = yield from self.reads.still_holds(self._core, cancel_at_s)
-        return are_same and not self._has_called_functions
+        return (yield from self.reads.still_holds(core, self._now_s() + CHECK_S))
 
     def _release_lock(self) -> Steps[None]:
         """Continue on a snapshot, which is the earlier one if the server has kept that."""

@@ -74,9 +74,7 @@ class ReadSet:
     def is_empty(self) -> bool:
         return not (self._results or self.is_over_limit)
 
-    def add(
-        self, request: RunRequest, outcome: Done | StatementRefused, state: ConnectionState
-    ) -> None:
+    def add(self, request: RunRequest, outcome: Done | StatementRefused, core: Core) -> None:
         """An error such as "no such table" tells the program something too."""
         self._fetching = None
         self._drop_repeated_result()
@@ -84,7 +82,7 @@ class ReadSet:
             return
         if not reads_data(request.statements[-1].sql):
             return
-        query = _Query(_encode(request.statements[-1]), request.functions, _flags_of(state))
+        query = _Query(_encode(request.statements[-1]), request.functions, _flags_of(core.state))
         known_query, self._repeated = self._latest.get(query, (None, None))
         if known_query is None:
             self._size_bytes += len(query.statement)
@@ -96,9 +94,10 @@ class ReadSet:
             return
         if isinstance(outcome, Done):
             result = self._fetching = ReceivedRows(outcome.columns)
-            self.add_page(outcome)
+            self.add_page(outcome, core)
         else:
             result = ReceivedRows(outcome.what)
+            result.calls_digest = core.callbacks.take_calls_digest()
         self._results.append((query, result))
         self._latest[query] = query, result
 
@@ -110,14 +109,15 @@ class ReadSet:
         earlier, self._repeated = self._repeated, None
         if earlier is not None:
             query, result = self._results[-1]
-            if (result.digest, result.is_complete) == (earlier.digest, earlier.is_complete):
+            if _outline(result) == _outline(earlier):
                 self._results.pop()
                 self._latest[query] = query, earlier
 
-    def add_page(self, page: Done) -> None:
+    def add_page(self, page: Done, core: Core) -> None:
         """Add further rows of the latest query."""
         if self._fetching is not None:
             self._fetching.add(page.rows, is_last=not page.cursor)
+            self._fetching.calls_digest += core.callbacks.take_calls_digest()
 
     def still_holds(self, core: Core, cancel_at_s: float | None) -> Steps[bool]:
         """Run the queries again in the server's open transaction, and compare their results.
@@ -128,11 +128,17 @@ class ReadSet:
             flags = _flags_of(core.state)
             _set_flags(core, query.flags)
             try:
-                if not (yield from _holds(core, query, known, cancel_at_s)):
+                core.callbacks.take_calls_digest()
+                is_same = yield from _holds(core, query, known, cancel_at_s)
+                if not is_same or core.callbacks.take_calls_digest() != known.calls_digest:
                     return False
             finally:
                 _set_flags(core, flags)
         return not self.is_over_limit
+
+
+def _outline(result: ReceivedRows) -> tuple[bytes, bool, int]:
+    return result.digest, result.is_complete, result.calls_digest
 
 
 def _flags_of(state: ConnectionState) -> tuple[int, ...]:

@@ -19,6 +19,8 @@ class ReceivedRows:
         """`heading` has the names of the columns, or the message of an error."""
         self.row_count = 0
         self.is_complete = True
+        self.calls_digest = 0
+        """Of the calls to the connection's functions, which can keep what is in no row."""
         self._hash = hashlib.sha256(_encode(heading))
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:

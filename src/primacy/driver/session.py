@@ -471,7 +471,7 @@ class Session:
     def _fetch_page(self, results: Results, cursor: int) -> Steps[Done]:
         done = yield from self.core.fetch(cursor, generation=results.generation)
         if self.deferred is not None:
-            self.deferred.reads.add_page(done)
+            self.deferred.reads.add_page(done, self.core)
         return done
 
     def _fetch_or_resume(self, results: Results, cursor: int) -> Steps[Done]:
