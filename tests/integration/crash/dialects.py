@@ -162,7 +162,7 @@ class MariaDb(Sqlite):
     commit_prepared = "XA COMMIT '{name}'"
     hold = ("LOCK TABLES commits READ",)
     log_files = "data/binlog.[0-9]*"
-    irreversible = r"diverged: .*(DDL|an event of kind|outside of transactions)"
+    irreversible = r"diverged: .*(DDL|an event of kind|outside of transactions|are reversed)"
 
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
         names = {"server": "mariadbd", "client": "mariadb", "install_db": "mariadb-install-db"}
