@@ -163,7 +163,7 @@ def crash_after_backlog(cluster, ours: Side, options) -> None:
         cluster.config_path,
     ]
     nodes = json.loads(subprocess.run(status, capture_output=True, check=False).stdout)["nodes"]
-    lags_s = [nodes[each]["lag_s"] for each in cluster.replicas]
+    lags_s = [each["behind_s"] for each in nodes if each["node"] in cluster.replicas]
     database = cluster.processes.pids(cluster.primary)["database"]
     ours.port = cluster.config.nodes[cluster.replicas[0]].rw_port
     began_s = time.monotonic()

@@ -71,6 +71,7 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
     for _, action in {each[:2] for each in decisions if each.action in REPAIRS}:
         bed.report.count("Agents' actions", action)
     decisions.clear()
+    bed.logs.recovered_ddl.clear()
 
 
 def _explain(bed: Testbed, clone: Decision, causes: Causes) -> str:
@@ -80,6 +81,8 @@ def _explain(bed: Testbed, clone: Decision, causes: Causes) -> str:
         return "interrupted rewind"
     if causes.elections and re.search(bed.dialect.irreversible, clone.reason):
         return "irreversible divergence"
+    if causes.elections and clone.node in bed.logs.recovered_ddl and "has diverged" in clone.reason:
+        return "diverged schema change of a recovery"
     has_diverged = any(
         it.node == clone.node and "will be truncated" in it.reason for it in bed.logs.decisions
     )

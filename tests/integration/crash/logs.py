@@ -32,6 +32,8 @@ class Logs:
         self.decisions: list[Decision] = []
         """What the agents have decided since the last check."""
         self.alarms: list[str] = []
+        self.recovered_ddl: set[str] = set()
+        """The MariaDB nodes that have finished or undone a schema change since the last check."""
         self.primary = ""
         """The node that has last enabled writes."""
         self._state_dirs = state_dirs
@@ -54,6 +56,8 @@ class Logs:
         for line, node in sorted(lines, key=lambda each: each[0].partition(" ")[0]):
             if ALARM.search(line) and not (UNSAFE_MOMENT.search(line) and "ReportDamage" in line):
                 self.alarms.append(f"{node} logged: {line}")
+            if "DDL_LOG: Crash recovery executed" in line:
+                self.recovered_ddl.add(node)
             if decided := DECISION.search(line):
                 self.decisions.append(Decision(node, *decided.groups()))
                 self.primary = node if decided[1] == "Open" else self.primary
