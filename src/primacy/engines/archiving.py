@@ -291,7 +291,7 @@ class ComparableRestorer(Restorer, Protocol):
     def prepare_for_proof(self) -> None:
         """Make later replays leave primacy's tables in the data, as a node has them.
 
-        Under root, a server also stops running as the live server's user, because whoever can
+        Under root, a server also stops running as the live server's user, because anyone who can
         write to the archive decides what it does.
         """
         ...

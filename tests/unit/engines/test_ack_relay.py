@@ -90,8 +90,10 @@ def test_a_held_acknowledgement_outlives_the_receiver():
 def test_events_that_are_not_acknowledged_are_synced_too():
     log = HeldLog()
     with linked(log) as (_, primary):
+        assert log.begun.empty()
         primary.sendall(b"the beginning of a transaction")
-        log.next_sync().set()
+        log.next_sync().set()  # This raises if no sync begins.
+        assert has_nothing(primary)
 
 
 @pytest.fixture
