@@ -185,6 +185,7 @@ def parse_options():
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--sync-ms", type=float, default=0)
     parser.add_argument("--only", default="", help="a pattern for the names of the workloads")
+    parser.add_argument("--direct", action="store_true", help="bypass the router")
     parser.add_argument("--backlog", type=int, nargs="?", const=120, metavar="SECONDS")
     return parser.parse_args()
 
@@ -204,7 +205,9 @@ def main():
         )
         nodes = cluster.config.nodes
         replica_ports = [nodes[each].database_port for each in cluster.replicas]
-        sides = [Side(cluster.url, nodes[cluster.primary].rw_port, replica_ports)]
+        primary = nodes[cluster.primary]
+        port = primary.database_port if options.direct else primary.rw_port
+        sides = [Side(cluster.url, port, replica_ports)]
         if not options.backlog:
             root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="plain-")))
             ports = list(stack.enter_context(closing(PortBlocks(random.Random()))).take(3))

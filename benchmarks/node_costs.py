@@ -1,6 +1,6 @@
 """Compares what starting, asking and idling cost with an earlier release, in one run.
 
-    python benchmarks/node_costs.py [--release 1942e86b] [--rounds 5] [--idle-s 60]
+    python benchmarks/node_costs.py [--release 4475ff49] [--rounds 5] [--idle-s 60] [--syncs]
 
 Each version starts three SQLite nodes with TLS and backups, in alternating rounds. The last two
 clusters then idle side by side. Lower is better.
@@ -13,10 +13,13 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import ExitStack, suppress
+from importlib import import_module
 from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[1]
+sys.path.append(str(REPOSITORY))
 SETTLE_S = 45
 """By then, the first backup has been taken and proven, and the agents have loaded their API."""
 
@@ -58,12 +61,23 @@ class Version:
                 ticks += sum(map(int, fields[11:15]))
         return ticks / os.sysconf("SC_CLK_TCK")
 
+    def store_syncs(self, synced: Counter[Path]) -> int:
+        own = ((path, n) for path, n in list(synced.items()) if path.is_relative_to(self.cluster))
+        return sum(count for path, count in own if "store" in path.parts)
+
     def memory_mb(self) -> float:
         total_kb = 0
         for process in self.processes():
             with suppress(OSError, IndexError):
                 total_kb += int((process / "smaps_rollup").read_text().split("Pss:")[1].split()[0])
         return total_kb / 1024
+
+
+def count_syncs() -> Counter[Path]:
+    """Count the syncs of all processes that are started from now on, by file."""
+    syncs = import_module("tests.integration.partial.syncs").Syncs()
+    syncs.intercept()
+    return syncs.counts
 
 
 def show(name: str, unit: str, rounds: list[list[float]]) -> None:
@@ -73,6 +87,7 @@ def show(name: str, unit: str, rounds: list[list[float]]) -> None:
 
 def compare(versions: list[Version], options: argparse.Namespace) -> None:
     print(f"| Work | Now | {options.release} | Ratio |")
+    synced = count_syncs() if options.syncs else Counter()
     starts = []
     for number in range(options.rounds + 1):
         starts.append([])
@@ -84,18 +99,23 @@ def compare(versions: list[Version], options: argparse.Namespace) -> None:
         version.up("idle")
     time.sleep(SETTLE_S)
     before_s = [each.processor_s() for each in versions]
+    synced.clear()
     time.sleep(options.idle_s)
     used_s = [each.processor_s() - start for each, start in zip(versions, before_s, strict=True)]
     show("Processor time when idle", "%", [[100 * each / options.idle_s for each in used_s]])
+    if options.syncs:
+        counts = [each.store_syncs(synced) / options.idle_s for each in versions]
+        show("Syncs of the store when idle", "a second", [counts])
     show("Memory", "MB", [[each.memory_mb() for each in versions]])
     show("`primacy status`", "s", [[each.run("status") for each in versions] for _ in range(11)])
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--release", default="1942e86b", help="its commit; the default is 0.4.0")
+    parser.add_argument("--release", default="4475ff49", help="its commit; the default is 0.5.0")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--idle-s", type=float, default=60)
+    parser.add_argument("--syncs", action="store_true", help="count them too, which needs root")
     options = parser.parse_args()
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -24,7 +24,7 @@ from primacy.runtime.ports import PortBlocks
 HAPROXY = """
 global
   maxconn 200
-listen postgres
+listen database
   mode tcp
   timeout connect 5s
   timeout client 1m
@@ -32,6 +32,17 @@ listen postgres
   bind 127.0.0.1:{port}
   server primary 127.0.0.1:{database_port}
 """
+
+
+def start_haproxy(stack, directory, database_port):
+    """Return its port and its process ID."""
+    (port,) = stack.enter_context(closing(PortBlocks(random.Random()))).take(1)
+    config = directory / "haproxy.cfg"
+    config.write_text(HAPROXY.format(port=port, database_port=database_port))
+    argv = [program_path("haproxy"), "-db", "-f", config]
+    haproxy = stack.enter_context(subprocess.Popen(argv, start_new_session=True))
+    stack.callback(haproxy.kill)
+    return port, haproxy.pid
 
 
 def cpu_s(pid):
@@ -66,17 +77,12 @@ def main():
             primacy.local_cluster(engine="postgresql", partitions=False, settings=settings)
         )
         node = cluster.config.nodes[cluster.primary]
-        (port,) = stack.enter_context(closing(PortBlocks(random.Random()))).take(1)
-        config = cluster.config_path.with_name("haproxy.cfg")
-        config.write_text(HAPROXY.format(port=port, database_port=node.database_port))
-        argv = [program_path("haproxy"), "-db", "-f", config]
-        haproxy = stack.enter_context(subprocess.Popen(argv, start_new_session=True))
-        stack.callback(haproxy.kill)
+        port, haproxy_pid = start_haproxy(stack, cluster.config_path.parent, node.database_port)
         pgbench("-i", "-s4", "-IdtGvp", cluster.url)
         router = cluster.processes.pids(cluster.primary)["router"]
         proxies = {
             "router": (make_conninfo(cluster.url, port=node.rw_port), router),
-            "HAProxy": (make_conninfo(cluster.url, port=port), haproxy.pid),
+            "HAProxy": (make_conninfo(cluster.url, port=port), haproxy_pid),
         }
         for script, target in targets.items():
             rounds = [

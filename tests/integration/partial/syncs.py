@@ -13,6 +13,7 @@ import select
 import struct
 import threading
 import time
+from collections import Counter
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
@@ -42,6 +43,7 @@ class Syncs:
         self.fault: SyncFault | None = None
         self.skipped = ""
         """The calls for files that match this pattern succeed without syncing anything."""
+        self.counts: Counter[Path] = Counter()
 
     def intercept(self) -> None:
         """Filter the calling thread and every process that it starts, until they have all ended."""
@@ -62,6 +64,7 @@ class Syncs:
             fault = self.fault
             if events & select.POLLIN and (received := _receive(listener)):
                 call, path = received
+                self.counts[path] += 1
                 if self.skipped and path.match(self.skipped):
                     _answer(listener, call, errno=0)
                 elif fault is None or not path.is_relative_to(fault.directory):

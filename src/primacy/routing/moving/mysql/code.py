@@ -110,7 +110,7 @@ def reader_for(
     number = rf"(?:0[xb][0-9a-fA-F]++|(?>{lexer.NUMBER}))(?!{_WORD})"
     plain = r"""[^-/#'"`0-9]"""
     ordinary = rf"{name}|(?<=@){string}|(?<={_WORD}|\.)[0-9]++"
-    more_values = rf"(?:[ ,()]++(?:[0-9.]++(?=[,)])|{string}|NULL(?=[,)]))){{0,200}}"
+    more_values = rf"(?:[ \n,()]++(?:-?[0-9.]++(?=[,)])|{string}|NULL(?=[,)]))){{0,200}}"
     data = rf"{string}|{comment}|{number}|(?:/\*|{rules.opening}).*+"
     block = rf"{rules.block_comment}|{rules.line_comment}(?=\n)|/\*M?!"
     # In Python 3.11, a possessive repeat matches wrongly if it contains a look-ahead.

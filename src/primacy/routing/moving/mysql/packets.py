@@ -89,8 +89,10 @@ def read_length(data: bytes, offset: int) -> tuple[int, int]:
 
 def decode_ok(payload: bytes) -> tuple[int, int]:
     """Return the status and the warning count of an OK or EOF packet."""
-    if payload[:1] == bytes([EOF]):
+    if payload[:1] == b"\xfe":
         return number(payload, 3, 2), number(payload, 1, 2)
+    if len(payload) >= 7 and payload[1] < LOCAL_FILE and payload[2] < LOCAL_FILE:  # The usual case.
+        return payload[3] | payload[4] << 8, payload[5] | payload[6] << 8
     offset = read_length(payload, read_length(payload, 1)[1])[1]
     return number(payload, offset, 2), number(payload, offset + 2, 2)
 

@@ -76,6 +76,10 @@ class Tracker:
 
     def from_client(self, data: bytes, *, is_draining: bool = False) -> bytes:
         self.held_bytes, self.errand = 0, None
+        if not is_draining and self._is_one_command(data):
+            sent_whole = self._on_packet(data)
+            self.held_bytes = 0 if self.errand is None else len(data)
+            return sent_whole
         earlier_bytes = len(self._client_head)
         if earlier_bytes:
             self._client_head += data
@@ -105,6 +109,16 @@ class Tracker:
                     break
                 offset = end
         return b"".join(sent)
+
+    def _is_one_command(self, data: bytes) -> bool:
+        """Most reads are exactly one packet, which needs none of the general bookkeeping."""
+        size = len(data) - HEADER_BYTES
+        return (
+            0 < size <= KEPT_BYTES_MAX
+            and size == data[0] | data[1] << 8 | data[2] << 16
+            and not (self._client_head or self._client_left or self.commands.is_opaque)
+            and self.alarm is None
+        )
 
     def _must_hold(self, data: bytes, offset: int) -> bool:
         if self._client_continues or self._is_uploading:
