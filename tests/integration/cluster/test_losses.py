@@ -185,7 +185,9 @@ def test_lost_transactions_without_acknowledgements_are_counted_saved_and_shown(
         )
         await live.healed()
         listed = json.loads(live.command("diverged", "list", "--json").stdout)["diverged"]
-        assert [each["ended"] for each in listed] == ["cloned"]
+        # A frozen replica that was killed may have missed the election, and have a loss of its own.
+        listed = [each for each in listed if each["node"] == old]
+        assert [each["ended"] for each in listed] == ["cloned"], json.dumps(listed)
         assert "DDL" in listed[0]["obstacle"]
         path = Path(live.observer.view().nodes[old].diverged_path)
         assert "INSERT INTO" in path.read_text()

@@ -182,16 +182,26 @@ class CatalogWatch:
 
 
 def _read_logged(connection: Connection) -> tuple[int, Catalog] | None:
-    """A statement that has changed the catalog is either still running afterwards, or logged."""
+    """Return a sequence, and a catalog that has all changes up to it and none that is not logged.
+
+    A logged change has taken effect unless its statement is running before the catalog is read. A
+    change in the catalog has been logged unless its statement is running afterwards.
+    """
     rows(connection, "SET SESSION lock_wait_timeout = 0")
     sequence = sequence_of(str(value(connection, "SELECT @@gtid_binlog_pos")))
+    if _may_be_changing(connection):
+        return None
     catalog = _read_catalog(connection)
+    return None if _may_be_changing(connection) else (sequence, catalog)
+
+
+def _may_be_changing(connection: Connection) -> bool:
     for row in rows(connection, _RUNNING):
         head = str(row["head"])
         kind = kind_of(tokens(head, "mariadb"))
         if kind is not Kind.ATOMIC and (kind is not None or len(head) >= HEAD_CHARS):
-            return None
-    return sequence, catalog
+            return True
+    return False
 
 
 def _read_catalog(connection: Connection) -> Catalog:
