@@ -25,6 +25,7 @@ from primacy.sqlwire.protocol import (
     Fetch,
     Function,
     Invocation,
+    Progress,
     Return,
     Run,
     Value,
@@ -109,6 +110,9 @@ class Callbacks:
                 reply = self._answer(message)
                 deadline_s = self._now_s() + allowed_s
                 yield from channel.send(reply, deadline_s=deadline_s)
+            elif isinstance(message, Progress):
+                channel.note_progress()
+                deadline_s = channel.extended(deadline_s)
             elif message is not None:
                 answer = channel.response_to(request, message)
                 return _as_interrupted(answer) if is_interrupted else answer

@@ -3,6 +3,7 @@
 Any failure of the connection raises `Lost`, after which the request's outcome is unknown.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import suppress
@@ -24,6 +25,7 @@ from primacy.sqlwire.protocol import (
     FromClient,
     FromServer,
     Greeting,
+    Progress,
     Run,
     Welcome,
     frame_of,
@@ -53,6 +55,13 @@ class Channel:
         self.greeting: Greeting | None = None
         """Set when the login is done."""
         self.welcome = Welcome(b"")
+        self.patience_s = 0.0
+        """For how long to keep waiting after the server has reported progress."""
+        self._progress_at_s = -math.inf
+
+    def extended(self, deadline_s: float) -> float:
+        """A request's deadline, as far as the server's reports of progress have postponed it."""
+        return max(deadline_s, self._progress_at_s + self.patience_s)
 
     def send(self, message: FromClient, *, deadline_s: float) -> Steps[None]:
         """Send a message. If it is too large, raise `DataError` without sending anything."""
@@ -115,7 +124,13 @@ class Channel:
         message = inbox.popleft() if inbox else (yield from self.receive(deadline_s=deadline_s))
         if type(message) is Done and message.number == request.number:
             return message
+        while type(message) is Progress:
+            self.note_progress()
+            message = yield from self.receive(deadline_s=self.extended(deadline_s))
         return self.response_to(request, message)
+
+    def note_progress(self) -> None:
+        self._progress_at_s = self._now_s()
 
     def response_to(self, request: Run | End | Fetch, message: FromServer) -> Done | Failure:
         """Raises `Lost` if the message is anything else."""

@@ -334,6 +334,7 @@ class Core:
                 and is_first
                 and self.target.wanted is Wanted.PRIMARY
             )
+            deadline_s = channel.extended(deadline_s)
             if not is_elsewhere or self._now_s() + RETRY_PAUSE_S >= deadline_s:
                 raise self.callbacks.error_for(answer)
             self._leader = answer.leader
@@ -400,6 +401,7 @@ class Core:
             asked.describe,
             asked.is_deferred,
             self._declarations(asked) if asked.functions else (),
+            self.target.is_patient,
         )
         excess = excess_of(run)
         if excess is not None:
@@ -471,6 +473,7 @@ class Core:
             leader, self._leader = self._leader, ""
             until_s = min(deadline_s, self._now_s() + self.target.connect_timeout_s)
             self._channel = yield from self._joiner.join(deadline_s=until_s, leader=leader)
+            self._channel.patience_s = self.target.timeout_s
             self.generation += 1
             self.cluster = self._channel.greeting.cluster if self._channel.greeting else ""
             self._shortcut = Shortcut(self._channel, self.target, self._now_s)

@@ -15,6 +15,7 @@ from primacy.net.tls import Tls
 SCHEME = "primacy"
 DEFAULT_PORT = 3307
 """The router port that forwards to the primary."""
+TIMEOUT_S = 30.0
 HOSTS_MAX = 32
 
 URL_HINT = (
@@ -43,8 +44,10 @@ class Target:
     wanted: Wanted = Wanted.PRIMARY
     connect_timeout_s: float = 10.0
     """The time limit for finding a suitable server. It should be longer than a failover."""
-    timeout_s: float = 30.0
+    timeout_s: float = TIMEOUT_S
     """The time limit for each call, including retries."""
+    is_patient: bool = False
+    """`timeout_s` was not chosen, so it starts again whenever the server reports progress."""
     fresh_ms: int | None = None
     """How far a replica may lag behind the primary when it serves a read."""
     direct: bool = True
@@ -104,7 +107,7 @@ def target_of(url: str, **options: object) -> Target:
 
 
 def _checked(options: dict[str, object]) -> Target:
-    known = set(Target.__dataclass_fields__) | {"target"}
+    known = set(Target.__dataclass_fields__) - {"is_patient"} | {"target"}
     unknown = sorted(set(options) - known)
     if unknown:
         raise _bad(
@@ -140,7 +143,8 @@ def _checked(options: dict[str, object]) -> Target:
         tls_key=tls["tls_key"],
         tls_server_name=tls["tls_server_name"],
         connect_timeout_s=_seconds(options, "connect_timeout_s", 10.0),
-        timeout_s=_seconds(options, "timeout_s", 30.0),
+        timeout_s=_seconds(options, "timeout_s", TIMEOUT_S),
+        is_patient="timeout_s" not in options,
         fresh_ms=None if fresh_ms is None else _milliseconds(fresh_ms),
     )
 

@@ -282,6 +282,8 @@ class Run(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """Neither this request nor its transaction so far writes, so a snapshot can serve them."""
     functions: Annotated[tuple[Function, ...], msgspec.Meta(max_length=FUNCTIONS_MAX)] = ()
     """The client's functions that these statements may call."""
+    wants_progress: bool = False
+    """Send `Progress` for this request, and for each `End` and `Fetch` that follows it."""
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
@@ -333,6 +335,10 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag="call"):
     invocations: list[Invocation]
 
 
+class Progress(msgspec.Struct, frozen=True, array_like=True, tag="progress"):
+    """The outstanding request is advancing, or is waiting for the writer behind one that is."""
+
+
 class Done(msgspec.Struct, frozen=True, array_like=True, tag="done"):
     """The result of a request's last statement."""
 
@@ -375,7 +381,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
 
 
 FromClient: TypeAlias = Login | Proof | Attach | Run | End | Fetch | CloseCursor | Cancel | Return
-FromServer: TypeAlias = Greeting | Challenge | Welcome | Done | Failure | Call
+FromServer: TypeAlias = Greeting | Challenge | Welcome | Done | Failure | Call | Progress
 
 M = TypeVar("M")
 

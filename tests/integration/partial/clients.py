@@ -26,15 +26,21 @@ WRITE_EVERY_S = 0.2
 _row_ids = itertools.count(1)
 
 
-def connect(config: Config, addresses: Sequence[Address], *, is_direct: bool = False):
+def connect(
+    config: Config, addresses: Sequence[Address], *, is_direct: bool = False, is_bulk: bool = False
+):
     """Connect with the printed URL, in which only the password and the hosts are replaced."""
-    printed = server_of(config).url(config, USER)
+    server = server_of(config)
+    printed = (server.bulk_url if is_bulk else server.url)(config, USER)
     parts = urlsplit(
         printed.replace(config.tls.ca_file, str(config.directory / config.tls.ca_file))
     )
     url = parts._replace(netloc=f"{USER}:{PASSWORD}@{','.join(map(str, addresses))}").geturl()
     if parts.scheme == "primacy":
-        return primacy.connect(f"{url}&target=any" if is_direct else url, isolation_level=None)
+        database = primacy.connect(f"{url}&target=any" if is_direct else url, isolation_level=None)
+        if is_bulk:
+            database.execute("PRAGMA time_limit_s = 3600")
+        return database
     if parts.scheme == "postgresql":
         return psycopg.connect(url, autocommit=True)
 

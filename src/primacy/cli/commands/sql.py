@@ -109,12 +109,13 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
         shell = _shell(connection, is_json=as_json)
         if is_from_config:
             _warn_of_single_shard(connection, config)
-        if command:
-            runner = ScriptRunner(shell)
-            for text in command:
-                runner.run(decode_text(os.fsencode(text), "the SQL", keep_newlines=True))
-        elif sys.stdin.isatty():
+        if not command and sys.stdin.isatty():
             _run_interactive(shell)
+            return
+        if isinstance(connection, Connection) and target_of(url).is_patient:
+            shell.raise_time_limits()  # A script does not leave its transaction idle.
+        if command:
+            _run_commands(shell, command)
         else:
             _run_piped(shell, connection)
     finally:
@@ -227,6 +228,12 @@ def _connected(url: str, password_file: Path | None) -> Connection:
         if hint := stray_space_hint(options.get("password", "")):
             raise Rejected(error.what, hint=f"{error.hint} {hint}") from error
         raise
+
+
+def _run_commands(shell: Shell, commands: list[str]) -> None:
+    runner = ScriptRunner(shell)
+    for text in commands:
+        runner.run(decode_text(os.fsencode(text), "the SQL", keep_newlines=True))
 
 
 def _run_piped(shell: Shell, connection: Connection) -> None:

@@ -84,9 +84,12 @@ class Shell:
         return is_complete(text)
 
     def prepare_for_script(self, text: str) -> None:
+        if len(text) > LONG_SCRIPT_CHARS:
+            self.raise_time_limits()
+
+    def raise_time_limits(self) -> None:
         with suppress(Rejected):  # Release 0.1.0 lacks the pragma.
-            if len(text) > LONG_SCRIPT_CHARS:
-                self._connection.execute(f"PRAGMA time_limit_s = {TIME_LIMIT_MAX_S}")
+            self._connection.execute(f"PRAGMA time_limit_s = {TIME_LIMIT_MAX_S}")
 
     def _execute(self, text: str) -> Cursor:
         return self._connection.execute(*bound(text))

@@ -99,6 +99,7 @@ class Committer:
         self.running: Job | None = None
         self.running_since_s = 0.0
         self.committed_groups = 0
+        self.is_awaiting_replicas = False
         self.token_prefix = token_prefix(node, epoch)
         """Followed by its index, this forms the token of each transaction in the epoch."""
         self.worker = Worker("writer")
@@ -205,6 +206,7 @@ class Committer:
     async def _wait(self, end: Point) -> None:
         """Wait for the required acknowledgements, then check the lease."""
         hint = "They are committed only if the next primary has them."
+        self.is_awaiting_replicas = True
         try:
             if self.outside.acknowledged is not None:
                 await self.outside.acknowledged(end)
@@ -213,6 +215,8 @@ class Committer:
                 f"records up to {end.position} are in the log and were not acknowledged: {error}",
                 hint=hint,
             ) from error
+        finally:
+            self.is_awaiting_replicas = False
         if not self.outside.permits(self._epoch):
             raise InDoubt(
                 f"records up to {end.position} are in the log, and the lease of epoch "

@@ -267,6 +267,10 @@ class Connection(asyncio.Protocol):
         self._greeting = greeting
         self._send(greeting)
 
+    def report_progress(self, *, is_writer_advancing: bool) -> None:
+        if self._session is not None:
+            self._session.report_progress(is_writer_advancing=is_writer_advancing)
+
     def check_user(self) -> None:
         """Close the connection if its user was removed, or its password or rights changed."""
         if self._login is None or (own := self._user) is None:
@@ -487,6 +491,10 @@ class SqlListener:
     def note(self, name: str, client: str, reason: str) -> None:
         self.refused_count += name == "sql-client-refused"
         self._events(Event(name, {"client": client, "why": reason[:200]}))
+
+    def report_progress(self, *, is_writer_advancing: bool) -> None:
+        for connection in self._connections.copy():
+            connection.report_progress(is_writer_advancing=is_writer_advancing)
 
     def end_all(self, branch: Branch, what: str, hint: str) -> None:
         for connection in self._connections.copy():

@@ -41,6 +41,10 @@ class LogSender:
         _finish(self._acks.released())
         return waiter
 
+    @property
+    def acknowledged_index(self) -> int:
+        return self._acks.acknowledged
+
     def persisted(self, point: Point) -> None:
         """Record the sync of an epoch record or marker, which needs no acknowledgement."""
         self._acks.persisted(point.index)

@@ -64,7 +64,7 @@ class Pipeline:
         """A client's interactive transaction has the writer."""
         self.held_since_s = 0.0
         self._writer = committer.writer
-        self._is_prepared = False
+        self.is_prepared = False
         self._group = Group(committer, self.inbox)
         self._kept = IdempotencyTable(
             keep_s=committer.limits.requests_keep_s,
@@ -137,7 +137,7 @@ class Pipeline:
     async def _run(self) -> None:
         try:
             await self.committer.open_epoch()
-            self._is_prepared = participant.has_prepared(self._writer)
+            self.is_prepared = participant.has_prepared(self._writer)
             await self._serve()
         except InDoubt as error:
             self._end(State.IN_DOUBT, str(error))
@@ -164,7 +164,7 @@ class Pipeline:
                 await group.flush()
             elif inbox.own:
                 await self._write_own(inbox.own.popleft())
-            elif self._is_prepared:
+            elif self.is_prepared:
                 await self._serve_prepared()
             elif inbox.waiting_count:
                 await self._start(inbox.take(self.committer.limits.group_max - len(group.answers)))
@@ -184,7 +184,7 @@ class Pipeline:
     async def _flush_directive(self) -> None:
         if self._group.is_open and not self.inbox.is_closed:
             await self._group.flush()
-        self._is_prepared = participant.has_prepared(self._writer)
+        self.is_prepared = participant.has_prepared(self._writer)
 
     async def _write_own(self, own: Own) -> None:
         try:

@@ -82,6 +82,7 @@ class PrimaryRole:
         self._settled = asyncio.Event()
         self.row = 0
         """The index of the epoch record, or 0 until it is durable."""
+        self._last_acknowledged = 0
         self._beat: asyncio.Future[int] | None = None
         self._closing: asyncio.Future[int] | None = None
         self.log_sender: LogSender | None = None
@@ -313,6 +314,18 @@ class PrimaryRole:
         if not self.pipeline.inbox.put_own(own):
             raise self._ended()
         return own, done
+
+    def has_advanced(self) -> bool:
+        """Whether waiting for the writer is worthwhile, judged by the time since the last call.
+
+        A statement and an open transaction have limits of their own, and the agent judges the disk.
+        Only a wait for replicas or for a prepared transaction could last forever.
+        """
+        pipeline, before = self.pipeline, self._last_acknowledged
+        self._last_acknowledged = self.log_sender.acknowledged_index if self.log_sender else 0
+        if pipeline.committer.is_awaiting_replicas:
+            return pipeline.is_committing and self._last_acknowledged > before
+        return not pipeline.is_prepared
 
     # Helpers
 

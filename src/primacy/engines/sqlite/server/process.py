@@ -228,7 +228,7 @@ class SqliteServer:
                 return
 
     async def _watch_statements(self, readers: Readers, local: LocalPublisher) -> None:
-        """Interrupt statements that have timed out or been cancelled.
+        """Report progress, and interrupt statements that have timed out or been cancelled.
 
         An interrupt between two statements is lost, so the next check repeats it.
         """
@@ -236,7 +236,10 @@ class SqliteServer:
             await self._clock.sleep(WATCH_EVERY_S)
             local.publish()
             readers.interrupt_older(self.spec.limits.read_total_s)
-            pipeline = self.roles.pipeline
+            primary, pipeline = self.roles.primary_role, self.roles.pipeline
+            if self._listener is not None:
+                is_advancing = primary is not None and primary.has_advanced()
+                self._listener.report_progress(is_writer_advancing=is_advancing)
             if pipeline is not None:
                 pipeline.reject_late(self._clock.now_s() + WATCH_EVERY_S)
                 pipeline.abort_slow_calls(WATCH_EVERY_S)

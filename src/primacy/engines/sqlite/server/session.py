@@ -52,10 +52,12 @@ from primacy.sqlwire.protocol import (
     End,
     Failure,
     Fetch,
+    Progress,
     Return,
     Row,
     Run,
     affects_queries,
+    frame_of,
 )
 
 
@@ -105,7 +107,7 @@ class Session:
         self.client = client
         self._context = context
         self._queue = RequestQueue()
-        self._own = ClientState(context.state, context.clock, self._send_call, version=version)
+        self._own = ClientState(context.state, context.clock, self._send_interim, version=version)
         self._is_in = _NONE
         self._pipeline: Pipeline | None = None
         """The pipeline of the open write transaction."""
@@ -121,6 +123,7 @@ class Session:
         self._gate: Gate | None = None
         """The gate that it holds or waits for."""
         self._lock_timer: asyncio.TimerHandle | None = None
+        self._wants_progress = False
 
     # Called by the connection
 
@@ -163,6 +166,17 @@ class Session:
     def last_received(self) -> int:
         """The highest number of any request so far."""
         return self._queue.newest_number
+
+    def report_progress(self, *, is_writer_advancing: bool) -> None:
+        """Let a client that has asked for it keep waiting, while its request is not stuck."""
+        if not self._wants_progress or self._queue.current is None or self._queue.is_closed:
+            return
+        job, reader = self._job, self._cursor.reader
+        is_reading = reader is not None and reader.work is not None and reader.work.running()
+        if is_reading if job is None else is_writer_advancing:
+            if job is not None and isinstance(job.request, Run):
+                job.deadline_s = self._context.clock.now_s() + job.request.within_ms / 1000
+            self._send_interim(frame_of(Progress()))
 
     def leave(self) -> None:
         """Cancel all work after the client has disconnected."""
@@ -209,6 +223,7 @@ class Session:
 
     def _dispatch(self, request: Request) -> None:
         if isinstance(request, Run):
+            self._wants_progress = request.wants_progress
             self._own.on_request(request, is_in_transaction=self._is_in is not _NONE)
             if request.statements and request.statements[0].sql.startswith(shards.DIRECTIVE):
                 self._run_directive(request)
@@ -554,7 +569,7 @@ class Session:
         if self._queue.pending:  # Not at once: the pipeline may be in the middle of a step.
             asyncio.get_running_loop().call_soon(self._next)
 
-    def _send_call(self, frame: bytes) -> None:
+    def _send_interim(self, frame: bytes) -> None:
         if self._context.state.may_answer():
             self.client.send(frame)
         else:
