@@ -178,6 +178,7 @@ class Reader:
             self._cursor = None
 
     def close(self) -> None:
+        self.work = None  # Its session may still interrupt it.
         self.close_cursor()
         self.connection.close(force=True)
         self.client.temporary.image = EMPTY  # It would count towards the limit until collected.

@@ -39,3 +39,16 @@ async def test_it_ends_an_unfinished_query_with_its_own_reason(tmp_path):
 
 async def test_it_leaves_a_finished_query_alone(tmp_path):
     assert (await interrupted_page(tmp_path / "app.db", is_last=True)).rows == [(1,)]
+
+
+async def test_client_may_leave_after_a_stopping_server_has_closed_its_reader(tmp_path):
+    path = tmp_path / "app.db"
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("PRAGMA journal_mode = WAL")
+    with closing(Readers(path, StorageSettings(), count=1)) as readers:
+        reader = readers.take()
+        query = asyncio.create_task(readers.call(reader, lambda: Page([(1,)]), within_s=60))
+        await asyncio.sleep(0)
+        reader.work.result()
+    reader.interrupt(Unavailable("the request was cancelled", hint="Send it again."))
+    assert (await query).rows == [(1,)]
