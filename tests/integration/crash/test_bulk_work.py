@@ -24,7 +24,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 ROW_COUNT = 1_000_000
 BODY = "0123456789" * 100
+BATCH_ROWS = 1000
 FREEZE_S = 10
+INSERT = "INSERT INTO bulk VALUES (?, ?, ?)"
 SUMMARY = "SELECT count(*), sum(id), sum(length(body)), sum(added) FROM bulk"
 REBUILD = (
     "BEGIN",
@@ -37,9 +39,18 @@ REBUILD = (
 
 
 def load(bed, connection):
+    """A dump is one transaction, except on MariaDB and MySQL, where each statement is one."""
     query(connection, *bed.dialect.create("bulk"))
     rows = [(key, key * 7919 % ROW_COUNT, BODY) for key in range(ROW_COUNT)]
-    bed.dialect.send_rows(connection, "bulk", rows)
+    if bed.server == "sqlite":
+        query(connection, "BEGIN")
+        for start in range(0, ROW_COUNT, BATCH_ROWS):
+            connection.executemany(INSERT, rows[start : start + BATCH_ROWS])
+        query(connection, "COMMIT")
+        return
+    count = ROW_COUNT if bed.server == "postgresql" else BATCH_ROWS
+    for start in range(0, ROW_COUNT, count):
+        bed.dialect.send_rows(connection, "bulk", rows[start : start + count])
 
 
 def dump(bed, connection):
@@ -58,8 +69,8 @@ def rewrite(bed, connection):
 
 
 def build_index(bed, connection):
-    body = "body" if bed.server in ("sqlite", "postgresql") else "body(700)"
-    query(connection, f"CREATE INDEX by_n ON bulk (n, {body})")
+    prefix = "substr(body, 1, 200)" if bed.server in ("sqlite", "postgresql") else "body(200)"
+    query(connection, f"CREATE INDEX by_n ON bulk (n, {prefix})")
 
 
 def freeze_disks(bed, _connection):
@@ -73,13 +84,12 @@ def beside_a_writer(bed, work, connection):
     is_done, waits_s = threading.Event(), []
 
     def write():
-        with bed.routed() as own:
-            while not is_done.wait(0.1):
-                began_s = time.monotonic()
-                commit_row(bed, own)
-                waits_s.append(time.monotonic() - began_s)
+        while not is_done.wait(0.1):
+            began_s = time.monotonic()
+            commit_row(bed, own)
+            waits_s.append(time.monotonic() - began_s)
 
-    with ThreadPoolExecutor(1) as thread:
+    with bed.routed() as own, ThreadPoolExecutor(1) as thread:
         writer = thread.submit(write)
         try:
             work(bed, connection)

@@ -197,6 +197,12 @@ def end_outdated_processes(machine):
             os.kill(int(pid), signal.SIGTERM)
 
 
+def claims(machine):
+    """Return the kind of each claim to be primary. A lease that ended early would add one."""
+    logs = "".join(each.read_text() for each in machine.home.glob(".primacy/*/agent.log"))
+    return re.findall(r" claimed epoch=\d+ kind=(\S+)", logs)
+
+
 def check_replication_passwords(machine, ledger):
     """Each server refuses the exposed password, and receivers that still have it reconnect."""
     config = load(machine.config_path)
@@ -227,6 +233,8 @@ def check_replication_passwords(machine, ledger):
     until(lambda: len(set(as_root(primary, dumps)) - set(threads)) == 2, "both receivers")
     ledger.wait_for_writes()
     assert machine.healthy_primary() == primary
+    for node in set(config.data_nodes) - {primary}:  # The restart has given each one its relay.
+        assert as_root(node, "SELECT @@sync_relay_log") == ((0,),)
     if config.cluster.engine == "mysql":
         stored = "SELECT User_password FROM mysql.slave_master_info"
         for node in set(config.data_nodes) - {primary}:
@@ -262,6 +270,8 @@ def test_upgrade_under_load_loses_no_write(engine, release, machine, monkeypatch
             return machine.level() == NEWEST_LEVEL
 
         until(is_upgraded, "the newest feature level")
+        if release == "0.5.0":  # Its renewals are in the store's log, and the new ones are not.
+            assert [kind for kind in claims(machine) if kind != "switchover"] == ["bootstrap"]
         if engine in ("mariadb", "mysql"):
             check_replication_passwords(machine, ledger)
 
