@@ -342,7 +342,7 @@ class Follower:
                 "relay-bypassed",
                 f"it acknowledges slowly, because it cannot reach {upstream} through its"
                 f" acknowledgement relay: {reason}",
-                remedy=f"With TLS, certificates must name {relay.host}. Restart this database.",
+                remedy=f"Restart this database. With TLS, certificates must name {relay.host}.",
             )
             return address
         return relay

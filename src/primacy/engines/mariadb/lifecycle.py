@@ -33,6 +33,7 @@ from primacy.engines.mariadb.log_correction import (
 from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.orphaned_transactions import ROLLBACK_OPTIONS, have_prevented_start
 from primacy.engines.mariadb.salvage import forget_salvage
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -245,13 +246,25 @@ class Lifecycle:
         try:
             await self._ready()
         except (Rejected, Conflict) as error:
-            if not (_LACKS_GRANT_TABLES.search(error.what) or is_about_the_account(error)):
+            if have_prevented_start(error) and self._directory.is_clone_pending:
+                await self._roll_back_orphans(argv)
+            elif _LACKS_GRANT_TABLES.search(error.what) or is_about_the_account(error):
+                await self._recreate_grant_tables(argv)
+            else:
                 raise
-            await self._recreate_grant_tables(argv)
             await self._process.start(argv)
             await self._ready()
         if creations and is_to_be_cut:
             await self._require_cut(min(each.sequence for each in creations.values()))
+
+    async def _roll_back_orphans(self, argv: list[str]) -> None:
+        try:
+            await self._process.start([*argv, *ROLLBACK_OPTIONS])
+            with suppress(Rejected, Conflict):  # The next start shows whether it has worked.
+                await self._ready()
+        finally:
+            self._server.forget_connections()
+            await self._process.stop(within_s=self._settings.timing.stop_s)
 
     async def _require_cut(self, sequence: int) -> None:
         """Recovery has dropped this transaction's table, so the log must have lost it as well."""

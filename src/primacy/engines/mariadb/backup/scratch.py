@@ -23,10 +23,12 @@ from primacy.engines.mariadb.backup.recording import values_of
 from primacy.engines.mariadb.backup.source import LONG_STATEMENT_S, connected
 from primacy.engines.mariadb.connection import Connection, Target, connect, open_socket, rows
 from primacy.engines.mariadb.installation import check_access
+from primacy.engines.mariadb.orphaned_transactions import ROLLBACK_OPTIONS, have_prevented_start
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.mariadb.upgrade_step import upgrade_tables
 from primacy.engines.process import program_path
 from primacy.engines.programs import BlockingProgram, Owner, Sandbox, run_blocking, start_blocking
+from primacy.errors import Unavailable
 
 POLL_S = 0.1
 ACCOUNT = "primacy_restore"
@@ -99,9 +101,20 @@ class ScratchServer:
             owner = stack.enter_context(lent(self.owner, program, data, private, sorts))
             check_access(argv[0], data, owner, advised=data.parent)
             argv += ["--user=root"] * (owner is None and os.geteuid() == 0)
-            server = stack.enter_context(start_blocking(argv, data, owner=owner, sandbox=sandbox))
-            while "ready for connections" not in server.output():
-                _pause(server)
+
+            def start(*options: str) -> BlockingProgram:
+                starting = start_blocking([*argv, *options], data, owner=owner, sandbox=sandbox)
+                return stack.enter_context(starting)
+
+            try:
+                server = _when_ready(start())
+            except Unavailable as error:
+                if not have_prevented_start(error):
+                    raise
+                try:
+                    server = _when_ready(start(*ROLLBACK_OPTIONS))
+                except Unavailable:
+                    server = _when_ready(start())
             if is_upgrading:
                 upgrade_tables(self.programs, account, socket, data, owner)
             with connected(socket, account, LONG_STATEMENT_S) as sql:
@@ -150,6 +163,12 @@ def _plugin_directory(programs: Programs, user: Owner) -> Path:
         run_blocking(argv, Path("/"), sink=text, owner=owner)
         text.seek(0)
         return Path(os.fsdecode(re.findall(rb"(?m)^plugin-dir +(.+)$", text.read())[-1]))
+
+
+def _when_ready(server: BlockingProgram) -> BlockingProgram:
+    while "ready for connections" not in server.output():
+        _pause(server)
+    return server
 
 
 def _pause(server: BlockingProgram) -> None:
