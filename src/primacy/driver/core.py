@@ -18,6 +18,7 @@ import msgspec
 from primacy.driver.callbacks import Callbacks, ClientFunction
 from primacy.driver.channel import Channel, Clock, Lost, NotSent
 from primacy.driver.direct import Shortcut
+from primacy.driver.discovery import SILENCE
 from primacy.driver.effects import Close, Pause, Steps
 from primacy.driver.exceptions import (
     ConnectionClosed,
@@ -322,9 +323,8 @@ class Core:
                 if not isinstance(lost, NotSent):
                     lost_attempts.append(lost)
                 if self._now_s() + RETRY_PAUSE_S >= deadline_s:
-                    raise Unavailable(
-                        f"no answer came in time: {lost}", hint="Send it again."
-                    ) from lost
+                    what = SILENCE if str(lost) == SILENCE else f"{SILENCE}: {lost}"
+                    raise Unavailable(what, hint="Send it again.") from lost
                 yield Pause(RETRY_PAUSE_S)
                 continue
             if isinstance(answer, Done):

@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 from tests.integration.sqlite.in_process import tried, trio
 from tests.integration.sqlite.serving import Served
+from tests.polling import until
 
 import primacy
 import primacy.driver as db
@@ -72,6 +73,20 @@ def test_write_waits_for_a_long_transaction_unless_the_client_has_its_own_limit(
         waiting.result()
         assert "waited too long for the writer" in str(limited)
         assert other.execute("SELECT a FROM t").fetchall() == [("first",), ("second",)]
+
+
+def test_interrupt_ends_the_wait_for_the_writer(server):
+    with (
+        closing(server.connect(isolation_level=None)) as migration,
+        closing(server.connect(isolation_level=None, check_same_thread=False)) as other,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        migration.execute("BEGIN IMMEDIATE")
+        waiting = thread.submit(other.execute, "INSERT INTO t VALUES ('never')")
+        until(lambda: other.interrupt() or waiting.done(), "the write gives up")
+        migration.execute("COMMIT")  # It would have expired had the write waited for it.
+        with pytest.raises(db.Unavailable, match="cancelled"):
+            waiting.result()
 
 
 async def test_writes_that_wait_for_a_missing_replica_are_given_up(tmp_path):

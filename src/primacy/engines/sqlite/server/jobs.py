@@ -224,9 +224,13 @@ def refuse(jobs: Iterable[Job], reason: str) -> None:
 def rejection_of(job: Job, now_s: float) -> Failure | None:
     """The answer to a job that must not start any more."""
     if job.is_withdrawn:
-        what = "the request was cancelled before it started"
-        return Failure(job.request.number, Branch.UNAVAILABLE, what, "Nothing was applied.")
+        return withdrawn(job)
     return too_late(job) if now_s > job.deadline_s else None
+
+
+def withdrawn(job: Job) -> Failure:
+    what = "the request was cancelled before it started"
+    return Failure(job.request.number, Branch.UNAVAILABLE, what, "Nothing was applied.")
 
 
 def too_late(job: Job) -> Failure:

@@ -22,7 +22,7 @@ from primacy.engines.sqlite.server.deferred import DeferredSnapshot
 from primacy.engines.sqlite.server.failures import ERRORS, cancelled, failure_of
 from primacy.engines.sqlite.server.feed import FeedServer, is_feed_request
 from primacy.engines.sqlite.server.gate import Gate
-from primacy.engines.sqlite.server.jobs import Answer, Job, Left
+from primacy.engines.sqlite.server.jobs import Answer, Job, Left, withdrawn
 from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.engines.sqlite.server.readers import Page, Readers
 from primacy.engines.sqlite.server.request_queue import WAITING_MAX, Request, RequestQueue
@@ -588,6 +588,8 @@ class Session:
         if self._job is not None:
             pipeline = self._pipeline or self._context.state.pipeline
             if pipeline is not None:
-                pipeline.committer.interrupt(self._job)
+                job = self._job
+                pipeline.committer.interrupt(job)
+                pipeline.inbox.fail_if_waiting(job, withdrawn(job))
         elif self._cursor.reader is not None:
             self._cursor.reader.interrupt(cancelled())
