@@ -112,7 +112,8 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
         if not command and sys.stdin.isatty():
             _run_interactive(shell)
             return
-        if isinstance(connection, Connection) and target_of(url).is_patient:
+        is_sharded = type(shell) is not Shell
+        if not is_sharded and target_of(url).is_patient:
             shell.raise_time_limits()  # A script does not leave its transaction idle.
         if command:
             _run_commands(shell, command)

@@ -77,9 +77,7 @@ class Tracker:
     def from_client(self, data: bytes, *, is_draining: bool = False) -> bytes:
         self.held_bytes, self.errand = 0, None
         if not is_draining and self._is_one_command(data):
-            sent_whole = self._on_packet(data)
-            self.held_bytes = 0 if self.errand is None else len(data)
-            return sent_whole
+            return self._pass_one_command(data)
         earlier_bytes = len(self._client_head)
         if earlier_bytes:
             self._client_head += data
@@ -119,6 +117,12 @@ class Tracker:
             and not (self._client_head or self._client_left or self.commands.is_opaque)
             and self.alarm is None
         )
+
+    def _pass_one_command(self, data: bytes) -> bytes:
+        sent = self._on_packet(data)
+        if self.errand is not None:
+            self.held_bytes = len(data)
+        return sent
 
     def _must_hold(self, data: bytes, offset: int) -> bool:
         if self._client_continues or self._is_uploading:
