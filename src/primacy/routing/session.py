@@ -385,13 +385,14 @@ class Session(BaseSession[ClientSide]):
                     break
                 await self._wait_for_wake(until_s)
             if not server.has_answered:  # Cancelling would close a working connection.
+                self._server = None  # uvloop closes the socket without telling its protocol.
+                self._client.drop_server()
                 connecting.cancel()
         if server.has_answered:
             self.review()
             return True
-        self._client.drop_server()
         server.abort()
-        self._server = self._destination = None
+        self._destination = None
         self._client.release(PauseReason.SWITCHOVER)
         if found.epoch is None:
             self._avoid.add(found.node)

@@ -96,3 +96,30 @@ async def test_new_primary_ends_the_wait_for_a_handshake(connect_through_b, worl
         await world.lead(B, 2)
         assert await client.reader.readexactly(len(GREETING)) == GREETING
         assert (world.databases[A].accepted, world.databases[B].accepted) == (0, 1)
+
+
+async def test_client_is_parted_from_a_socket_before_its_attempt_is_cancelled(world, monkeypatch):
+    """A write to a socket whose `create_connection` uvloop has cancelled raises an error."""
+    was_joined = []
+    connect = session.Session._connect_in_turn  # noqa: SLF001 - no caller sees this moment.
+
+    async def watched(self, server, *arguments):
+        try:
+            await connect(self, server, *arguments)
+        except asyncio.CancelledError:
+            was_joined.append(server.other is not None)
+            raise
+
+    monkeypatch.setattr(session.Session, "_connect_in_turn", watched)
+    world.databases.update({node: FakePostgres(node) for node in (A, B)})
+    settings = {"session_type": PostgresSession, "send_proxy_header": False}
+    async with world, listen_queue(None, 3 * WITHIN_S) as (address, attempts):
+        await world.lead(A, 1)
+        await world.start(B, peer_addresses={A: address}, **settings)
+        client = await world.connect(B)
+        client.writer.write(messages.startup({b"user": b"app"}).packet)
+        await eventually(lambda: attempts)
+        await world.lead(B, 2)
+        async with asyncio.timeout(WITHIN_S):
+            assert await client.reader.readexactly(len(GREETING)) == GREETING
+    assert was_joined == [False]
