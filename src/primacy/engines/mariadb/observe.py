@@ -44,6 +44,8 @@ _RECEIVERS = (
     " GROUP BY USER"
 )
 """Includes killed connections, which can linger and acknowledge until they are gone."""
+_HANDSHAKE_FAILED = "stops because a fatal error is encountered when it tr"
+"""The messages go on with "try" or "tries"."""
 _EPOCHS = "SELECT epoch, node, sequence FROM primacy.epochs ORDER BY epoch"
 _HEARTBEAT = "SELECT n FROM primacy.heartbeat WHERE id = 1"
 _LOCKED_IN_MARIADB = (
@@ -96,6 +98,16 @@ class Upstream:
     @property
     def is_io_stopped(self) -> bool:
         return self.io_running == "No"
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether the receiver's error concerns the upstream, so that no new copy would help.
+
+        MariaDB has no code of its own for an upstream that fails a query just after the login.
+        """
+        code = self.io_error_code
+        is_in_handshake = _HANDSHAKE_FAILED in self.io_error
+        return code in UPSTREAM_UNREACHABLE or 2000 <= code < 3000 or is_in_handshake
 
     @property
     def is_denied(self) -> bool:
@@ -457,10 +469,7 @@ def _replication(status: Status, known: Known) -> Replication:
             error="; ".join(errors) or None,
             is_diverged=known.refusal is not None or is_errant,
         )
-    is_unreachable = (
-        upstream.io_error_code in UPSTREAM_UNREACHABLE or 2000 <= upstream.io_error_code < 3000
-    )
-    if upstream.io_error_code and not is_unreachable and upstream.io_running != "Yes":
+    if upstream.io_error_code and not upstream.is_unreachable and upstream.io_running != "Yes":
         errors.append(f"{upstream.io_error_code}: {upstream.io_error}")
     if upstream.sql_error_code:
         errors.append(f"{upstream.sql_error_code}: {upstream.sql_error}")

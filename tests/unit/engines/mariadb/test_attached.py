@@ -11,7 +11,7 @@ from primacy.model import Epoch, Incarnation, NodeId, Position
 A = NodeId("a")
 
 
-def seen_with(io_running: str, *, io_error_code: int = 0) -> NodeId | None:
+def seen_with(io_running: str, *, io_error_code: int = 0, text: str = "words") -> NodeId | None:
     upstream = Upstream(
         host="127.0.0.1",
         port=3306,
@@ -22,7 +22,7 @@ def seen_with(io_running: str, *, io_error_code: int = 0) -> NodeId | None:
         read_to="binlog.000001:4096",
         received_text="0-1-10",
         io_error_code=io_error_code,
-        io_error="words" if io_error_code else "",
+        io_error=text if io_error_code else "",
         sql_error_code=0,
         sql_error="",
     )
@@ -73,6 +73,16 @@ def test_stopped_receiver_has_no_upstream(
     # A replica may be told to follow a primary that is not responding yet. That incomplete
     # attachment must not be reported as complete.
     assert seen_with(io_running, io_error_code=code) == upstream
+
+
+def test_receiver_that_was_excluded_just_after_its_login_is_only_detached() -> None:
+    """A receiver with any other fatal error stays attached, and its node is cloned."""
+    text = (
+        "The slave I/O thread stops because a fatal error is encountered when it tries to SET"
+        " @master_heartbeat_period on master. Error: Access denied, this account is locked"
+    )
+    assert seen_with("No", io_error_code=1593, text=text) is None
+    assert seen_with("No", io_error_code=1593) == A
 
 
 ROWS = tuple(EpochRow(Epoch(epoch), A, sequence) for epoch, sequence in ((1, 1), (5, 20), (7, 28)))
