@@ -37,7 +37,7 @@ def test_writer_timeout_reports_that_nothing_was_executed(
         holder.execute("CREATE TABLE t (a)")
         holder.begin()
         monkeypatch.setattr(core, "SERVER_SHARE", 0.05)  # The server times out first.
-        other = server.connect(isolation_level=None)
+        other = server.connect(isolation_level=None, timeout_s=30)
         with closing(other), pytest.raises(db.Unavailable, match="was not started"):
             other.execute("INSERT INTO t VALUES (1)")
         assert holder.in_transaction
