@@ -385,7 +385,9 @@ class Session(BaseSession[ClientSide]):
                     break
                 await self._wait_for_wake(until_s)
             if not server.has_answered:  # Cancelling would close a working connection.
-                self._server = None  # uvloop closes the socket without telling its protocol.
+                # On cancellation, uvloop closes the socket without telling its protocol. The client
+                # is detached first, so that its next bytes are not written to that socket.
+                self._server = None
                 self._client.drop_server()
                 connecting.cancel()
         if server.has_answered:

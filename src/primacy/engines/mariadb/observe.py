@@ -45,7 +45,7 @@ _RECEIVERS = (
 )
 """Includes killed connections, which can linger and acknowledge until they are gone."""
 _HANDSHAKE_FAILED = "stops because a fatal error is encountered when it tr"
-"""The messages go on with "try" or "tries"."""
+"""The last word is cut short, because the server's messages have "try", "tries" or "tried"."""
 _EPOCHS = "SELECT epoch, node, sequence FROM primacy.epochs ORDER BY epoch"
 _HEARTBEAT = "SELECT n FROM primacy.heartbeat WHERE id = 1"
 _LOCKED_IN_MARIADB = (
