@@ -72,12 +72,7 @@ _OWN = {
         "CREATE TABLE part PARTITION OF parted FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
         "CREATE MATERIALIZED VIEW empty AS SELECT 1 WITH NO DATA",
     ],
-    "mariadb": [
-        *_MYSQL,
-        "CREATE TABLE versioned (id INT PRIMARY KEY, s BIGINT UNSIGNED AS ROW START,"
-        " e BIGINT UNSIGNED AS ROW END, PERIOD FOR SYSTEM_TIME (s, e)) WITH SYSTEM VERSIONING",
-        "INSERT INTO versioned (id) VALUES (1), (2)",
-    ],
+    "mariadb": _MYSQL,
     "mysql": _MYSQL,
 }
 

@@ -36,6 +36,11 @@ SERVERS = [
 NEWEST = [
     pytest.param(each, marks=_SOAK) for each in ("postgresql-18", "mariadb-newest", "mysql-newest")
 ]
+VERSIONED = (
+    "CREATE TABLE versioned (id INT PRIMARY KEY, s BIGINT UNSIGNED AS ROW START,"
+    " e BIGINT UNSIGNED AS ROW END, PERIOD FOR SYSTEM_TIME (s, e)) WITH SYSTEM VERSIONING"
+)
+"""Each node stores its own transaction IDs. Few tests can have it, because `status` fails."""
 
 
 def verify(cluster):
@@ -75,6 +80,8 @@ def test_verify_finds_only_planted_rows_while_writes_continue(server):
     with started(server) as cluster:
         node = cluster.replicas[0]
         assert "last compared: never" in cli(cluster, "status")[1]
+        if engine_of(cluster) == "mariadb":
+            sql(cluster, VERSIONED, "INSERT INTO versioned (id) VALUES (1), (2)")
         plant_differences(cluster, node)
         with writing(cluster):
             code, report = verify(cluster)
