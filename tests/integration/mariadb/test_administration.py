@@ -53,23 +53,6 @@ async def test_tables_outside_innodb_are_named(trio):
 
 
 @pytest.mark.soak
-async def test_tables_that_are_versioned_by_transaction_are_named(trio):
-    async with trio:
-        await trio.start(A)
-        await trio.lead(A, 1, acks=0)
-        await trio[A].sql("CREATE DATABASE d")
-        for name, kind in (("by_time", "TIMESTAMP(6)"), ("by_id", "BIGINT UNSIGNED")):
-            await trio[A].sql(
-                f"CREATE TABLE d.{name} (n INT, s {kind} AS ROW START, e {kind} AS ROW END,"
-                " PERIOD FOR SYSTEM_TIME (s, e)) WITH SYSTEM VERSIONING"
-            )
-            await trio[A].sql(f"INSERT INTO d.{name} (n) VALUES (1)")
-        await trio[A].until(warns("by transaction ID: d.by_id. "))
-        await trio[A].sql("DROP TABLE d.by_id")
-        await trio[A].until(lambda seen: not seen.findings)
-
-
-@pytest.mark.soak
 async def test_server_starts_without_its_table_of_accounts(trio):
     async with trio:
         await trio.start(A)

@@ -13,6 +13,7 @@ from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.data_checks import NAMES_SHOWN, obstacles
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
 from primacy.engines.mariadb.headroom import Headroom
+from primacy.engines.mariadb.inexact_logging import of_sequences, of_versioning
 from primacy.engines.mariadb.local_objects import read_first_values, read_local_objects
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.server import maintenance_session
@@ -53,6 +54,7 @@ class Audit:
         self._of_server: list[Finding] = []
         self._of_tables: list[Finding] = []
         self._of_versioning: list[Finding] = []
+        self._of_sequences: list[Finding] = []
         self._first_values: dict[str, str] = {}
         self.local_objects: tuple[LocalObject, ...] = ()
         """What was last read. A successor compares it after the server has stopped."""
@@ -64,6 +66,7 @@ class Audit:
         self._of_server = []
         self._of_tables = []
         self._of_versioning = []
+        self._of_sequences = []
         self._first_values = {}
 
     def findings(self, status: Status) -> list[Finding]:
@@ -74,9 +77,10 @@ class Audit:
         if now_s >= self._due_s and (self._task is None or self._task.done()):
             self._due_s = now_s + EVERY_S
             self._task = start_task(self._events, self._examine(status))
-        # Replicas have the same tables.
-        of_tables = [] if status.is_read_only else self._of_tables + self._of_versioning
-        return [*self._of_applier(status), *self._of_connections(), *self._of_server, *of_tables]
+        found = [*self._of_applier(status), *self._of_connections(), *self._of_server]
+        if not status.is_read_only:  # Replicas have the same tables.
+            found += self._of_tables + self._of_versioning + self._of_sequences
+        return found
 
     async def _examine(self, status: Status) -> None:
         settings = self._settings
@@ -109,9 +113,9 @@ class Audit:
             ]
         with suppress(PrimacyError):
             if settings.dialect.engine == "mariadb":
-                self._of_versioning = await self._session.run(
-                    _of_versioning, within_s=settings.timing.command_s
-                )
+                within_s = settings.timing.command_s
+                self._of_versioning = await self._session.run(of_versioning, within_s=within_s)
+                self._of_sequences = await self._session.run(of_sequences, within_s=within_s)
         self._scan_due_s = began_s + min((self._clock.now_s() - began_s) / SCAN_SHARE, 600.0)
 
     def _read_local_objects(self, connection: Connection) -> tuple[LocalObject, ...]:
@@ -236,28 +240,6 @@ class Audit:
                 f"End idle sessions, or raise {self._settings.dialect.engine}.settings"
                 ".max_connections.",
             )
-
-
-def _of_versioning(connection: Connection) -> list[Finding]:
-    """`information_schema.COLUMNS` would open views, and so run users' functions as the agent."""
-    if not rows(connection, "SELECT 1 FROM mysql.transaction_registry LIMIT 1"):
-        return []  # No such table has ever changed.
-    is_integer_row_start = "MTYPE = 6 AND PRTYPE & 0xC000 = 0x4000"
-    found = rows(
-        connection,
-        "SELECT REPLACE(t.NAME, '/', '.') AS name FROM information_schema.INNODB_SYS_TABLES t"
-        " JOIN information_schema.INNODB_SYS_COLUMNS USING (TABLE_ID)"
-        f" WHERE {is_integer_row_start} ORDER BY 1 LIMIT %s",
-        NAMES_SHOWN,
-    )
-    message = (
-        f"these tables are versioned by transaction ID: {', '.join(str(r['name']) for r in found)}."
-        " Their changes are logged as statements, so replicas and restores can get other rows"
-    )
-    remedy = "Copy their rows into tables whose ROW START and ROW END columns are TIMESTAMP(6)."
-    code = FindingCode.UNSUPPORTED_TABLES
-    finding = Finding("writers", "critical", message, remedy, is_problem=True, code=code)
-    return [finding] if found else []
 
 
 def _of_accounts(connection: Connection) -> Iterator[Finding]:
