@@ -36,7 +36,8 @@ def cluster():
 )
 @pytest.mark.soak_on("publishes its status", "leads the store")
 def test_copy_of_a_running_node_stops(cluster, tmp_path, address, sign):
-    primary, leader = cluster.primary, cli(cluster, "status")["store"]["leader"]
+    # An earlier case's copy may have had its original rebuilt, which `status` reports as a problem.
+    primary, leader = cluster.primary, cli(cluster, "status", code=None)["store"]["leader"]
     node = leader if sign == "leads the store" else min(set(cluster.replicas) - {leader})
     for name in ("data", "notes", "store"):
         shutil.copytree(cluster.config.state_dir(node) / name, tmp_path / node / name)
