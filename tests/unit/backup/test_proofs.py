@@ -8,6 +8,7 @@ from primacy.backup.catalog import DONOR, VERIFIED
 from primacy.backup.restoring import restore_target
 from primacy.backup.state import BackupState
 from primacy.daemon.backup import prover
+from primacy.daemon.notify import notifier
 from primacy.engines.archiving import Target
 from primacy.replication.backup_proofs import Proof, Proofs
 
@@ -28,13 +29,18 @@ def attempt(backup="old", failures=0, **outcome):
         (attempt(), (9, WEEK_S)),
         (attempt(obstacle="no room"), (9, prover.RETRY_S)),
         (attempt("new", 1, failure="differs"), None),
-        (attempt("old", 1, failure="differs"), (9, 0)),
+        (attempt("old", 1, failure="differs"), (9, 30)),
         (attempt("old", 3, failure="differs"), (9, 7200)),
         (attempt("old", 900, failure="differs"), (9, WEEK_S)),
     ],
 )
 def test_next_proof(proofs, expected):
     assert prover.wait_s(STATE, proofs, WEEK_S) == expected
+
+
+def test_failure_stays_until_the_notifier_has_looked_twice():
+    _, pause_s = prover.wait_s(STATE, attempt("old", 1, failure="differs"), WEEK_S)
+    assert pause_s > 2 * notifier.IDLE_ROUND_S
 
 
 def test_independent_replica_goes_first_unless_its_attempt_went_wrong():

@@ -42,6 +42,8 @@ SCRATCH = "backup-proof"
 FIRST_AFTER_S = 600.0
 """A new archive is not proven at once, since its cluster is often still being loaded."""
 RETRY_S = 600.0
+FIRST_FAILURE_S = 30.0
+"""A small database is backed up and proven again in seconds, before the notifier has looked."""
 REPEATED_FAILURE_S = 3600.0
 """The pause after the second failure in a row. It doubles, since each one costs a base backup."""
 TURN_S = 10.0
@@ -65,8 +67,8 @@ def wait_s(state: BackupState, proofs: Proofs, every_s: float) -> tuple[float, f
         return attempt.finished_s, min(every_s, RETRY_S)
     if attempt.backup == state.newest_backup:
         return None
-    pause_s = REPEATED_FAILURE_S * 2 ** min(proofs.failures - 2, 16) * (proofs.failures > 1)
-    return attempt.finished_s, min(every_s, pause_s)
+    pause_s = REPEATED_FAILURE_S * 2 ** min(proofs.failures - 2, 16)
+    return attempt.finished_s, min(every_s, pause_s if proofs.failures > 1 else FIRST_FAILURE_S)
 
 
 def ranked(replicas: list[NodeId], state: BackupState, proofs: Proofs) -> list[NodeId]:
