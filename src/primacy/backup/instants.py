@@ -56,7 +56,9 @@ class Locator:
             step = passages[0].jump
             what = "was skipped"
             positions = [passages[0].position, *self._by_the_earlier_clock(time_s, passages[0])]
-            choices = "when the clock was set, and when it would have shown that time"
+            choices = (
+                "when the clock was set, and some seconds before it would have shown that time"
+            )
         listed = " or ".join(f"--to-position {each}" for each in positions[:POSITIONS_SHOWN])
         raise Rejected(
             f"{format_time(time_s)} {what}" + (f", because {described(step)}" if step else ""),

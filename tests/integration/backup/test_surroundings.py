@@ -85,8 +85,9 @@ def test_time_that_a_new_primarys_clock_skipped_is_refused_with_positions(tmp_pa
         (shared / "error_s").write_text("3600")
         cluster.wait_until_ready()
         insert_and_archive(cluster, 2)
+        time.sleep(2 * HOLD_EVERY_S)  # The estimate is early by one look and the archiver's lag.
         target = f"@{time.time()}"
-        time.sleep(3)  # The size of a step is known to about a second.
+        time.sleep(1)
         insert_and_archive(cluster, 3)
         refusal = run(cluster, "restore", "--to-time", target, "-o", tmp_path / "a", code=2)
         assert "clock went forward" in refusal
