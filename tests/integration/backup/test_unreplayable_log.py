@@ -19,10 +19,17 @@ pytestmark = [pytest.mark.integration, pytest.mark.soak]
 engine = clusters.engine
 
 FUNCTION = """
-import os
+import os, time
+from primacy.replication.log.log import Log
+
+def sync_after_the_replicas_have_failed(log, sync=Log.sync):
+    Log.sync = sync
+    time.sleep(0.5)
+    return sync(log)
 
 def in_process(pid):
     assert pid == os.getpid()
+    Log.sync = sync_after_the_replicas_have_failed
 
 def register(connection):
     connection.create_function("pid", 0, os.getpid)
@@ -57,6 +64,25 @@ def test_one_new_backup_follows_a_record_that_only_the_primary_can_run(tmp_path,
         run(cluster, "restore", "--output", tmp_path / "copy.db")
     with closing(sqlite3.connect(tmp_path / "copy.db")) as copy:
         assert copy.execute("SELECT count(*), min(v) FROM t").fetchall() == [(2, 0)]
+
+
+def test_remedy_in_status_releases_a_commit_that_waits_to_be_applied(tmp_path, module):
+    more = {"sqlite": {"functions": [str(module)]}, "durability": {"ack_on": "applied"}}
+    with (
+        start(tmp_path, more=more) as cluster,
+        closing(primacy.connect(cluster.url, isolation_level=None, timeout=60)) as db,
+    ):
+        db.execute("CREATE TABLE t AS SELECT pid() AS v")
+        with pytest.raises(primacy.driver.OutcomeUnknown):
+            db.batch([("CREATE INDEX i ON t (in_process(v))", ()), ("DROP INDEX i", ())])
+        assert "durability set --acks 0" in str(clusters.status(cluster))
+        run(cluster, "durability", "set", "--acks", "0")
+        db.execute("INSERT INTO t VALUES (0)")
+        for node in cluster.replicas:
+            run(cluster, "reinit", node, "--yes")
+        run(cluster, "durability", "set", "--acks", "1")
+        db.execute("INSERT INTO t VALUES (1)")
+        assert db.execute("SELECT count(*) FROM t").fetchall() == [(3,)]
 
 
 def break_the_replicas(cluster):

@@ -254,7 +254,7 @@ def copy_delay_s(view: View) -> float:
 
 def plan_repair_by_copy(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     """Plan a copy for an error of replication, which may well come back after it."""
-    why = f"replication is broken: {view.engine.replication.error}"
+    why = f"replication is broken: {view.engine.replication.error}".removesuffix(".")
     if (left_s := copy_delay_s(view)) > 0:
         return wait(
             f"{why}. {view.futile_copies} copies have not helped, so the next waits {left_s:.0f} s",

@@ -82,8 +82,25 @@ class Acks(Generic[T]):
         self._reports[member.node] = _Report(member.incarnation, received, min(applied, received))
         self._count()
 
+    def withdraw(self, member: Member, *, received: int) -> bool:
+        """Discard the report of a replica that has stopped acknowledging. Returns whether it did.
+
+        A report that is still true stays while it is ahead of the primary's own sync, as if the
+        withdrawal were delayed. Otherwise a record that no replica can apply would never commit,
+        and every new copy of the database would fail at the same record.
+        """
+        known = self._reports.get(member.node)
+        if (
+            known is not None
+            and known.incarnation == member.incarnation
+            and self._durable < known.received <= received
+        ):
+            return False
+        self.forget(member.node)
+        return True
+
     def forget(self, node: NodeId) -> None:
-        """Discard the report of a node that is excluded or has stopped acknowledging."""
+        """Discard a node's report unconditionally, as an exclusion requires."""
         if self._reports.pop(node, None) is not None:
             self._count()
 

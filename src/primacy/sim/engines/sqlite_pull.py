@@ -154,10 +154,11 @@ class PullSource(Sender):
             return
         session.heard_at_s = engine.world.now_s
         engine.witnesses.on_reported(engine, node, session.epoch)
+        member = Member(node, session.incarnation)
         if not report.acknowledges:
             session.is_acknowledging = False
-            self._held.pop(node, None)
-            self._acks.forget(node)
+            if self._acks.withdraw(member, received=report.received):
+                self._held.pop(node, None)
             return
         engine.witnesses.on_counted(engine, node, session.incarnation)
         if not session.is_acknowledging:
@@ -165,7 +166,6 @@ class PullSource(Sender):
             engine.witnesses.on_attached(node)
         is_applied = engine.ack_on == "applied"
         self._held[node] = report.applied if is_applied else report.received
-        member = Member(node, session.incarnation)
         received, applied = report.received, report.applied
         self._acks.report(member, session.epoch, received=received, applied=applied)
         engine.release()

@@ -79,6 +79,21 @@ def test_forgotten_replica_counts_only_from_its_next_ack() -> None:
     assert acks.released() == ["held by one who was told away"]
 
 
+@pytest.mark.parametrize(
+    ("member", "received", "durable", "acknowledged"),
+    [(B, 8, 7, 8), (B, 9, 7, 8), (B, 8, 8, 0), (B, 7, 7, 0), (REBORN_B, 8, 7, 0)],
+    ids=["before the sync", "has more", "after the sync", "lost the record", "copied anew"],
+)
+def test_true_report_outlasts_a_withdrawal_during_the_primarys_sync(
+    member, received, durable, acknowledged
+):
+    acks = opened(needs(1), durable=durable)
+    say(acks, B, 8)
+    acks.withdraw(member, received=received)
+    acks.persisted(9)
+    assert acks.acknowledged == acknowledged
+
+
 def test_nothing_is_acknowledged_before_writes_are_enabled() -> None:
     acks: Acks[str] = Acks(NOW, held=4)
     acks.require(needs(1))

@@ -134,4 +134,5 @@ def _call(name: str, function: Function, *values: Any) -> Any:
 
 
 def _failure(name: str, error: Exception) -> Rejected:
-    return Rejected(f"{name}() failed: {str(error)[:500]}", hint="Check its arguments.")
+    reason = str(error)[:500] or type(error).__name__
+    return Rejected(f"{name}() failed: {reason}", hint="Check its arguments.")

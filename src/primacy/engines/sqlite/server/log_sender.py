@@ -56,7 +56,7 @@ class LogSender:
             received, applied = report.received.index, report.applied.index
             self._acks.report(member, epoch, received=received, applied=applied)
         elif epoch == self._acks.epoch:
-            self._acks.forget(member.node)
+            self._acks.withdraw(member, received=report.received.index)
         _finish(self._acks.released())
         self._choose_needed()
 
