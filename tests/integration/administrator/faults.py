@@ -56,6 +56,7 @@ def rolling_restart(admin: Administrator) -> None:
 def _kill_database(admin: Administrator, node: str) -> None:
     with suppress(Unavailable):  # The action may have stopped it already.
         admin.cluster.processes.signal_part(NodeId(node), "database", signal.SIGKILL)
+    admin.cluster._changed()  # noqa: SLF001 - a status from before the crash must not count.
 
 
 def _wait_for_successor(admin: Administrator) -> None:
