@@ -141,7 +141,8 @@ def test_reading_hostile_text_takes_linear_time(unit, request):
         read_body(unit.encode() * count, b"plpgsql", Findings())
         return time.process_time() - began_s
 
-    assert cost_s(20_000) < 8 * cost_s(5000) + 0.05
+    # Linear growth gives 40 and quadratic 1600, and a shared processor's speed varies twofold.
+    assert cost_s(40_000) < 160 * cost_s(1000) + 0.05
 
 
 def test_only_the_prepare_command_of_a_query_string_is_repeated():
