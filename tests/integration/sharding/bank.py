@@ -17,14 +17,18 @@ ADD = "UPDATE accounts SET balance = balance + ? WHERE id = ?"
 
 @contextmanager
 def open_bank(engine, *, nodes, shards=2, options=None, **settings):
-    from tests.integration.sharding.clusters import patient_settings
+    from tests.integration.sharding.clusters import patient_settings, url_of_routers
 
     from primacy.local.shards import local_shards
+    from primacy.sharding.admin.shards import add_shard
     from primacy.sharding.admin.tables import TableRequest, declare_table
     from primacy.sharding.map.url import ShardedUrl
 
     async def declare(url):
         async with primacy.open_store(url.store) as store:
+            if engine != "sqlite" and nodes > 1:
+                for name, cluster in group.members.items():
+                    await add_shard(store, url, url.new_shard(name, url_of_routers(cluster)))
             await declare_table(store, url, TableRequest("accounts", "hash", "id"))
             await declare_table(store, url, TableRequest("entries", "hash", "account"))
 

@@ -48,6 +48,9 @@ class Run:
         assert not mover.poll(), self._mover_log.read_text()
         return mover
 
+    def wait_for_step(self, name):
+        until(lambda: f"] {name}" in self._mover_log.read_text(), within_s=TIMEOUT_S)
+
     def latest_map(self):
         with closing(primacy.connect(self.group.url, connect_timeout_s=90)) as db:
             return db.shard_map

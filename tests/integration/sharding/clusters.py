@@ -1,5 +1,7 @@
 """Settings and parameters for the clusters of the sharding tests."""
 
+from urllib.parse import urlsplit
+
 import pytest
 from tests.servers import program
 
@@ -24,3 +26,10 @@ def patient_settings(engine, **overrides):
     if engine == "mysql":
         settings["mysql"] = {"server": program("mysql", "mysqld")}
     return settings | overrides
+
+
+def url_of_routers(cluster):
+    """The URL of a deployed cluster. The forwarder would hide which host is frozen."""
+    url = urlsplit(cluster.url)
+    routers = ",".join(str(node.rw) for node in cluster.config.nodes.values())
+    return cluster.url.replace(f"@{url.hostname}:{url.port}/", f"@{routers}/")

@@ -59,6 +59,23 @@ def test_clients_mover_and_primaries_fail_during_moves(engine, fault, tmp_path):
 
 @SOAK
 @SERVERS
+@pytest.mark.parametrize("engine", ["postgresql", "mariadb"])
+def test_mover_leaves_the_frozen_host_to_which_it_is_connected(engine, tmp_path):
+    with running(engine, tmp_path, nodes=3, cluster={"lease_ttl_s": 6}) as run:
+        before, target = run.latest_map(), run.group.members["s2"]
+        run.freeze_clients_during_commit()  # Their locks keep the move from finishing early.
+        run.start_mover("split", "s1", "--to", "s2")
+        run.wait_for_step("prepare")
+        target.freeze(target.nodes[0])
+        assert run.latest_map().job
+        run.signal_clients(signal.SIGCONT)
+        run.wait_for_move(before)
+        run.wait_for_transfers()
+        target.heal()
+
+
+@SOAK
+@SERVERS
 @coordination_services.LEAKY_CLIENTS
 @pytest.mark.parametrize("engine", ["sqlite", "mysql"])
 def test_agents_finish_the_work_of_killed_processes_with_etcd_and_tls(engine, services, tmp_path):

@@ -4,13 +4,13 @@ import secrets
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.integration.sharding.clusters import engines, patient_settings
+from tests.integration.sharding.clusters import engines, patient_settings, url_of_routers
 from tests.integration.sharding.preparing import ADD, READ, prepare, resolve
 from tests.polling import until
 
 import primacy
 from primacy.driver.exceptions import Error, IntegrityError
-from primacy.errors import Rejected
+from primacy.errors import OutcomeUnknown, Rejected
 from primacy.local.engines.postgresql import superuser
 from primacy.sharding.map.model import Table
 from primacy.sharding.moves.engines import rows_of
@@ -238,3 +238,30 @@ def test_prepared_transaction_survives_failover_and_rejoin(cluster, client, othe
     cluster.start()
     cluster.switchover(old)
     assert (client.prepared(), client.query(READ)) == ([], [(1,)])
+
+
+WITHOUT_TIME_LIMIT = pytest.mark.not_on("sqlite", reason="its driver limits each request")
+
+
+@WITHOUT_TIME_LIMIT
+def test_long_statement_is_not_taken_for_a_frozen_host(client, monkeypatch):
+    monkeypatch.setattr("primacy.sharding.sessions.server.SILENT_S", 0.05)
+    sleep = "pg_sleep" if client.engine == "postgresql" else "sleep"
+    assert next(client.execute(f"SELECT 7, {sleep}(0.5)").rows)[0] == 7
+
+
+@WITHOUT_TIME_LIMIT
+@pytest.mark.soak
+def test_sessions_leave_a_frozen_host(cluster, client):
+    writer, reader, third = (open_session(url_of_routers(cluster), timeout_s=90) for _ in range(3))
+    with writer, reader, third, ThreadPoolExecutor() as threads:
+        third.begin()
+        assert writer.query(READ) == reader.query(READ) == third.query(READ) == [(0,)]
+        cluster.freeze(cluster.nodes[0])  # Its router is the first in the URL.
+        try:
+            write, read = threads.submit(writer.execute, ADD), threads.submit(reader.query, READ)
+            threads.submit(third.rollback).result(90)
+            assert isinstance(write.exception(90), OutcomeUnknown)
+            assert read.result(90) == writer.query(READ) == [(0,)]
+        finally:
+            cluster.heal()

@@ -138,6 +138,9 @@ class WireSession(PostgresSession):
         self._prepared = {}
         self._parsing = None
 
+    def _descriptor(self) -> int:
+        return self._server.link.socket.fileno()
+
     def _disconnect(self) -> None:
         with self._server.link.socket as connected, suppress(OSError):
             if not self._is_waiting:
@@ -263,7 +266,8 @@ class WireSession(PostgresSession):
         try:
             self._send(data := self._encoded(sql, request), self._answer)
             self._early = data
-            link.peek()
+            with self._watching_host():
+                link.peek()
         except (OSError, Corrupt):
             self.close()
             return b""

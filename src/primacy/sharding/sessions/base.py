@@ -14,7 +14,7 @@ import select
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import ClassVar, NamedTuple, Self, TypeVar
 
@@ -198,9 +198,10 @@ class ShardSession(ABC):
             try:
                 if commits and self._is_connected and not had_begun and self._was_closed():
                     self.close()
-                if not self.is_configured:
-                    self._open()
-                return run()
+                with self._watching_host():
+                    if not self.is_configured:
+                        self._open()
+                    return run()
             except BaseException as cause:
                 error = self._handle(cause)
                 if not had_begun and not self.has_begun:
@@ -219,6 +220,10 @@ class ShardSession(ABC):
                 deadline_s = deadline_s if self._is_running else -1.0
             finally:
                 self._is_running = False
+
+    def _watching_host(self) -> AbstractContextManager[None]:
+        """Surrounds each wait for the server. SQLite's driver limits its own waits."""
+        return nullcontext()
 
     def _make_ready(self) -> None:
         if self._stream is not None:
@@ -276,7 +281,8 @@ class ShardSession(ABC):
 
         def checked() -> Sequence[Row]:
             try:
-                return fetch()
+                with self._watching_host():
+                    return fetch()
             except BaseException as cause:
                 if (error := self._handle(cause)) is cause:
                     raise
@@ -363,7 +369,8 @@ class ShardSession(ABC):
     def _undo(self) -> None:
         try:
             if self.has_begun:
-                self._rollback()
+                with self._watching_host():
+                    self._rollback()
         except Exception:  # noqa: BLE001 - closing the connection rolls back as well.
             self.close()
         self.has_begun = False

@@ -27,7 +27,6 @@ from primacy.sharding.sessions.base import (
     EVICT_AFTER_S,
     ID_PATTERN,
     Branch,
-    ShardSession,
     is_readable,
     pause,
 )
@@ -39,6 +38,7 @@ from primacy.sharding.sessions.errors import (
     rejection,
 )
 from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Result, Row
+from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import tokens
 
 _OVERFLOW = 1690
@@ -55,7 +55,7 @@ _ROUTER_LOCK = "primacy_router_"
 """The prefix of the user locks by which eviction and the resolver find a client's connection."""
 
 
-class MySqlSession(ShardSession):
+class MySqlSession(ServerSession):
     engine = "mysql"
     _quote_mark = "`"
     _now = "UNIX_TIMESTAMP()"
@@ -82,12 +82,15 @@ class MySqlSession(ShardSession):
             self._lock_timeout_set_s = -1.0
 
     def _connect(self) -> None:
-        self._connection = self._new_connection()
+        try:
+            self._connection = self._new_connection(*self._hosts[0])
+        except Disconnected:
+            self._hosts = [*self._hosts[1:], self._hosts[0]]
+            raise
         self._locks = set()
         self._lock_timeout_set_s = 0.0
 
-    def _new_connection(self) -> Any:
-        host, port = self._hosts[0]
+    def _new_connection(self, host: str, port: int) -> Any:
         try:
             connection: Any = pymysql.connect(
                 host=host,
@@ -104,11 +107,25 @@ class MySqlSession(ShardSession):
                 raise InterfaceError(message, hint="Check the URL's certificate files.") from error
             if _code(error) in _LOGIN_REFUSED:
                 raise InterfaceError(message, hint="Check the URL and its login.") from error
-            self._hosts.append(self._hosts.pop(0))
             raise Disconnected(message, may_have_run=False) from error
         connection._read_timeout = None  # noqa: SLF001 - it was meant for the login only.
         set_keepalive(_socket(connection), Keepalive(5, 2, 3, 15_000))
         return connection
+
+    def _descriptor(self) -> int:
+        connected: socket.socket | None = _socket(self._connection)
+        return -1 if connected is None else connected.fileno()
+
+    def _can_log_in_here(self) -> bool:
+        return self._can_log_in(*self._hosts[0])
+
+    def _can_log_in_anywhere(self) -> bool:
+        return any(self._can_log_in(*each) for each in reversed(self._hosts))
+
+    def _can_log_in(self, host: str, port: int) -> bool:
+        with suppress(Error), self._new_connection(host, port):
+            return True
+        return False
 
     def _disconnect(self) -> None:
         if (result := self._connection._result) is not None:  # noqa: SLF001 - no accessor.

@@ -21,7 +21,6 @@ from primacy.sharding.sessions.base import (
     CONNECT_TIMEOUT_S,
     ID_PATTERN,
     Branch,
-    ShardSession,
     is_readable,
 )
 from primacy.sharding.sessions.errors import (
@@ -32,10 +31,10 @@ from primacy.sharding.sessions.errors import (
     TransactionConflict,
     rejection,
 )
-from primacy.sharding.sessions.lock_watch import LockWatch
 from primacy.sharding.sessions.postgresql_fence import SCHEMA as SCHEMA
 from primacy.sharding.sessions.postgresql_fence import Fences, with_fence, with_fence_cached
 from primacy.sharding.sessions.qualified import qualified
+from primacy.sharding.sessions.request_watch import RequestWatch
 from primacy.sharding.sessions.results import (
     BATCH_ROWS,
     CopyInput,
@@ -45,6 +44,7 @@ from primacy.sharding.sessions.results import (
     Row,
     copy_input,
 )
+from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import REMEMBERED_CHARS_MAX
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ SELECT count(*), coalesce(extract(epoch FROM max(clock_timestamp() - waitstart))
 FROM pg_locks WHERE pid = {:d}""")
 
 
-class PostgresSession(ShardSession):
+class PostgresSession(ServerSession):
     engine = "postgresql"
     decisions_table = f"{SCHEMA}.decisions"
     _reset = "RESET ROLE; RESET search_path; RESET lock_timeout"
@@ -106,6 +106,26 @@ class PostgresSession(ShardSession):
         self._cursor = self._connection.cursor()
         self._was_unreplicated = False
 
+    def _descriptor(self) -> int:
+        with suppress(psycopg.Error):
+            return self._connection.fileno()
+        return -1
+
+    def _can_log_in_here(self) -> bool:
+        with suppress(OSError), self._duplicate_socket() as duplicate:
+            if isinstance(peer := duplicate.getpeername(), tuple):  # It is not a Unix socket.
+                return self._can_log_in(host=peer[0], hostaddr=peer[0], port=peer[1])
+        return False
+
+    def _can_log_in_anywhere(self) -> bool:
+        return self._can_log_in()
+
+    def _can_log_in(self, **address: object) -> bool:
+        options: dict[str, Any] = self._options | address | {"connect_timeout": CONNECT_TIMEOUT_S}
+        with suppress(psycopg.Error), psycopg.connect(**options):
+            return True
+        return False
+
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
         """A commit whose wait for replicas is cancelled succeeds, with only a warning."""
         self._was_unreplicated |= notice.source_function == "SyncRepWaitForLSN"
@@ -148,12 +168,15 @@ class PostgresSession(ShardSession):
     # Waits for locks.
 
     def limit_lock_waits(self, timeout_s: float) -> None:
+        """`lock_timeout` cannot be used, because any statement or function can change it."""
         self._watched_s = timeout_s
 
     def _call(self, run: Callable[[], T], *, commits: bool) -> T:
         if not self._watched_s:
             return super()._call(run, commits=commits)
-        watch = LockWatch(self._watched_s, partial(self._waits, commits=commits), self._interrupt)
+        watch = RequestWatch(
+            self._watched_s, partial(self._waits, commits=commits), self._interrupt
+        )
         try:
             with watch:
                 return super()._call(run, commits=commits)

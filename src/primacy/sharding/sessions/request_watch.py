@@ -1,7 +1,6 @@
-"""Ends a PostgreSQL statement that waits too long for a lock, from outside its session.
+"""Ends a request that waits too long for a lock or for a frozen host, from outside its session.
 
-`lock_timeout` belongs to the application, and any statement or function can change it. A thread
-therefore asks the server about a statement that is late, and cancels it if it is waiting.
+A thread asks about a request that is late, and cancels it if it is waiting rather than working.
 """
 
 import os
@@ -14,7 +13,7 @@ from primacy.driver.connection import monotonic_s
 TICK_S = 0.05
 
 
-class LockWatch:
+class RequestWatch:
     """A context manager for one request."""
 
     def __init__(
@@ -23,7 +22,7 @@ class LockWatch:
         waits: Callable[[], Generator[float, None, None]],
         cancel: Callable[[], None],
     ) -> None:
-        """`waits` yields, whenever it is asked, how long the request has waited for a lock."""
+        """`waits` yields, whenever it is asked, how long the request has been waiting."""
         self.has_cancelled = False
         self.due_s = monotonic_s() + timeout_s
         self._timeout_s = timeout_s
@@ -60,13 +59,14 @@ class _Timer:
         os.register_at_fork(after_in_child=self.reset)
 
     def reset(self) -> None:
-        self.watches: set[LockWatch] = set()
+        self.watches: set[RequestWatch] = set()
         self._has_work = threading.Event()
         self._started = threading.Lock()
 
-    def add(self, watch: LockWatch) -> None:
+    def add(self, watch: RequestWatch) -> None:
         self.watches.add(watch)
-        self._has_work.set()
+        if not self._has_work.is_set():
+            self._has_work.set()
         if self._started.acquire(blocking=False):
             _start(self._run)
 
@@ -82,7 +82,7 @@ class _Timer:
 
 
 def _start(work: Callable[[], None]) -> None:
-    threading.Thread(target=work, name="primacy-lock-watch", daemon=True).start()
+    threading.Thread(target=work, name="primacy-request-watch", daemon=True).start()
 
 
 _timer = _Timer()
