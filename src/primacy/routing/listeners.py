@@ -27,6 +27,7 @@ from primacy.routing.remote.protocol import key_of
 from primacy.routing.remote.server import RemoteService
 from primacy.routing.route import Intent
 from primacy.routing.session import Arrival, BaseSession, Outcome, Session, SessionContext
+from primacy.runtime.tasks import Work
 from primacy.telemetry import Event, Sink
 
 HEADER_TIMEOUT_S = 2.0
@@ -158,7 +159,7 @@ class Listeners:
             side.limit_silence(self._context.silent_s)
         purpose = arrival.forwarded and arrival.forwarded.purpose
         if purpose is Purpose.CONTROL and self._remote and arrival.app_router:
-            self._tasks.create_task(self._remote.serve(side, arrival.app_router))
+            self._start(self._remote.serve(side, arrival.app_router), side)
             return None
         is_first_router = arrival.forwarded is None or arrival.app_router is not None
         if is_first_router and not self._is_allowed(arrival.ends):
@@ -177,8 +178,15 @@ class Listeners:
         else:
             session = self._context.session_type(side, arrival, self._context)
         self._sessions.add(session)
-        self._tasks.create_task(self._serve(session))
+        self._start(self._serve(session), side)
         return session
+
+    def _start(self, work: Work, side: ClientSide) -> None:
+        try:
+            self._tasks.create_task(work)
+        except RuntimeError:  # The router is stopping, which a task group shows in no other way.
+            work.close()
+            side.abort()
 
     def is_router(self, side: ClientSide, header: Header) -> bool:
         """Whether the sender has a node's certificate or knows the cluster secret.
@@ -251,7 +259,7 @@ class Listeners:
         if context.session_type.client_speaks_first and has_room:
             session = context.session_type(side, arrival, context)
             self._refusal_count += 1
-            self._tasks.create_task(self._refuse(session, side, error))
+            self._start(self._refuse(session, side, error), side)
             return session
         side.write(error)
         side.close()

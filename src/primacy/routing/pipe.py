@@ -13,6 +13,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol, cast
 
+from primacy.clock import SystemClock
 from primacy.net.backlog import PIECE_BYTES, Backlog
 from primacy.net.silence import SilenceWatch
 
@@ -30,7 +31,14 @@ most 528 bytes.
 CLIENT_SILENT_S = 120.0
 """Clients get more time than servers, because their network may pause for a minute."""
 
+STALLED_S = 1.0
+"""Input that a stall has kept unread for this long is dropped if its client has left meanwhile.
+
+That client has given up, and its request could overwrite what it has since written elsewhere.
+"""
+
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+_now_s = SystemClock().now_s
 
 
 class PauseReason(Enum):
@@ -56,6 +64,8 @@ class Side(asyncio.Protocol):
         self._has_ended = False
         self._silent_s = CLIENT_SILENT_S
         self._silence: SilenceWatch | None = None
+        self._is_client = False
+        self._read_at_s = _now_s()
         self.was_silent = False
         """Whether the connection ended because the other host acknowledged nothing."""
         self.other: Side | None = None
@@ -96,6 +106,9 @@ class Side(asyncio.Protocol):
         self.abort()
 
     def data_received(self, data: bytes) -> None:
+        if self._is_client and self._is_abandoned():
+            self.abort()
+            return
         if len(data) <= PIECE_BYTES:
             self._receive(data)
             return
@@ -104,6 +117,12 @@ class Side(asyncio.Protocol):
         self.hold(PauseReason.BACKLOG)
         self._backlog = Backlog(self.transport, pieces, self._receive, self._end_backlog)
         self._backlog.work()
+
+    def _is_abandoned(self) -> bool:
+        before_s, self._read_at_s = self._read_at_s, _now_s()
+        if self._read_at_s - before_s < STALLED_S or self._silence is None:
+            return False
+        return self._silence.has_peer_left(STALLED_S)
 
     def _end_backlog(self) -> None:
         self._backlog = None
@@ -151,6 +170,7 @@ class Side(asyncio.Protocol):
             return
         self._holds.discard(reason)
         if not self._holds and self.is_open:
+            self._read_at_s = _now_s()  # A deliberate pause is not a stall.
             self.transport.resume_reading()
 
     def write(self, data: bytes | bytearray) -> None:
@@ -190,6 +210,7 @@ class ClientSide(Side):
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         super().__init__(on_change)
+        self._is_client = True
         self.early: bytearray | None = bytearray()
         """The bytes to replay. None once a server has answered, when a retry is no longer safe."""
 

@@ -268,6 +268,11 @@ class World:
             self._peer_addresses[node] = router.addresses[PortKind.PEER]
             self.routers[node] = router
 
+    async def stop_routers(self) -> None:
+        for task in self._running:
+            task.cancel()
+        await asyncio.wait(self._running)
+
     async def lead(self, node: NodeId, epoch: int) -> None:
         """Set the primary record, the durability record and the page, as after a promotion."""
         record = PrimaryRecord(node=node, incarnation=Incarnation("1"), epoch=Epoch(epoch))
