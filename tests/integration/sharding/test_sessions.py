@@ -245,14 +245,20 @@ WITHOUT_TIME_LIMIT = pytest.mark.not_on("sqlite", reason="its driver limits each
 
 @WITHOUT_TIME_LIMIT
 def test_long_statement_is_not_taken_for_a_frozen_host(client, monkeypatch):
+    logins = []
+    monkeypatch.setattr(client, "_can_log_in", lambda: logins.append(1) or True)
     monkeypatch.setattr("primacy.sharding.sessions.server.SILENT_S", 0.05)
     sleep = "pg_sleep" if client.engine == "postgresql" else "sleep"
     assert next(client.execute(f"SELECT 7, {sleep}(0.5)").rows)[0] == 7
+    assert not logins, "logins with an outdated password would lock the account"
 
 
 @WITHOUT_TIME_LIMIT
 @pytest.mark.soak
-def test_sessions_leave_a_frozen_host(cluster, client):
+@pytest.mark.parametrize("role", ["primary", "replica"])
+def test_sessions_leave_a_frozen_host(cluster, client, role):
+    if cluster.primary != (wanted := cluster.nodes[role == "replica"]):
+        cluster.switchover(wanted)
     writer, reader, third = (open_session(url_of_routers(cluster), timeout_s=90) for _ in range(3))
     with writer, reader, third, ThreadPoolExecutor() as threads:
         third.begin()
@@ -262,6 +268,10 @@ def test_sessions_leave_a_frozen_host(cluster, client):
             write, read = threads.submit(writer.execute, ADD), threads.submit(reader.query, READ)
             threads.submit(third.rollback).result(90)
             assert isinstance(write.exception(90), OutcomeUnknown)
+            assert "has stopped answering" in write.exception().what
             assert read.result(90) == writer.query(READ) == [(0,)]
         finally:
             cluster.heal()
+    with open_session(url_of_routers(cluster), timeout_s=90) as thawed:
+        thawed.execute(ADD)
+        assert thawed.query(READ) == [(1,)], "the abandoned write has been applied"

@@ -21,6 +21,7 @@ from pymysql.cursors import Cursor, SSCursor
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError, Unavailable
+from primacy.model import Address
 from primacy.net.keepalive import Keepalive, set_keepalive
 from primacy.sharding.sessions.base import (
     CONNECT_TIMEOUT_S,
@@ -116,15 +117,13 @@ class MySqlSession(ServerSession):
         connected: socket.socket | None = _socket(self._connection)
         return -1 if connected is None else connected.fileno()
 
-    def _can_log_in_here(self) -> bool:
-        return self._can_log_in(*self._hosts[0])
+    def _peer(self) -> Address:
+        return Address(*self._hosts[0])
 
-    def _can_log_in_anywhere(self) -> bool:
-        return any(self._can_log_in(*each) for each in reversed(self._hosts))
-
-    def _can_log_in(self, host: str, port: int) -> bool:
-        with suppress(Error), self._new_connection(host, port):
-            return True
+    def _can_log_in(self) -> bool:
+        for host, port in self._hosts[1:]:
+            with suppress(Error), self._new_connection(host, port):
+                return True
         return False
 
     def _disconnect(self) -> None:

@@ -2,6 +2,7 @@
 
 import math
 import re
+import struct
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
@@ -15,6 +16,7 @@ from psycopg.pq import TransactionStatus
 
 from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError
 from primacy.errors import Rejected
+from primacy.model import Address
 from primacy.net.keepalive import sending_in_bulk
 from primacy.sharding.sessions import postgresql_fence as fence_sql
 from primacy.sharding.sessions.base import (
@@ -65,6 +67,7 @@ FROM pg_locks WHERE pid = {:d}""")
 class PostgresSession(ServerSession):
     engine = "postgresql"
     decisions_table = f"{SCHEMA}.decisions"
+    _probe = struct.pack("!II", 8, 80877104)  # GSSENCRequest
     _reset = "RESET ROLE; RESET search_path; RESET lock_timeout"
     _now = qualified("floor(extract(epoch FROM clock_timestamp()))")
 
@@ -111,17 +114,14 @@ class PostgresSession(ServerSession):
             return self._connection.fileno()
         return -1
 
-    def _can_log_in_here(self) -> bool:
+    def _peer(self) -> Address | None:
         with suppress(OSError), self._duplicate_socket() as duplicate:
             if isinstance(peer := duplicate.getpeername(), tuple):  # It is not a Unix socket.
-                return self._can_log_in(host=peer[0], hostaddr=peer[0], port=peer[1])
-        return False
+                return Address(*peer[:2])
+        return None
 
-    def _can_log_in_anywhere(self) -> bool:
-        return self._can_log_in()
-
-    def _can_log_in(self, **address: object) -> bool:
-        options: dict[str, Any] = self._options | address | {"connect_timeout": CONNECT_TIMEOUT_S}
+    def _can_log_in(self) -> bool:
+        options: dict[str, Any] = self._options | {"connect_timeout": CONNECT_TIMEOUT_S}
         with suppress(psycopg.Error), psycopg.connect(**options):
             return True
         return False
