@@ -42,14 +42,17 @@ class ServerSession(ShardSession):
         return RequestWatch(SILENT_S, self._silences, self._hang_up)
 
     def _silences(self) -> Generator[float, None, None]:
-        """Runs in another thread, as do all of the following methods."""
+        """Yield an endless wait if the host is frozen, which ends the request, and otherwise 0.
+
+        This and all following methods run in the watch's thread.
+        """
         while True:
             # The second probe rules out a stall of the whole shard that has ended meanwhile.
             is_frozen = self._is_ignored() and self._can_log_in() and self._is_ignored()
             yield math.inf if is_frozen else 0.0
 
     def _is_ignored(self) -> bool:
-        """A refusal, as at the limit of connections, is an answer."""
+        """Whether a new connection to the same address times out. A refusal is an answer."""
         if not self._is_connected or (peer := self._peer()) is None:
             return False
         try:
