@@ -15,7 +15,7 @@ from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.engines.damage import NodeDamage, damaged_copy
-from primacy.engines.mariadb.definition_files import lost_definition
+from primacy.engines.mariadb.recovery.definition_files import lost_definition
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.process import program_path
 from primacy.engines.programs import run_collecting

@@ -25,8 +25,8 @@ from primacy.engines.mariadb.accounts import (
     write_secrets,
 )
 from primacy.engines.mariadb.config_file import server_config
-from primacy.engines.mariadb.definition_files import remove_placeholders
 from primacy.engines.mariadb.option_names import is_one_of
+from primacy.engines.mariadb.recovery.definition_files import remove_placeholders
 from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import renew_identity

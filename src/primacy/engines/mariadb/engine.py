@@ -19,21 +19,21 @@ from primacy.engines.capabilities import MARIADB
 from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.engines.mariadb.binlog.files import has_crashed
 from primacy.engines.mariadb.binlog.transactions import last_logged
-from primacy.engines.mariadb.catalog_watch import CatalogWatch
 from primacy.engines.mariadb.clone import fetch
-from primacy.engines.mariadb.definition_files import keep_synced
 from primacy.engines.mariadb.diverged import Remembered, save_diverged
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, sequence_of
 from primacy.engines.mariadb.installation import parse_version, version_problem
-from primacy.engines.mariadb.log_correction import dropped_by_recovery
 from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.recovery.catalog_watch import CatalogWatch
+from primacy.engines.mariadb.recovery.definition_files import keep_synced
+from primacy.engines.mariadb.recovery.log_correction import dropped_by_recovery
+from primacy.engines.mariadb.recovery.unfinished_table import Creation, UnfinishedTable
+from primacy.engines.mariadb.recovery.unlogged_changes import Kind, kind_of
+from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery
 from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity
-from primacy.engines.mariadb.unfinished_table import Creation, UnfinishedTable
-from primacy.engines.mariadb.unlogged_changes import Kind, kind_of
-from primacy.engines.mariadb.xa_recovery import XaRecovery
 from primacy.errors import Conflict, Corrupt, PrimacyError, Unavailable
 from primacy.model import Epoch, Finding, NodeId
 from primacy.runtime.threads import to_its_end

@@ -32,7 +32,7 @@ from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.late_acknowledgement import acknowledge_received
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
-from primacy.engines.mariadb.position_table import ensuring_table
+from primacy.engines.mariadb.recovery.position_table import ensuring_table
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings

@@ -19,23 +19,26 @@ from primacy.engines.installations import read_installations, write_installation
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
 from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.ddl_log import close_entries, has_open_entries, logged_entries
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import is_about_the_account
 from primacy.engines.mariadb.gtid import sequence_of
-from primacy.engines.mariadb.log_correction import (
+from primacy.engines.mariadb.node_number import NodeNumber
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.recovery.ddl_log import close_entries, has_open_entries, logged_entries
+from primacy.engines.mariadb.recovery.log_correction import (
     Correction,
     correct_log,
     find_correction,
     find_false_position,
     flag_recovered_changes,
 )
-from primacy.engines.mariadb.node_number import NodeNumber
-from primacy.engines.mariadb.notices import Notices
-from primacy.engines.mariadb.observe import Status
-from primacy.engines.mariadb.orphaned_transactions import ROLLBACK_OPTIONS, have_prevented_start
-from primacy.engines.mariadb.position_table import is_missing, note_start, position_sql
-from primacy.engines.mariadb.salvage import forget_salvage
+from primacy.engines.mariadb.recovery.orphaned_transactions import (
+    ROLLBACK_OPTIONS,
+    have_prevented_start,
+)
+from primacy.engines.mariadb.recovery.position_table import is_missing, note_start, position_sql
+from primacy.engines.mariadb.recovery.salvage import forget_salvage
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity, write_identity

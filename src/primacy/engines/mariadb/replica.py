@@ -12,18 +12,18 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from primacy.engines.mariadb.accounts import MAINTENANCE, client_file, login
-from primacy.engines.mariadb.backlog import Backlog, BacklogReader
 from primacy.engines.mariadb.binlog.transactions import Transaction
 from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, sequence_of
-from primacy.engines.mariadb.log_correction import find_correction, log_as_applied
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, read_upstream
-from primacy.engines.mariadb.position_table import ensuring_table
+from primacy.engines.mariadb.recovery.backlog import Backlog, BacklogReader
+from primacy.engines.mariadb.recovery.log_correction import find_correction, log_as_applied
+from primacy.engines.mariadb.recovery.position_table import ensuring_table
+from primacy.engines.mariadb.recovery.salvage import AlreadyChanged, Salvage
+from primacy.engines.mariadb.recovery.unfinished_table import Creation, UnfinishedTable, creation_in
 from primacy.engines.mariadb.relay_control import RelayControl
-from primacy.engines.mariadb.salvage import AlreadyChanged, Salvage
 from primacy.engines.mariadb.server import LocalServer, maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.mariadb.unfinished_table import Creation, UnfinishedTable, creation_in
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, OutcomeUnknown, Unavailable
 from primacy.model import Address

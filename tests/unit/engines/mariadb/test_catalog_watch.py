@@ -2,8 +2,8 @@
 
 import pytest
 
-from primacy.engines.mariadb import catalog_watch
-from primacy.engines.mariadb.unlogged_changes import Catalog
+from primacy.engines.mariadb.recovery import catalog_watch
+from primacy.engines.mariadb.recovery.unlogged_changes import Catalog
 
 CATALOG = Catalog(1, "", "")
 GRANT = "GRANT SELECT ON shop.* TO app"

@@ -43,7 +43,7 @@ from primacy.engines.mariadb.event_states import read_events
 from primacy.engines.mariadb.gtid import parse_list
 from primacy.engines.mariadb.observe import Upstream, read_upstream
 from primacy.engines.mariadb.option_names import bare
-from primacy.engines.mariadb.position_table import EMPTYING_TABLE
+from primacy.engines.mariadb.recovery.position_table import EMPTYING_TABLE
 from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.process import program_path

@@ -23,7 +23,10 @@ from primacy.engines.mariadb.backup.recording import values_of
 from primacy.engines.mariadb.backup.source import LONG_STATEMENT_S, connected
 from primacy.engines.mariadb.connection import Connection, Target, connect, open_socket, rows
 from primacy.engines.mariadb.installation import check_access
-from primacy.engines.mariadb.orphaned_transactions import ROLLBACK_OPTIONS, have_prevented_start
+from primacy.engines.mariadb.recovery.orphaned_transactions import (
+    ROLLBACK_OPTIONS,
+    have_prevented_start,
+)
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.mariadb.upgrade_step import upgrade_tables
 from primacy.engines.process import program_path

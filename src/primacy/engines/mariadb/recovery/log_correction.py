@@ -38,7 +38,7 @@ from primacy.engines.mariadb.binlog.transactions import (
     transactions,
 )
 from primacy.engines.mariadb.gtid import DOMAIN
-from primacy.engines.mariadb.unfinished_table import creation_in
+from primacy.engines.mariadb.recovery.unfinished_table import creation_in
 from primacy.engines.programs import Owner
 from primacy.errors import Corrupt
 from primacy.runtime.files import replace_file

@@ -21,10 +21,8 @@ from primacy.engines.mariadb.connection import Connection, integer, rows, value
 from primacy.engines.mariadb.gtid import DOMAIN, sequence_of
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import unless_missing
-from primacy.engines.mariadb.position_table import POSITION_TABLE
-from primacy.engines.mariadb.server import maintenance_session
-from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.mariadb.unlogged_changes import (
+from primacy.engines.mariadb.recovery.position_table import POSITION_TABLE
+from primacy.engines.mariadb.recovery.unlogged_changes import (
     Catalog,
     Kind,
     LogTail,
@@ -32,6 +30,8 @@ from primacy.engines.mariadb.unlogged_changes import (
     kind_of,
     read_tail,
 )
+from primacy.engines.mariadb.server import maintenance_session
+from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
 from primacy.engines.seals import Seals
 from primacy.errors import PrimacyError

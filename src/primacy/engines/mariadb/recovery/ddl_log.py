@@ -15,7 +15,7 @@ from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
 from primacy.engines.mariadb.binlog.files import binary_logs
 from primacy.engines.mariadb.binlog.transactions import transactions
 from primacy.engines.mariadb.gtid import Gtid
-from primacy.engines.mariadb.unfinished_table import creation_in
+from primacy.engines.mariadb.recovery.unfinished_table import creation_in
 
 FILES_MAX = 4
 """The log rotates only a few times behind a commit that has not finished."""

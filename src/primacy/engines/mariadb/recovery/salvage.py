@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import IO
 
 from primacy.engines.mariadb.accounts import replication_account
-from primacy.engines.mariadb.backlog import BacklogReader
 from primacy.engines.mariadb.binlog import events
 from primacy.engines.mariadb.binlog.events import MAGIC
 from primacy.engines.mariadb.binlog.transactions import Transaction
@@ -21,7 +20,8 @@ from primacy.engines.mariadb.config_file import RELAY_LOG_BYTES_MAX
 from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.errors import ALREADY_CHANGED
 from primacy.engines.mariadb.observe import Upstream, upstream_of
-from primacy.engines.mariadb.position_table import changes_only_table, ensuring_table
+from primacy.engines.mariadb.recovery.backlog import BacklogReader
+from primacy.engines.mariadb.recovery.position_table import changes_only_table, ensuring_table
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import Unavailable

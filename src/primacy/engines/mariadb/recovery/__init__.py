@@ -1,0 +1,1 @@
+"""What the agent corrects and checks after MariaDB has crashed."""
