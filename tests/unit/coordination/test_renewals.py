@@ -134,3 +134,15 @@ def test_too_many_notes_are_replaced_by_their_latest_time():
     noted.learn(5.0, Heartbeat(1, "", 0, 1, renewed=tuple(range(NOTES_MAX + 1))))
     vote = noted.added_to(VoteReply(1, "", is_granted=True), 7.0)
     assert (vote.noted_for_s, vote.renewal_ages_s) == (2.0, ())
+
+
+def test_late_vote_that_overflows_the_notes_of_a_leader_ends_no_lease_early():
+    table = LeaseTable()
+    table.add(LeaseRecord(1, TTL_S, 1))
+    stamps = LeaseStamps(0.0, table)
+    stamps.lead(has_renewals_in_memory=True)
+    stamps.noted.note(2.0, [1])
+    of_ended_leases = tuple((2 + each, 2.5) for each in range(NOTES_MAX))
+    vote = VoteReply(1, "", is_granted=True, noted_for_s=2.5, renewal_ages_s=of_ended_leases)
+    stamps.noted.learn(2.5, vote)
+    assert stamps.next_end_s == 2.0 + TTL_S

@@ -15,7 +15,8 @@ from primacy.consensus.raft.messages import Heartbeat, VoteReply
 from primacy.coordination.api import LeaseId
 
 NOTES_MAX = 20_000
-"""Twice the limit on leases. Only a member that has stopped applying its log can reach it."""
+"""Twice the limit on leases. Only a member that has stopped applying its log can reach it, or one
+that gets such a member's vote."""
 
 
 class NotedRenewals:
@@ -23,6 +24,8 @@ class NotedRenewals:
 
     def __init__(self, now_s: float) -> None:
         self._noted_s: dict[LeaseId, float] = {}
+        self._overflowed_s = -math.inf
+        """The latest of the notes that were dropped for lack of room. It stands for all of them."""
         self.unknown_until_s = now_s
         """Any lease may have been renewed until then without a note, as before a restart."""
 
@@ -30,14 +33,15 @@ class NotedRenewals:
         return len(self._noted_s)
 
     def noted_s(self, lease: LeaseId) -> float:
-        return self._noted_s.get(lease, -math.inf)
+        return max(self._noted_s.get(lease, -math.inf), self._overflowed_s)
 
     def note(self, at_s: float, leases: Iterable[int]) -> None:
         """The leases need not be known here, since this member's log may be behind."""
         for lease in map(LeaseId, leases):
             self._noted_s[lease] = max(at_s, self.noted_s(lease))
         if len(self._noted_s) > NOTES_MAX:
-            self.unknown_until_s = max(self.unknown_until_s, *self._noted_s.values())
+            self._overflowed_s = max(self._noted_s.values())
+            self.unknown_until_s = max(self.unknown_until_s, self._overflowed_s)
             self._noted_s.clear()
 
     def forget(self, has_ended: Callable[[LeaseId], bool]) -> None:
