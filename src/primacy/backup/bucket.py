@@ -28,6 +28,7 @@ _CREDENTIAL = re.compile(
 )
 _ENCRYPTION = re.compile(r"sse_.*|encryption_key")
 _ALIASES = {"endpoint_url": "endpoint", "endpoint_url_s3": "endpoint", "base_url": "endpoint"}
+_URL = re.compile(r"https?://\S+")
 _STATUS = re.compile(r"status code: (\d{3})")
 _TRANSIENT_CODES = re.compile(r"<Code>(RequestTimeout|OperationAborted|IncompleteBody)</Code>")
 _WANTS_CHECKSUM = re.compile(r"status code: 400.*(Content-?MD5|x-amz-checksum)", re.I | re.S)
@@ -52,7 +53,7 @@ class Bucket:
         self._lock = threading.Lock()
 
     def is_transient(self, error: Exception) -> bool:
-        text = str(error)
+        text = _without_urls(error)
         if status := _STATUS.search(text):
             is_busy = int(status[1]) in (408, 429) or (int(status[1]) >= 500 and status[1] != "501")
             return is_busy or bool(_TRANSIENT_CODES.search(text))
@@ -167,8 +168,13 @@ def _stored(found: Any) -> Stored:
     return Stored(found["size"], found["last_modified"].timestamp())
 
 
+def _without_urls(error: BaseException) -> str:
+    """The names of a host, a bucket or a folder can contain any word, and say nothing."""
+    return _URL.sub("", str(error))
+
+
 def has_timed_out(error: BaseException) -> bool:
-    return "TimedOut" in str(error)
+    return "TimedOut" in _without_urls(error)
 
 
 def has_answered(error: Exception) -> bool:
@@ -189,7 +195,7 @@ def summary(error: BaseException) -> str:
     line = re.sub(
         r"Generic \w+ error: |Error performing |Server returned non-2xx status code: ", "", line
     )
-    cause = re.search("Connection refused|dns error|UnknownIssuer", str(error))
+    cause = re.search("Connection refused|dns error|UnknownIssuer", _without_urls(error))
     detail = "(timed out)" if has_timed_out(error) else f"({cause[0]})" if cause else ""
     text = f"{line[:300].rstrip()} {code[1] if code else detail}".rstrip(" .:")
     if message := _MESSAGE.search(str(error)):

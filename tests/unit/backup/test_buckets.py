@@ -11,6 +11,9 @@ from primacy.backup.location import parse_location
 from primacy.backup.storage import Storage
 from primacy.errors import Unavailable
 
+DROPPED = None
+"""The status of a request whose connection is closed without an answer."""
+
 
 class Handler(BaseHTTPRequestHandler):
     def log_message(self, *_):
@@ -19,6 +22,8 @@ class Handler(BaseHTTPRequestHandler):
     def answer(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         status, message = self.server.refusal(self) or (200, "")
+        if status is DROPPED:
+            return
         body = f"<Error><Code>Refused</Code><Message>{message}</Message></Error>".encode()
         if status == 200:
             body = b"<DeleteResult><Deleted><Key>x</Key></Deleted></DeleteResult>"
@@ -32,11 +37,12 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def bucket():
+def bucket(request):
     """`refusal(request)` returns a status and a message, or None."""
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        url = f"s3://bucket/shop?region=us-east-1&endpoint=http://127.0.0.1:{server.server_port}"
+        place = getattr(request, "param", "bucket/shop")
+        url = f"s3://{place}?region=us-east-1&endpoint=http://127.0.0.1:{server.server_port}"
         keys = {"aws_access_key_id": "dummy", "aws_secret_access_key": "dummy"}
         server.storage = Storage(parse_location(url), keys)
         yield server
@@ -56,6 +62,20 @@ def test_checksums_are_sent_once_the_bucket_has_asked_for_them(bucket):
     for name in "abc":
         bucket.storage.put(name, io.BytesIO(b"data"))
     assert sent == [False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    "bucket", ["backups/certificate-manager", "redirector/shop", "backups/TimedOut"], indirect=True
+)
+def test_name_of_the_archive_does_not_decide_whether_a_request_is_repeated(bucket):
+    answers = iter([(DROPPED, "")] * 4)  # The library itself makes three attempts.
+    bucket.refusal = lambda _: next(answers, None)
+    bucket.storage.put("a", io.BytesIO(b"data"))
+    assert next(answers, None) is None
+    bucket.refusal = lambda _: (301, "")
+    with pytest.raises(Unavailable, match="redirect") as raised:
+        bucket.storage.put("a", io.BytesIO(b"data"))
+    assert "timed out" not in str(raised.value)
 
 
 @pytest.mark.parametrize("status", [400, 501])
