@@ -63,6 +63,8 @@ class GtidNotes(msgspec.Struct, frozen=True, kw_only=True):
     """The transactions that the data contained when its binary log began."""
     shared: str = ""
     """This server's own transactions that a primary was seen to have."""
+    relayed: str = ""
+    """The last complete transaction of the relay log at each start. A seal must include them."""
 
     @classmethod
     def load(cls, layout: Layout) -> "GtidNotes":

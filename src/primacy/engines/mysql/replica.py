@@ -22,7 +22,7 @@ from primacy.engines.mysql.logs import read_log
 from primacy.engines.mysql.server import read_logged, read_upstream
 from primacy.engines.mysql.settings import replica_format
 from primacy.errors import Conflict, Unavailable
-from primacy.model import NodeId
+from primacy.model import Epoch, NodeId
 from primacy.runtime.threads import to_its_end
 
 STOP_WAIT_S = 0.1
@@ -65,6 +65,19 @@ class MySqlReceiver(Receiver):
 
     async def prepare_salvage(self) -> None:
         """MySQL rolls the creation of a table back with its rows."""
+
+    async def sealed_status(self) -> Status:
+        """Raise `Unavailable` if the server has lost transactions of its relay log at a start."""
+        status = await super().sealed_status()
+        relayed = parse_set(GtidNotes.load(self._settings.layout).relayed)
+        received = parse_set(status.upstream.received_text if status.upstream else "")
+        missing = relayed - received - parse_set(status.logged_text)
+        if missing and not self._settings.delay_s:
+            raise Unavailable(
+                f"the relay log had {missing} before the server started, and now ends earlier",
+                hint="Part of the log is missing and must be fetched from a primary.",
+            )
+        return status
 
     async def _unapplied_epochs(self, status: Status) -> tuple[EpochRow, ...]:
         """Find the epoch rows in the relay log. The applier may delete files meanwhile."""
@@ -151,6 +164,15 @@ class MySqlFollower(Follower):
     def _read_history(self, connection: Connection) -> History:
         logged = read_logged(connection)
         return History(available_epochs(connection), sequence_of(logged), logged)
+
+    async def _check(self, primary: NodeId, status: Status, epoch: Epoch | None = None) -> History:
+        """What the primary of an epoch lacks is no longer needed for a seal."""
+        theirs = await super()._check(primary, status, epoch)
+        if epoch is not None and theirs.begins(epoch) is not None:
+            layout = self._settings.layout
+            unapplied = parse_set(GtidNotes.load(layout).relayed) - parse_set(status.logged_text)
+            await to_its_end(GtidNotes.update, layout, relayed=str(unapplied & theirs.gtids))
+        return theirs
 
     def _divergence(self, status: Status, theirs: History) -> str | None:
         extra = written_by(parse_set(status.logged_text)) - theirs.gtids

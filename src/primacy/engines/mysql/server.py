@@ -18,6 +18,7 @@ from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
 from primacy.engines.mysql.partial_xa import is_at_partial_xa
+from primacy.engines.mysql.relay_log import close_relay_log
 from primacy.errors import PrimacyError
 from primacy.replication.gtid import GtidSet
 from primacy.runtime.threads import to_its_end
@@ -151,6 +152,10 @@ class MySqlServer(LocalServer):
 
 class MySqlLifecycle(Lifecycle):
     """Starts and stops the server. Crash recovery commits everything in the binary log."""
+
+    async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
+        await to_its_end(close_relay_log, settings.layout, settings.owner)
+        await super()._launch(settings, as_primary=as_primary)
 
     def _recovery_options(self, *, is_to_be_cut: bool) -> list[str]:
         del is_to_be_cut

@@ -1,0 +1,188 @@
+"""Closes the relay log of a stopped MySQL server, so that its next start keeps all of it.
+
+A starting server cuts its relay log at the first thing that it takes for malformed, such as the
+second use of an XA name, and removes last files in which it recognises no end of a transaction. It
+looks no further back than the last file with a rotation event of the source. So the agent removes
+what is really incomplete, and then appends a file with nothing but such an event.
+
+All functions block.
+"""
+
+import os
+import struct
+import uuid
+import zlib
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from io import BytesIO
+from pathlib import Path
+
+from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
+from primacy.engines.mariadb.binlog.files import log_number, relay_logs
+from primacy.engines.mariadb.settings import Layout
+from primacy.engines.mysql.gtids import GtidNotes, parse_set
+from primacy.engines.programs import Owner
+from primacy.runtime.files import replace_file
+
+_GTIDS = frozenset({events.MYSQL_GTID, events.MYSQL_TAGGED_GTID})
+_FRAMING = frozenset(
+    {events.FORMAT_DESCRIPTION, events.MYSQL_PREVIOUS_GTIDS, events.ROTATE, events.STOP}
+)
+"""The events that describe the log itself. They can interrupt a transaction."""
+_ROTATION = struct.pack("<Q", len(MAGIC)) + b"binlog.000001"
+_RELAY_LOG_EVENT = 0x40
+"""With this flag, the applier ignores the position that a rotation names."""
+_OTHER_SERVER_ID = 1
+"""No node has this ID, so the event counts as the source's."""
+_COMMIT_TIME_OFFSET = 42
+_HAS_ORIGINAL_TIME = 0x80
+_PACKED_BYTES = {252: 2, 253: 3, 254: 8}
+_UUID_FIELD, _NUMBER_FIELD, _TAG_FIELD, _SIZE_FIELD = 1, 2, 3, 8
+"""The fields of a tagged GTID event."""
+
+
+@dataclass(slots=True)
+class _File:
+    """What one file has before its first torn event."""
+
+    path: Path
+    description: bytes = b""
+    """Its first event."""
+    end: int = 0
+    last_gtid: bytes = b""
+    gtid_before: bytes = b""
+    """The GTID event before the last one, if its transaction is complete."""
+    tail_start: int = 0
+    tail_bytes: int = 0
+    """The events of its last transaction, which may have begun in an earlier file."""
+
+
+def close_relay_log(layout: Layout, owner: Owner) -> None:
+    """Record the last complete transaction, and keep the server from cutting the log before it."""
+    index = layout.data / "relay.index"
+    listed = _listed_files(index)
+    tail: list[_File] = []
+    for path in reversed(listed):
+        tail.insert(0, _scan(path))
+        if tail[0].last_gtid:
+            break
+    else:
+        return
+    first = tail[0]
+    is_complete = sum(each.tail_bytes for each in tail) >= decode_gtid(first.last_gtid)[1]
+    if last_complete := first.last_gtid if is_complete else first.gtid_before:
+        relayed = parse_set(GtidNotes.load(layout).relayed)
+        GtidNotes.update(layout, relayed=str(relayed | parse_set(decode_gtid(last_complete)[0])))
+    rotation = events.new_event(
+        events.ROTATE, _ROTATION, first.description, _OTHER_SERVER_ID, _RELAY_LOG_EVENT
+    )
+    closing = [MAGIC, first.description, rotation]
+    for file in reversed(tail):  # No file is removed, because the applier may have reached it.
+        if not file.description:
+            replace_file(file.path, closing, owner=owner)
+        elif is_complete or not file.tail_bytes:
+            _truncate(file.path, file.end)
+        else:
+            _truncate(file.path, file.tail_start)
+    last = layout.data / f"relay.{log_number(relay_logs(layout.data)[-1]) + 1:06}"
+    replace_file(last, closing, owner=owner)
+    replace_file(index, (f"./{each.name}\n".encode() for each in [*listed, last]), owner=owner)
+
+
+def _listed_files(index: Path) -> list[Path]:
+    """The server replaces its index by deleting it and renaming a complete copy."""
+    for candidate in (index, index.with_name("relay.index_crash_safe")):
+        with suppress(FileNotFoundError):
+            lines = os.fsdecode(candidate.read_bytes()).splitlines()
+            return [index.with_name(Path(line).name) for line in lines if line]
+    return []
+
+
+def _scan(path: Path) -> _File:
+    file = _File(path)
+    before = (b"", 0)
+    for kind, event in _intact_events(path):
+        start = file.end or len(MAGIC)
+        file.end = start + len(event)
+        if kind in _FRAMING:
+            file.description = file.description or event
+            continue
+        if kind in _GTIDS:
+            before = file.last_gtid, file.tail_bytes
+            file.last_gtid, file.tail_bytes = event, 0
+        if not file.tail_bytes:
+            file.tail_start = start
+        file.tail_bytes += len(event)
+    if before[0] and before[1] >= decode_gtid(before[0])[1]:
+        file.gtid_before = before[0]
+    return file
+
+
+def _intact_events(path: Path) -> Iterator[tuple[int, bytes]]:
+    """After a power failure, an event can be short, or have its full size without its contents."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        left_bytes = os.fstat(file.fileno()).st_size - len(file.read(len(MAGIC)))
+        has_checksums = None
+        while left_bytes >= HEADER.size:
+            header = file.read(HEADER.size)
+            _, kind, _, size, _, _ = HEADER.unpack(header)
+            if not HEADER.size <= size <= left_bytes:
+                return
+            left_bytes -= size
+            event = header + file.read(size - HEADER.size)
+            if kind == events.FORMAT_DESCRIPTION:
+                event = events.as_closed(event)
+                has_checksums = bool(events.checksum_bytes(event))
+            if has_checksums is None or (has_checksums and not _matches_checksum(event)):
+                return
+            yield kind, event
+
+
+def _matches_checksum(event: bytes) -> bool:
+    return zlib.crc32(memoryview(event)[:-4]) == int.from_bytes(event[-4:], "little")
+
+
+def _truncate(path: Path, size: int) -> None:
+    with os.fdopen(os.open(path, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
+        file.truncate(size)
+        os.fsync(file.fileno())
+
+
+def decode_gtid(event: bytes) -> tuple[str, int]:
+    """Return the GTID of a GTID event, and the size of its transaction including that event."""
+    body = event[HEADER.size :]
+    if HEADER.unpack_from(event)[1] == events.MYSQL_TAGGED_GTID:
+        return _decode_tagged(BytesIO(body))
+    source, number = struct.unpack_from("<x16sq", body)
+    at = _COMMIT_TIME_OFFSET + (14 if body[_COMMIT_TIME_OFFSET + 6] & _HAS_ORIGINAL_TIME else 7)
+    width = _PACKED_BYTES.get(body[at], 0)
+    size = int.from_bytes(body[at + 1 : at + 1 + width], "little") if width else body[at]
+    return f"{uuid.UUID(bytes=source)}:{number}", size
+
+
+def _decode_tagged(body: BytesIO) -> tuple[str, int]:
+    """Three integers precede the fields, each of which begins with its number."""
+    for _ in range(3):
+        _read_integer(body)
+    source, number, tag = b"", 0, ""
+    while (field := _read_integer(body)) != _SIZE_FIELD:
+        if field == _UUID_FIELD:
+            source = bytes(_read_integer(body) for _ in range(16))
+        elif field == _NUMBER_FIELD:
+            number = _read_integer(body) >> 1  # The lowest bit is the sign.
+        elif field == _TAG_FIELD:
+            tag = body.read(_read_integer(body)).decode()
+        else:
+            _read_integer(body)
+    name = ":".join(filter(None, (str(uuid.UUID(bytes=source)), tag, str(number))))
+    return name, _read_integer(body)
+
+
+def _read_integer(body: BytesIO) -> int:
+    """The number of trailing ones in the first byte is the number of further bytes."""
+    (first,) = body.read(1)
+    further = (first ^ (first + 1)).bit_length() - 1
+    rest = int.from_bytes(body.read(further), "little")
+    return rest if further == 8 else (rest << 8 | first) >> (further + 1)
