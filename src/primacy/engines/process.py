@@ -241,6 +241,12 @@ class ServerProcess:
             await self._guarded.kill()
             await self._reap()
 
+    def abort(self, reason: str) -> None:
+        """Send SIGKILL without waiting, from any thread. `exit_error` then returns `reason`."""
+        if (guarded := self._guarded) is not None:
+            self._last_output = lambda: reason
+            guarded.database.kill()
+
     async def stop(self, *, within_s: float) -> None:
         """Shut down cleanly with SIGTERM, and send SIGKILL after `within_s` without progress."""
         self.forget_exit()

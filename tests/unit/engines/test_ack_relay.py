@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from primacy.engines.guard.ack_relay import Link, RelayLog
+from primacy.engines.mariadb.binlog.files import RelayLogSyncer
 
 WITHIN_S = 30.0
 
@@ -142,3 +143,29 @@ def test_the_newest_file_is_found_after_a_purge_or_a_reset(tmp_path, synced, new
         append(tmp_path / newest, 7)
         log.sync()
     assert synced[-1] == (newest, 7)
+
+
+def test_a_purged_file_is_released(tmp_path, synced):
+    append(tmp_path / "relay.000001")
+    with closing(RelayLog(tmp_path / "relay")) as log:
+        log.sync()
+        (tmp_path / "relay.000001").unlink()
+        log.release_purged()
+        held = [os.path.realpath(each) for each in Path("/proc/self/fd").iterdir()]
+        assert not [each for each in held if each.startswith(str(tmp_path))]
+        append(tmp_path / "relay.000002")
+        log.sync()
+    assert synced[-1] == ("relay.000002", 1)
+
+
+def test_a_health_check_syncs_only_the_files_that_have_changed(tmp_path, synced):
+    """A long backlog would otherwise make every check miss its deadline."""
+    for number in range(1, 100):
+        append(tmp_path / f"relay.{number:06}")
+    syncer = RelayLogSyncer(tmp_path)
+    syncer.sync()
+    assert len(synced) == 99
+    append(tmp_path / "relay.000099")
+    append(tmp_path / "relay.000100")
+    syncer.sync()
+    assert synced[99:] == [("relay.000099", 2), ("relay.000100", 1)]

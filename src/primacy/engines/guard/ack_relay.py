@@ -15,7 +15,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple, NoReturn, cast
@@ -31,6 +31,7 @@ CHUNK_BYTES = 1 << 18
 CONNECTIONS_MAX = 32
 UNDELIVERED_MS = 60_000
 """A connection ends if the upstream's host takes nothing for this long."""
+RELEASE_EVERY_S = 10.0
 EARLY_SYNC_MS = 2
 QUIET_ROUNDS = 10
 """Events that are not acknowledged at once are synced after `EARLY_SYNC_MS` all the same, until the
@@ -44,10 +45,11 @@ class RunningRelay(NamedTuple):
 
 
 class RelayLog:
-    """The files of the relay log, during one connection."""
+    """The files of the relay log. All connections share it, so none syncs old files again."""
 
     def __init__(self, base: Path) -> None:
         self._base = base
+        self._lock = threading.Lock()
         self._fd: int | None = None
         self._number = 0
         self._next_path = ""
@@ -55,6 +57,14 @@ class RelayLog:
 
     def sync(self) -> bool:
         """Make durable all that was written before this call. Return whether that was anything."""
+        with self._lock:
+            try:
+                return self._sync()
+            except OSError as error:  # A second sync could succeed although the data is gone.
+                _say(f"cannot sync the relay log: {error}")
+                os._exit(1)
+
+    def _sync(self) -> bool:
         # In this order: if the next file has come and gone, this one was purged before it.
         has_rotated = os.access(self._next_path, os.F_OK)
         if self._fd is None or not (status := os.fstat(self._fd)).st_nlink:
@@ -90,6 +100,12 @@ class RelayLog:
         finally:
             os.close(directory)
         return bool(numbers)
+
+    def release_purged(self) -> None:
+        """Close a file that the server has deleted, to free its space."""
+        with self._lock:
+            if self._fd is not None and not os.fstat(self._fd).st_nlink:
+                self.close()
 
     def close(self) -> None:
         if self._fd is not None:
@@ -135,24 +151,17 @@ class Link:
         while True:
             ready = poll.poll(EARLY_SYNC_MS if self._rounds_left > 0 else None)
             if not ready:
-                has_grown = self._sync()
+                has_grown = self._log.sync()
                 self._rounds_left = QUIET_ROUNDS if has_grown else self._rounds_left - 1
             for fd, _ in ready:
                 if fd == self._wakeup:
                     os.eventfd_read(fd)
                     self._rounds_left = QUIET_ROUNDS
                 elif held := self._replica.recv(CHUNK_BYTES >> 4):
-                    self._sync()
+                    self._log.sync()
                     self._upstream.sendall(held)
                 else:
                     return
-
-    def _sync(self) -> bool:
-        try:
-            return self._log.sync()
-        except OSError as error:  # A second sync could succeed although the data is gone.
-            _say(f"cannot sync the relay log: {error}")
-            os._exit(1)
 
 
 class Relay:
@@ -160,24 +169,29 @@ class Relay:
 
     def __init__(self, base: Path, listener: socket.socket, target_fd: int) -> None:
         self._base = base
+        self._log = RelayLog(base)
         self._listener = listener
         self._target_fd = target_fd
         self._free = threading.Semaphore(CONNECTIONS_MAX)
         self._last_failure = ""
 
     def run(self) -> NoReturn:
+        if self._base.parent.is_dir():
+            self._log.sync()  # Otherwise the first login would wait for a long backlog.
         while True:
             self._free.acquire()
+            while not select.select([self._listener], [], [], RELEASE_EVERY_S)[0]:
+                self._log.release_purged()
             replica, _ = self._listener.accept()
             target = os.pread(self._target_fd, TARGET_BYTES, 0)
             threading.Thread(target=self._serve, args=(replica, target), daemon=True).start()
 
     def _serve(self, replica: socket.socket, target: bytes) -> None:
         try:
-            with replica, _connect(target) as upstream, closing(RelayLog(self._base)) as log:
+            with replica, _connect(target) as upstream:
                 self._last_failure = ""
                 replica.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                Link(replica, upstream, log).run()
+                Link(replica, upstream, self._log).run()
         except (OSError, ValueError) as error:  # The server only sees that its connection ends.
             failure = f"cannot reach {b':'.join(target.split()[:2]).decode()}: {error}"
             if failure != self._last_failure:

@@ -77,6 +77,7 @@ class Receiver:
         self._process = process
         self._events = events
         self.relay = RelayControl(settings, process)
+        server.relay_logs.stop_server = process.abort
         self._backlog = BacklogReader(settings)
         self._salvage = Salvage(settings, server)
         self._unfinished = UnfinishedTable(settings)

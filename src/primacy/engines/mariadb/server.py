@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
-from primacy.engines.mariadb.binlog.files import sync_relay_logs
+from primacy.engines.mariadb.binlog.files import RelayLogSyncer
 from primacy.engines.mariadb.connection import Connection, Query, Session, T, Target, integer, rows
 from primacy.engines.mariadb.epoch_history import EpochHistory
 from primacy.engines.mariadb.headroom import Headroom
@@ -63,6 +63,7 @@ class LocalServer:
     def __init__(self, settings: MariaDbSettings, clock: Clock, history: EpochHistory) -> None:
         self.history = history
         self.headroom = Headroom(settings)
+        self.relay_logs = RelayLogSyncer(settings.layout.data)
         self._timing = settings.timing
         self._node = settings.node
         self.clock = clock
@@ -166,7 +167,7 @@ class LocalServer:
         position still decides when it joins the sync set, so that position is made durable here."""
         status = self._read_status(connection, waits=waits)
         if status.received_sequence > status.applied_sequence:
-            sync_relay_logs(self._settings.layout.data)
+            self.relay_logs.sync()
         return status
 
     def read_upstream(self, connection: Connection) -> Upstream | None:

@@ -1,10 +1,13 @@
 """Lists and syncs the binary and relay log files in a data directory."""
 
 import os
+import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from primacy.engines.mariadb.binlog.events import FILE_IN_USE, FLAGS_OFFSET, HEADER, MAGIC
+from primacy.errors import Unavailable
 
 
 def binary_logs(data: Path) -> list[Path]:
@@ -22,11 +25,41 @@ def log_number(path: Path) -> int:
     return int(path.suffix[1:])
 
 
-def sync_relay_logs(data: Path) -> None:
-    """Make everything durable that the server has written to its relay log. Blocks."""
-    for path in relay_logs(data):
-        with suppress(FileNotFoundError), path.open("rb") as file:  # Removed once it is applied.
-            os.fdatasync(file.fileno())
+class RelayLogSyncer:
+    """Syncs the relay log files that have changed since their last sync. Thread-safe."""
+
+    def __init__(self, data: Path) -> None:
+        self._data = data
+        self._lock = threading.Lock()
+        self._synced: dict[Path, tuple[int, int, int]] = {}
+        self.stop_server: Callable[[str], None] = lambda _reason: None
+        """Is called at once if a sync fails."""
+
+    def sync(self) -> None:
+        """Make everything durable that the server has written to its relay log. Blocks.
+
+        The kernel reports a write error only once, so a second sync, by anyone, could succeed
+        although the data is gone. A failure therefore stops the server and raises `Unavailable`.
+        """
+        with self._lock:
+            paths = relay_logs(self._data)
+            self._synced = {path: self._synced[path] for path in paths if path in self._synced}
+            for path in paths:
+                with suppress(FileNotFoundError):  # It has been applied and purged.
+                    found = path.stat()
+                    version = found.st_ino, found.st_size, found.st_mtime_ns
+                    if self._synced.get(path) != version:
+                        self._sync_file(path)
+                        self._synced[path] = version
+
+    def _sync_file(self, path: Path) -> None:
+        with path.open("rb") as file:
+            try:
+                os.fdatasync(file.fileno())
+            except OSError as error:
+                reason = f"the server was killed, because {path} cannot be synced: {error.strerror}"
+                self.stop_server(reason)
+                raise Unavailable(reason, hint="Check the disk.") from error
 
 
 def has_crashed(data: Path) -> bool:
