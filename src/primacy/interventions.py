@@ -24,7 +24,7 @@ from primacy.daemon.agent_tasks import (
 )
 from primacy.daemon.policy import WAN_POLICY
 from primacy.daemon.verify import schedule
-from primacy.engines.mariadb import stalled_receiver
+from primacy.engines.mariadb import relay_watch, stalled_receiver
 from primacy.engines.mariadb.settings import Timing
 from primacy.engines.postgresql import failover_slots, maintenance
 from primacy.engines.postgresql.upgrade import upgrader
@@ -297,8 +297,9 @@ SECTIONS = (
         (
             Row(
                 ReasonCode.REPLICA_HUNG,
-                "A replica's database or its guard does not answer. Or, on MariaDB or MySQL, a"
-                " signal has stopped the acknowledgement relay through which it receives the log.",
+                "A replica's database or its guard does not answer. Or, on MariaDB or MySQL, its"
+                " acknowledgement relay was stopped by a signal or has left"
+                f" {relay_watch.SILENT_LOGINS_MAX} logins in a row unanswered.",
                 f"{_REPLICA}:_next_step",
                 delay=f"{_DEFAULT.hung_kill_after_s:g} s",
                 is_sent=True,
@@ -359,6 +360,11 @@ SECTIONS = (
                 "The acknowledgement relay of a MariaDB or MySQL server has exited, so the guard"
                 " kills the server.",
                 "engines.guard.__main__:_judge",
+            ),
+            Row(
+                "database-exited",
+                "The agent cannot sync the relay log of a MariaDB or MySQL server, and kills it.",
+                "engines.mariadb.binlog.files:_sync_file",
             ),
             Row(
                 "update-started",
@@ -525,10 +531,9 @@ SECTIONS = (
                 "relay-bypassed",
                 "When a MariaDB or MySQL replica attaches to an upstream, it can log in directly"
                 " but not through its acknowledgement relay.",
-                "engines.mariadb.follower:_route_to",
+                "engines.mariadb.relay_watch:report_bypass",
                 effect="It connects directly and syncs every event, which is safe but slow. It"
-                " tries the relay again only when it next attaches, as after a restart or a"
-                " change of primary.",
+                " returns to the relay once a login through it works and its applier keeps up.",
             ),
             Row(
                 "blocking-clients-ended",

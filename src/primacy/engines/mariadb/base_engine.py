@@ -198,9 +198,8 @@ class BinlogEngine(ReleasedNames, ABC):
             status, is_undecided = await self._health()
         if reason := await self._why_unready(status):
             return self._silent(ServerState.STOPPED, reason)
-        relay = self._receiver.relay
-        if status.is_read_only and relay.serves(status.upstream) and relay.is_stopped:
-            return self._silent(ServerState.HUNG, "its acknowledgement relay is stopped")
+        if reason := self._follower.relay_watch.check(status):
+            return self._silent(ServerState.HUNG, reason)
         is_settled = not (is_undecided or self._lifecycle.is_starting)
         if is_settled and not await self._continuity.check(status):
             raise Unavailable("the server's position cannot be trusted", hint="See the findings.")

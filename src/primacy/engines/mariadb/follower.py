@@ -33,6 +33,7 @@ from primacy.engines.mariadb.late_acknowledgement import acknowledge_received
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
 from primacy.engines.mariadb.recovery.position_table import ensuring_table
+from primacy.engines.mariadb.relay_watch import RelayWatch
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -126,11 +127,11 @@ class Follower:
     def __init__(
         self, settings: MariaDbSettings, server: LocalServer, receiver: Receiver, notices: Notices
     ) -> None:
-        self._notices = notices
         self._relay = receiver.relay
         self._settings = settings
         self._server = server
         self._receiver = receiver
+        self.relay_watch = RelayWatch(settings, self._relay, server, notices, self._log_in)
         self._accepted: dict[NodeId, int] = {}
         """The version of the password with which this node last logged in to each peer."""
         self.refusal: Refusal | None = None
@@ -146,6 +147,8 @@ class Follower:
             return self.refusal.primary
         if upstream is None or self.unserved_by is not None:
             return self.unserved_by
+        if self.relay_watch.is_return_due:  # The agent then attaches this node again.
+            return None
         destination = self._relay.destination(upstream)
         return next((node for node, it in self._settings.peers.items() if it == destination), None)
 
@@ -157,6 +160,7 @@ class Follower:
         self.unserved_by = None
         self.primary = primary
         source = via or primary
+        is_returning = self.relay_watch.begin_attaching()
         await self._server.wait_for_receiver_start()
         status = await self._server.status()
         upstream = status.upstream
@@ -167,7 +171,7 @@ class Follower:
             and not upstream.is_sql_stopped
             and not upstream.is_denied
         )
-        if is_attached:
+        if is_attached and not is_returning:
             if {status.acknowledges, status.acknowledges_next} != {acknowledge}:
                 if acknowledge and not self._relay.serves(upstream):
                     await self._catch_up(primary)
@@ -184,6 +188,8 @@ class Follower:
         if source != primary:
             await self._check_relaying(source, status)
         await self._point(source, status, acknowledge=acknowledge)
+        if is_attached and acknowledge:
+            await self._acknowledge_received(source, status)
         return Attached(status.position_of(status.received_sequence), theirs)
 
     async def _catch_up(self, primary: NodeId) -> None:
@@ -338,18 +344,16 @@ class Follower:
             return address
         try:
             await self._relay.point_to(address)
-            await self._ask(upstream, self._version_for(upstream), "relay", bool, via=relay)
+            await self._log_in(upstream, relay)
         except (PrimacyError, OSError) as error:
             await self.history_of(upstream)  # This raises if the relay is not to blame.
-            reason = error.what if isinstance(error, PrimacyError) else error
-            self._notices.add_event(
-                "relay-bypassed",
-                f"it acknowledges slowly, because it cannot reach {upstream} through its"
-                f" acknowledgement relay: {reason}",
-                remedy=f"Restart this database. With TLS, certificates must name {relay.host}.",
-            )
+            reason = error.what if isinstance(error, PrimacyError) else str(error)
+            self.relay_watch.report_bypass(upstream, reason)
             return address
         return relay
+
+    async def _log_in(self, peer: NodeId, via: Address | None) -> None:
+        await self._ask(peer, self._version_for(peer), "relay", bool, via=via)
 
     def _connection_clauses(self, upstream: NodeId, address: Address) -> str:
         prefix = self._settings.dialect.source.upper()
@@ -437,14 +441,17 @@ class Follower:
         replica = self._settings.dialect.replica
         await self._server.start_receiver(f"START {replica} IO_THREAD{self._start_options(source)}")
         if acknowledge:
-            query = partial(
-                acknowledge_received,
-                stopped=status,
-                dialect=self._settings.dialect,
-                server_id=self._acknowledging_id(),
-            )
-            with suppress(PrimacyError):  # A primary whose commits then stay blocked steps down.
-                await self._ask(source, self._version_for(source), "acknowledgement", query)
+            await self._acknowledge_received(source, status)
+
+    async def _acknowledge_received(self, source: NodeId, stopped: Status) -> None:
+        query = partial(
+            acknowledge_received,
+            stopped=stopped,
+            dialect=self._settings.dialect,
+            server_id=self._acknowledging_id(),
+        )
+        with suppress(PrimacyError):  # A primary whose commits then stay blocked steps down.
+            await self._ask(source, self._version_for(source), "acknowledgement", query)
 
     def _acknowledging_id(self) -> int:
         """MariaDB would end the receiver's connection if a second one had the same server ID."""

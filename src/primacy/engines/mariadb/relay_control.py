@@ -56,6 +56,9 @@ class RelayControl:
                 target = Address(host, int(port))
         return running, target
 
+    def leads_to(self, upstream: Address) -> bool:
+        return self.address is not None and self._target == upstream
+
     def serves(self, upstream: Upstream | None) -> bool:
         return upstream is not None and upstream.address == self.address
 
