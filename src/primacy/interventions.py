@@ -367,6 +367,12 @@ SECTIONS = (
                 "engines.mariadb.binlog.files:_sync_file",
             ),
             Row(
+                "database-exited",
+                "A MySQL primary begins a shutdown that its agent did not ask for. It is killed,"
+                " because it would confirm commits that no replica has.",
+                "engines.guard.__main__:_set_trap",
+            ),
+            Row(
                 "update-started",
                 "A minor update is installed, `cluster.minor_updates` is `automatic`, and all"
                 " nodes are healthy. Replicas go first, one at a time, and the primary hands over"

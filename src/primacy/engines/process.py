@@ -68,6 +68,8 @@ class ServerProcess:
         self._last_output: Callable[[], str] | None = None
         self._exit_error = ""
         self._stuck_output = ""
+        self.deleted_at_shutdown = ""
+        """Has the meaning that it has in `GuardSpec`, from the next start on."""
         self.program_stamp = ""
         """Identifies the file that was started. Empty if an earlier release started it."""
 
@@ -170,7 +172,12 @@ class ServerProcess:
         with suppress(OSError):  # Only a later agent needs the file.
             (self._guard_dir / STARTING_NAME).touch()
         note_release(self._guard_dir / RELEASE_NAME, installed_release())
-        spec = replace(spec, has_death_pipe=has_death_pipe, relay_log=self._relay_log)
+        spec = replace(
+            spec,
+            has_death_pipe=has_death_pipe,
+            relay_log=self._relay_log,
+            deleted_at_shutdown=self.deleted_at_shutdown,
+        )
         self.program_stamp = file_stamp(program_path(argv[0]))
         try:
             self._guarded = await start_guard(spec, launcher=self._launcher)

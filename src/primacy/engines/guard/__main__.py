@@ -32,6 +32,7 @@ from primacy.engines.guard.child import (
     fork_database,
     read_spec,
 )
+from primacy.engines.guard.shutdown_trap import NOT_SET, ShutdownTrap
 from primacy.errors import Conflict, PrimacyError
 from primacy.runtime.page import PageWriter, boottime_ns
 from primacy.runtime.pidfd import pidfd_open
@@ -127,6 +128,7 @@ class Guard:
         self._connections: list[Connection] = []
         self._kill_reason = ""
         self._notes: list[str] = []
+        self._trap: ShutdownTrap | None = None
         self._wakeup, wakeup_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wakeup_writer)
         self._is_terminated = False
@@ -216,6 +218,8 @@ class Guard:
     def _reap(self) -> int:
         """Reap the exited database, kill its orphans, then record and return its exit code."""
         self._page.close_for_good()
+        if self._trap is not None and self._trap.has_fired:
+            self._kill_reason = self._kill_reason or "it began to shut down as the primary"
         pid = self._database.name.pid
         pause = select.poll()
         exit_codes: dict[int, int] = {}
@@ -245,6 +249,7 @@ class Guard:
         operation = str(message["op"])
         if operation == "hello":
             self._attach_agent(connection, int(message["pid"]))
+            self._set_trap()  # The previous agent may have died after `allow_shutdown`.
             return
         if operation == "status":
             return
@@ -252,6 +257,9 @@ class Guard:
             raise Conflict("this connection has not said hello", hint="Say hello first.")
         if operation == "kill":
             self._kill(f"agent {self._agent_pid} said kill")
+            return
+        if operation == "allow_shutdown":
+            self._remove_trap()
             return
         self._page_operation(operation, message)
 
@@ -263,12 +271,15 @@ class Guard:
             case "arm":
                 self._page.arm(epoch, int(message["deadline_ns"]), now_ns=boottime_ns())
                 self._hold_death_pipe()
+                self._set_trap()
             case "extend":
                 self._page.extend(epoch, int(message["deadline_ns"]))
             case "open":
                 self._page.open(epoch, now_ns=boottime_ns())
             case "close":
                 self._page.close(epoch, keep_deadline=bool(message.get("keep_deadline")))
+                if not self._page.page.deadline_ns:
+                    self._remove_trap()
             case _:
                 raise Conflict(f"unknown operation {operation!r}", hint="See the protocol.")
 
@@ -321,6 +332,21 @@ class Guard:
             except OSError as error:
                 self._death_pipe = []
                 self._notes.append(f"the database's children can notice its death: {error}")
+
+    def _set_trap(self) -> None:
+        """Commits can wait for replicas only while the database has a deadline."""
+        path = self._spec.deleted_at_shutdown
+        if path and self._trap is None and self._page.page.deadline_ns:
+            try:
+                self._trap = ShutdownTrap(path, self._database.name.pid)
+            except OSError as error:
+                if (note := f"{NOT_SET} {path}: {error.strerror}") not in self._notes:
+                    self._notes.append(note)
+
+    def _remove_trap(self) -> None:
+        if self._trap is not None:
+            self._trap.remove()
+            self._trap = None
 
     def _write_status(self, state: str, *, exit_code: int | None) -> None:
         """Write the status file for operators and later agents. A write error is not fatal."""

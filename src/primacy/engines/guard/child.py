@@ -55,6 +55,8 @@ class GuardSpec:
     """Whether the database's children learn of its death from a pipe, as PostgreSQL's do."""
     relay_log: str = ""
     """The relay log's path without a number, if the database needs `ack_relay.py` beside it."""
+    deleted_at_shutdown: str = ""
+    """The file that `shutdown_trap.py` watches, if a primary must not shut down by itself."""
 
     def encode(self) -> bytes:
         paths = ("page_path", "socket_path", "status_path", "log_path", "directory")
@@ -79,6 +81,7 @@ def read_spec(path: Path) -> GuardSpec:
             umask=int(raw.get("umask", 0o077)),
             has_death_pipe=bool(raw.get("has_death_pipe")),
             relay_log=str(raw.get("relay_log", "")),
+            deleted_at_shutdown=str(raw.get("deleted_at_shutdown", "")),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise StartRefused(f"{path} is not a guard specification: {error!r}") from error

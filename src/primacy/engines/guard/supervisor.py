@@ -91,6 +91,8 @@ class GuardSupervisor:
         self.exited = asyncio.Event()
         """Set as soon as the guard or the database exits."""
         self.exit_reason = ""
+        self.notes: list[str] = []
+        """The precautions that the guard could not take, as of its last answer."""
         self._client = client
         self._cleanup_lock = asyncio.Lock()
         self._is_gone = False
@@ -149,6 +151,10 @@ class GuardSupervisor:
 
     # -- shutdown
 
+    async def allow_shutdown(self) -> None:
+        """Let a primary shut down cleanly. A guard of release 0.6.0 or earlier refuses this."""
+        await self._request("allow_shutdown")
+
     async def kill(self) -> None:
         """Close the page, kill the database and wait as `gone` does."""
         try:
@@ -190,7 +196,9 @@ class GuardSupervisor:
     # -- internals
 
     async def _request(self, operation: str, **fields: int) -> GuardState:
-        return await confirmed_state(self._client.send(operation, fields))
+        guard_state = await confirmed_state(self._client.send(operation, fields))
+        self.notes = guard_state.notes
+        return guard_state
 
     def _on_exit(self, reason: str, exit_future: "asyncio.Future[None]") -> None:
         if not exit_future.cancelled():

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from primacy.engines.api import Branch, Diverged, ProgressSink
 from primacy.engines.capabilities import MYSQL
+from primacy.engines.guard.shutdown_trap import NOT_SET
 from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.engines.mariadb.clone import download
 from primacy.engines.mariadb.components import Components
@@ -20,7 +21,7 @@ from primacy.engines.mysql.server import MySqlLifecycle, MySqlServer
 from primacy.engines.mysql.source import MySqlSource
 from primacy.engines.mysql.upgrader import MySqlUpgrader
 from primacy.errors import Conflict
-from primacy.model import Epoch, NodeId
+from primacy.model import Epoch, Finding, NodeId
 from primacy.replication.gtid import GtidSet
 
 
@@ -57,7 +58,15 @@ class MySqlEngine(BinlogEngine):
                 remedy="If it was a dump, copy each replica again with primacy reinit.",
                 check="writers",
             )
+        self._show_missing_trap()
         return status, is_undecided
+
+    def _show_missing_trap(self) -> None:
+        guarded = self._process.guarded
+        remedy = "If files ran out, raise fs.inotify.max_user_instances. Restart this database."
+        for note in guarded.notes if guarded else ():
+            if note.startswith(NOT_SET):
+                self._notices.show(Finding("database", "warning", note, remedy))
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
         del found, primary, epoch

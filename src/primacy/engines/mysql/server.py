@@ -1,5 +1,6 @@
 """Reads the status of a MySQL server, and starts and stops it."""
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from primacy.engines.mariadb.connection import Connection, rows, value
@@ -155,6 +156,7 @@ class MySqlLifecycle(Lifecycle):
 
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         await to_its_end(close_relay_log, settings.layout, settings.owner)
+        self._process.deleted_at_shutdown = f"{settings.layout.socket}.lock"
         await super()._launch(settings, as_primary=as_primary)
 
     def _recovery_options(self, *, is_to_be_cut: bool) -> list[str]:
@@ -165,6 +167,14 @@ class MySqlLifecycle(Lifecycle):
         """The server has done that while it started."""
 
     async def _may_shut_down(self, status: Status) -> bool:
+        if not await self._end_commits(status):
+            return False
+        if (guarded := self._process.guarded) is not None:
+            with suppress(PrimacyError):  # At worst, the shutdown becomes a kill.
+                await guarded.allow_shutdown()
+        return True
+
+    async def _end_commits(self, status: Status) -> bool:
         """A clean shutdown reports waiting commits as successful. `super_read_only` takes effect
         only once every commit has ended, and no account can begin another."""
         if not status.sends_semi_sync:

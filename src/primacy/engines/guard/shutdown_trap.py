@@ -1,0 +1,51 @@
+"""Has the kernel kill a MySQL primary that begins a clean shutdown.
+
+Such a shutdown reports the commits that wait for a replica as successful. The server deletes the
+lock file of its socket before it wakes any session. An inotify descriptor watches that file, and
+its signal is SIGKILL for the server, which the kernel sends before the deletion returns. So no
+other process has to run in time.
+
+This module is part of the guard and uses only the standard library.
+"""
+
+import ctypes
+import fcntl
+import os
+import select
+import signal
+
+NOT_SET = "a shutdown could confirm commits that no replica has, because the guard cannot watch"
+"""The beginning of the guard's note about a failure."""
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_IN_DELETE_SELF = 0x400
+
+
+class ShutdownTrap:
+    """Kills a process when a file is deleted, until `remove` is called."""
+
+    def __init__(self, path: str, pid: int) -> None:
+        """Raises `OSError` if the file is missing, or the user has too many inotify instances."""
+        self._fd = _checked(_LIBC.inotify_init1(os.O_CLOEXEC))
+        try:
+            fcntl.fcntl(self._fd, fcntl.F_SETOWN, pid)
+            fcntl.fcntl(self._fd, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(self._fd, fcntl.F_SETFL, os.O_ASYNC)
+            _checked(_LIBC.inotify_add_watch(self._fd, os.fsencode(path), _IN_DELETE_SELF))
+        except OSError:
+            self.remove()
+            raise
+
+    @property
+    def has_fired(self) -> bool:
+        return bool(select.select([self._fd], [], [], 0)[0])
+
+    def remove(self) -> None:
+        fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
+        os.close(self._fd)
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
