@@ -20,6 +20,7 @@ from primacy.gateway.libsql.relay import Relay
 from primacy.net.allowed import FILE_NAME, AllowedClients
 from primacy.net.network import Admit
 from primacy.runtime.descriptors import allow_open_files
+from primacy.runtime.freezes import dropping_stale_input
 from primacy.runtime.tasks import background
 from primacy.web.connection_limits import LimitedProtocol
 from primacy.web.draining import DrainingServer
@@ -45,9 +46,10 @@ async def serve(parts: Components, port: ServicePort) -> None:
     clients = AllowedClients(allowed_path, parts.config.router.allow)
     gateway = Gateway(pool, relay, clients)
     arguments: dict[str, Any] = {}
-    accept = network.secured(
+    secured = network.secured(
         lambda: _Protocol(**arguments), admit=Admit.CLIENTS, events=parts.events
     )
+    accept = dropping_stale_input(secured, parts.events)
 
     def protocol(**from_uvicorn: Any) -> asyncio.Protocol:
         arguments.update(from_uvicorn)  # The same for every connection.

@@ -80,22 +80,25 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
         events: Sink = telemetry.ignore,
         tls_required: bytes = b"",
         keeps_nodes: bool = False,
+        wrap: Callable[[Factory, Sink], Factory] | None = None,
     ) -> asyncio.Server:
         """Open the port called `name`, or raise `Rejected`. The host `::` includes IPv4.
 
         `tls_required` is the protocol's error message for a client that should have used TLS.
         With `keeps_nodes`, the connections of nodes outlast their certificate authority.
+        `wrap` adds a protocol between TCP and TLS.
         """
         host = self.listen_host or address.host
         try:
+            secured = self.secured(
+                factory,
+                admit=admit,
+                events=events,
+                tls_required=tls_required,
+                keeps_nodes=keeps_nodes,
+            )
             return await asyncio.get_running_loop().create_server(
-                self.secured(
-                    factory,
-                    admit=admit,
-                    events=events,
-                    tls_required=tls_required,
-                    keeps_nodes=keeps_nodes,
-                ),
+                secured if wrap is None else wrap(secured, events),
                 ["::", "0.0.0.0"] if host == "::" else host,
                 address.port,
                 backlog=BACKLOG,

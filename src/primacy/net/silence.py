@@ -18,10 +18,6 @@ CHECK_EVERY_S = 2.0
 
 _TCP_INFO = struct.Struct("=2xBB20xI92xQ16xI")
 """The fields retransmits, probes, unacked, bytes_acked and notsent_bytes of `struct tcp_info`."""
-_TCP_INFO_OF_INPUT = struct.Struct("=B51xI")
-"""The fields state and last_data_recv."""
-_CLOSED_BY_PEER = (7, 8)
-"""The states CLOSE and CLOSE_WAIT."""
 _TCP_RTO_MAX_MS = 44
 """Since Linux 6.15. Without it, probes of a full receive window become up to two minutes apart."""
 
@@ -51,17 +47,6 @@ class SilenceWatch:
         if not self._is_checking:
             self._is_checking = True
             asyncio.get_running_loop().call_later(CHECK_EVERY_S, self._check)
-
-    def has_peer_left(self, quiet_s: float) -> bool:
-        """Whether the peer has closed the connection, and has sent no data for `quiet_s`."""
-        if not hasattr(socket, "TCP_USER_TIMEOUT") or self._socket.fileno() < 0:
-            return False
-        try:
-            info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            state, quiet_ms = _TCP_INFO_OF_INPUT.unpack_from(info)
-        except (OSError, struct.error):
-            return False
-        return state in _CLOSED_BY_PEER and quiet_ms >= 1000 * quiet_s
 
     def _check(self) -> None:
         if not hasattr(socket, "TCP_USER_TIMEOUT") or self._socket.fileno() < 0:

@@ -41,7 +41,6 @@ class Link(Side):
 
     def take_over(self, side: Side, received: bytes) -> None:
         """Replace `side` as the protocol of its socket, from which it has `received` bytes."""
-        self._is_client = True
         self._transport = side.transport
         self._transport.set_protocol(self)
         side.release(PauseReason.BACKLOG)  # Later, it would undo a pause of this link.

@@ -27,6 +27,7 @@ from primacy.routing.remote.protocol import key_of
 from primacy.routing.remote.server import RemoteService
 from primacy.routing.route import Intent
 from primacy.routing.session import Arrival, BaseSession, Outcome, Session, SessionContext
+from primacy.runtime.freezes import dropping_stale_input
 from primacy.runtime.tasks import Work
 from primacy.telemetry import Event, Sink
 
@@ -147,6 +148,7 @@ class Listeners:
             admit=peers if port_kind is PortKind.PEER else Admit.UNWRAPPED,
             events=self._events,
             keeps_nodes=True,  # Each connection carries a client, which has logged in by itself.
+            wrap=dropping_stale_input,
         )
         stack.callback(server.close)
         port = server.sockets[0].getsockname()[1]

@@ -7,14 +7,13 @@ that half-closes before a server has answered is treated as gone.
 
 import asyncio
 import socket
-import struct
 from abc import abstractmethod
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol, cast
 
-from primacy.clock import SystemClock
 from primacy.net.backlog import PIECE_BYTES, Backlog
+from primacy.net.resets import reset_on_close
 from primacy.net.silence import SilenceWatch
 
 HIGH_WATER_BYTES = 256 * 1024
@@ -30,15 +29,6 @@ most 528 bytes.
 
 CLIENT_SILENT_S = 120.0
 """Clients get more time than servers, because their network may pause for a minute."""
-
-STALLED_S = 1.0
-"""Input that a stall has kept unread for this long is dropped if its client has left meanwhile.
-
-That client has given up, and its request could overwrite what it has since written elsewhere.
-"""
-
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
-_now_s = SystemClock().now_s
 
 
 class PauseReason(Enum):
@@ -64,8 +54,6 @@ class Side(asyncio.Protocol):
         self._has_ended = False
         self._silent_s = CLIENT_SILENT_S
         self._silence: SilenceWatch | None = None
-        self._is_client = False
-        self._read_at_s = _now_s()
         self.was_silent = False
         """Whether the connection ended because the other host acknowledged nothing."""
         self.other: Side | None = None
@@ -106,9 +94,6 @@ class Side(asyncio.Protocol):
         self.abort()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_client and self._is_abandoned():
-            self.abort()
-            return
         if len(data) <= PIECE_BYTES:
             self._receive(data)
             return
@@ -117,12 +102,6 @@ class Side(asyncio.Protocol):
         self.hold(PauseReason.BACKLOG)
         self._backlog = Backlog(self.transport, pieces, self._receive, self._end_backlog)
         self._backlog.work()
-
-    def _is_abandoned(self) -> bool:
-        before_s, self._read_at_s = self._read_at_s, _now_s()
-        if self._read_at_s - before_s < STALLED_S or self._silence is None:
-            return False
-        return self._silence.has_peer_left(STALLED_S)
 
     def _end_backlog(self) -> None:
         self._backlog = None
@@ -170,7 +149,6 @@ class Side(asyncio.Protocol):
             return
         self._holds.discard(reason)
         if not self._holds and self.is_open:
-            self._read_at_s = _now_s()  # A deliberate pause is not a stall.
             self.transport.resume_reading()
 
     def write(self, data: bytes | bytearray) -> None:
@@ -199,9 +177,7 @@ class Side(asyncio.Protocol):
         """Reset the connection, discarding data buffered here and in the kernel."""
         if self._transport is None:
             return
-        found = self._transport.get_extra_info("socket")
-        if found is not None and found.fileno() >= 0:
-            found.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        reset_on_close(self._transport.get_extra_info("socket"))
         self._transport.abort()
 
 
@@ -210,7 +186,6 @@ class ClientSide(Side):
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         super().__init__(on_change)
-        self._is_client = True
         self.early: bytearray | None = bytearray()
         """The bytes to replay. None once a server has answered, when a retry is no longer safe."""
 

@@ -25,6 +25,7 @@ from primacy.model import Address
 from primacy.net.listening import BACKLOG_MAX, listen
 from primacy.net.network import PLAIN, Admit, Factory, Network
 from primacy.runtime import kept_listeners
+from primacy.runtime.freezes import dropping_stale_input, freeze_watch
 from primacy.runtime.loops import new_event_loop
 from primacy.runtime.priority import share_priority
 from primacy.telemetry import Event, Sink
@@ -144,10 +145,12 @@ class _ServerInstance:
         """Called by uvicorn for each connection, always with the same arguments."""
         if self._accept is None:
             http = partial(LimitedProtocol, **arguments)
-            self._accept = self._network.secured(http, admit=Admit.CLIENTS, events=self._events)
+            secured = self._network.secured(http, admit=Admit.CLIENTS, events=self._events)
+            self._accept = dropping_stale_input(secured, self._events)
         return self._accept()
 
     async def _serve(self, listener: socket.socket) -> None:
+        freeze_watch()  # A freeze before the first connection must be noticed too.
         with listener:
             async with self._build() as app:
                 self._server = DrainingServer(_settings(RateLimited(app, self._clock)))

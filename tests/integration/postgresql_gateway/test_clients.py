@@ -1,5 +1,6 @@
 """Clients of the gateway get what one plain database would give them."""
 
+import asyncio
 import io
 import json
 import os
@@ -8,6 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from datetime import UTC, date, datetime, timedelta
@@ -20,6 +22,7 @@ import psycopg
 import pytest
 from psycopg import errors
 from tests import servers
+from tests.freezing import freeze
 from tests.integration.postgresql_gateway import support
 from tests.integration.postgresql_gateway.support import Wire, connect, query, run, serving, value
 from tests.polling import until
@@ -29,6 +32,7 @@ from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.messages import SYNC, message, parse
 from primacy.routing.pgwire.queries import DESCRIBE_PORTAL, Bind
 from primacy.runtime import hangs
+from primacy.runtime.freezes import FREEZE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -555,6 +559,20 @@ def test_hung_worker_is_replaced_while_systemd_hears_from_the_gateway(site, monk
             os.kill(int(children.read_text()), signal.SIGSTOP)
             process.terminate()
             assert process.wait(60) == 0
+
+
+@pytest.mark.soak
+@pytest.mark.release
+def test_worker_drops_a_request_that_arrived_while_it_was_frozen(site):
+    with serving(site, "--workers", 1) as (process, url), connect(url) as idle, connect(url) as db:
+        worker = int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text())
+        asyncio.run(freeze(worker))
+        db.pgconn.send_query(b"DELETE FROM items")
+        time.sleep(1.5 * FREEZE_S)
+        os.kill(worker, signal.SIGCONT)
+        assert db.pgconn.get_result().status == psycopg.pq.ExecStatus.FATAL_ERROR
+        db.close()
+        assert value(idle, "SELECT count(*) FROM items") == 30
 
 
 @pytest.mark.soak

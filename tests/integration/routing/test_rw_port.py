@@ -1,7 +1,6 @@
 """The read-write port forwards only to the current primary."""
 
 import asyncio
-import socket
 import time
 from functools import partial
 
@@ -20,7 +19,6 @@ from primacy.replication.records import (
     encoded,
 )
 from primacy.routing.listeners import ListenerLimits, PortKind
-from primacy.routing.pipe import STALLED_S
 from primacy.routing.proxyprotocol import Forwarded, encode
 from primacy.routing.route import Intent, RoutePolicy
 from primacy.routing.router import PAGE_POLL_S, Router
@@ -55,23 +53,6 @@ async def test_half_closed_client_receives_remaining_data(world: World) -> None:
             lambda: not any(router.status().open_connections for router in world.routers.values()),
             "both sessions end",
         )
-
-
-async def test_stalled_router_drops_only_the_requests_of_clients_that_have_left(world):
-    async with world:
-        await world.lead(A, 1)
-        await world.start(A, B)
-        leaving, waiting = await world.connect(B), await world.connect(B)
-        assert await leaving.line() == await waiting.line() == b"i am a\n"
-        with leaving.writer.get_extra_info("socket").dup() as sock:
-            sock.sendall(b"abandoned\n")
-            sock.shutdown(socket.SHUT_RDWR)
-        with waiting.writer.get_extra_info("socket").dup() as sock:
-            sock.sendall(b"wanted\n")
-        time.sleep(STALLED_S + 0.1)
-        assert await waiting.line() == b"echo wanted\n"
-        await eventually(lambda: world.routers[A].status().open_connections == 1, "one has ended")
-        assert world.databases[A].received_bytes == len(b"wanted\n")
 
 
 async def test_peer_that_arrives_while_the_router_stops_is_reset_quietly(world):

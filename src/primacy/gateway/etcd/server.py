@@ -16,6 +16,7 @@ from primacy.gateway.etcd.watches import PROGRESS_S
 from primacy.net.network import BACKLOG, HANDSHAKE_S, Admit, Network
 from primacy.net.tcp import set_options
 from primacy.net.tls_transport import identity_of
+from primacy.runtime.freezes import dropping_stale_input
 from primacy.runtime.wait import wait_until
 from primacy.telemetry import Sink
 
@@ -133,7 +134,9 @@ async def serving(
             await service.mirror.clock.sleep(STATUS_EVERY_S)
 
     loop = asyncio.get_running_loop()
-    running.listening = await loop.create_server(accept, sock=listener, backlog=BACKLOG)
+    running.listening = await loop.create_server(
+        dropping_stale_input(accept, events), sock=listener, backlog=BACKLOG
+    )
     with closing(running.listening):
         async with asyncio.TaskGroup() as tasks:
             own = [tasks.create_task(service.mirror.run()), tasks.create_task(refresh())]

@@ -23,6 +23,7 @@ from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.blocking import BlockingLink, TooLong, complete
 from primacy.routing.pgwire.frontend import Frontend
 from primacy.routing.pgwire.messages import Auth, Cancel, Startup
+from primacy.runtime.freezes import ClientInput, freeze_watch
 from primacy.sharding.client.maps import subscribe
 from primacy.sharding.client.options import options_of
 from primacy.sharding.sessions.base import pause
@@ -53,6 +54,7 @@ class Worker:
 
     def serve(self) -> None:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
+        freeze_watch()
         threading.Thread(target=self._receive_cancels, daemon=True).start()
         while True:
             self._logins.acquire()
@@ -65,7 +67,8 @@ class Worker:
 
     def _serve(self, connected: socket.socket) -> None:
         client = Client(BlockingLink(connected, MESSAGE_BYTES_MAX))
-        with connected, suppress(OSError, ClientGone):
+        client.link.input = ClientInput(connected, self._place.events)
+        with connected, closing(client.link.input), suppress(OSError, ClientGone):
             try:
                 try:
                     request = self._greet(client)

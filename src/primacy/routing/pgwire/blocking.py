@@ -13,6 +13,7 @@ from primacy.clock import SystemClock
 from primacy.errors import Corrupt
 from primacy.net.tls import TlsSession
 from primacy.routing.pgwire.messages import HEADER, violation
+from primacy.runtime.freezes import ClientInput
 
 T = TypeVar("T")
 
@@ -42,6 +43,8 @@ class BlockingLink:
     def __init__(self, connected: socket.socket, message_bytes_max: int) -> None:
         self.socket = connected
         self.tls: TlsSession | None = None
+        self.input: ClientInput | None = None
+        """Set for a client, whose requests are dropped if they have waited through a freeze."""
         self._message_bytes_max = message_bytes_max
         self._tls_lock = threading.Lock()
         self._deadline_s = 0.0
@@ -65,6 +68,9 @@ class BlockingLink:
             self.socket.settimeout(max(self._deadline_s - SystemClock().now_s(), 1e-6))
         if not (data := self.socket.recv(CHUNK_BYTES)):
             raise ConnectionResetError("the connection was closed")
+        if self.input is not None and not self.input.admits(len(data)):
+            self.socket.close()
+            raise ConnectionResetError("the request arrived during a freeze")
         return data if self.tls is None else self._decrypt(self.tls, data)
 
     def _decrypt(self, tls: TlsSession, data: bytes) -> bytes:
