@@ -1,12 +1,18 @@
 """The exceptions that primacy raises. The class tells the caller whether a retry is safe.
 
     Unavailable      Nothing was applied. The request can be retried.
-    OutcomeUnknown   The request may have been applied. Check before retrying.
+    OutcomeUnknown   The request may have been applied, or may still be. Retry only if that is safe.
     Conflict         The state changed. Read it again before deciding what to do.
     Rejected         The input is wrong. Retrying cannot help.
 
 `InvariantBroken` is outside this hierarchy: it signals a bug in primacy and stops the process.
 """
+
+MAY_STILL_APPLY = (
+    "It may still take effect, so a read that does not find it proves nothing."
+    " Repeat it only in a way that cannot apply it twice."
+)
+"""The hint of an `OutcomeUnknown` whose request may still be on its way."""
 
 
 def _parts(error: Exception) -> tuple[object, ...]:

@@ -24,6 +24,7 @@ from primacy.net.keepalive import (
     keepalive_within,
     set_keepalive,
 )
+from primacy.net.resets import reset_on_close
 from primacy.net.tls import TlsSession
 from primacy.net.tls_transport import start_tls
 
@@ -140,7 +141,9 @@ class AsyncRunner:
         if (stream := self._active) is not None and not stream.loop.is_closed():
             stream.loop.call_soon_threadsafe(stream.write_if_open, data)
 
-    def close(self) -> None:
+    def close(self, *, resets: bool = False) -> None:
+        if resets and self._active is not None:
+            reset_on_close(self._active.transport.get_extra_info("socket"))
         self._swap(discard=True)
         self._swap(discard=True)
 
@@ -186,8 +189,8 @@ class AsyncRunner:
                 return await self._exchange(effect)
             case Swap(discard):
                 self._swap(discard=discard)
-            case Close():
-                self.close()
+            case Close(resets):
+                self.close(resets=resets)
             case Pause(seconds):
                 await asyncio.sleep(seconds)  # noqa: TID251 - the I/O layer uses real time.
         return b""

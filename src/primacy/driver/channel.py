@@ -19,14 +19,12 @@ from primacy.sqlwire.protocol import (
     VALUE_BYTES_MAX,
     CloseCursor,
     Done,
-    End,
     Failure,
-    Fetch,
     FromClient,
     FromServer,
     Greeting,
     Progress,
-    Run,
+    Request,
     Welcome,
     frame_of,
     from_server,
@@ -108,7 +106,7 @@ class Channel:
             return message
         raise Lost(f"the server sent {type(message).__name__} instead of {kind.__name__}")
 
-    def ask(self, request: Run | End | Fetch, *, deadline_s: float) -> Steps[Done | Failure]:
+    def ask(self, request: Request, *, deadline_s: float) -> Steps[Done | Failure]:
         if self._inbox:
             raise NotSent(self._final_message(b""))
         try:
@@ -132,7 +130,7 @@ class Channel:
     def note_progress(self) -> None:
         self._progress_at_s = self._now_s()
 
-    def response_to(self, request: Run | End | Fetch, message: FromServer) -> Done | Failure:
+    def response_to(self, request: Request, message: FromServer) -> Done | Failure:
         """Raises `Lost` if the message is anything else."""
         if (type(message) is Done or type(message) is Failure) and message.number == request.number:
             return message

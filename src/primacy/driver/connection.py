@@ -127,6 +127,8 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         if file is not None:
             session = self._sql_session
             session.keeps_earlier_rows = True
+            if file.is_redirected:  # Programs open a file anew for each task.
+                session.core.abandoned.join_pool()
             session.send = RedirectedFile(session.core, session.send, file).run
 
     # PEP 249 methods

@@ -9,12 +9,15 @@ take effect twice is never sent twice. When a response is lost:
     a later request of a transaction         Unavailable; the transaction stays aborted
     COMMIT, or an autocommit write           OutcomeUnknown
     a request with a key, until the timeout  OutcomeUnknown; repeat it with the same key
+
+After a write has lost its response, the next request outside a transaction is preceded by `Settle`.
 """
 
 from collections.abc import Callable, Sequence
 
 import msgspec
 
+from primacy.driver.abandoned import AbandonedWrites
 from primacy.driver.callbacks import Callbacks, ClientFunction
 from primacy.driver.channel import Channel, Clock, Lost, NotSent
 from primacy.driver.direct import Shortcut
@@ -52,7 +55,9 @@ from primacy.sqlwire.protocol import (
     Fetch,
     Function,
     Greeting,
+    Request,
     Run,
+    Settle,
     Statement,
     affects_queries,
     after_transaction,
@@ -68,7 +73,6 @@ RETRY_PAUSE_S = 0.02
 """The pause before retrying a request after a refusal or a lost connection."""
 
 FROM_THE_BEGINNING = "Call rollback(), then run the transaction again from its beginning."
-READ_FIRST = "Check whether it was applied before retrying, or use an idempotency key."
 
 _RELEASED_FLAGS = {
     "foreign_keys": 1,
@@ -129,6 +133,7 @@ class Core:
         self._is_cut_short = False
         """The caller has not been told of the abort yet."""
         self._unknown_commit: OutcomeUnknown | None = None
+        self.abandoned = AbandonedWrites(target)
         self.state = ConnectionState()
         self._state_generation = 1
         """The connection whose server knows `state`."""
@@ -240,13 +245,13 @@ class Core:
         try:
             answer = yield from self._exchange(channel, End(self._number(), is_commit), deadline_s)
         except Lost as lost:
-            yield from self._drop()
+            yield from self._drop(resets=True)
             if not is_commit:
                 return None  # The server rolls back when its client is gone.
             if isinstance(lost, NotSent):
                 raise _transaction_lost(lost) from lost
             raise OutcomeUnknown(
-                f"the answer to COMMIT was lost: {lost}", hint=READ_FIRST
+                f"the answer to COMMIT was lost: {lost}", hint=self.abandoned.hint
             ) from lost
         if isinstance(answer, Done):
             return answer
@@ -310,16 +315,20 @@ class Core:
                 channel = self._channel or (yield from self._connected(deadline_s))
                 if self._state_generation != self.generation:
                     yield from self._restore_state(channel, deadline_s)
-                answer = yield from self._exchange(
-                    channel, self._request(asked, deadline_s), deadline_s
+                must_settle = is_first and self.abandoned.must_settle
+                refusal = (yield from self._settle(channel, deadline_s)) if must_settle else None
+                answer = refusal or (
+                    yield from self._exchange(channel, self._request(asked, deadline_s), deadline_s)
                 )
             except Lost as lost:
-                yield from self._drop()
+                yield from self._drop(resets=True)
                 if not is_first:
                     raise _transaction_lost(lost) from lost
                 is_safe = is_safe or all(is_repeatable_pragma(s.sql) for s in asked.statements)
                 if not (is_safe or isinstance(lost, NotSent)):
-                    raise OutcomeUnknown(f"the answer was lost: {lost}", hint=READ_FIRST) from lost
+                    raise OutcomeUnknown(
+                        f"the answer was lost: {lost}", hint=self.abandoned.hint
+                    ) from lost
                 if not isinstance(lost, NotSent):
                     lost_attempts.append(lost)
                 if self._now_s() + RETRY_PAUSE_S >= deadline_s:
@@ -351,6 +360,17 @@ class Core:
         if asked.begin is not _NONE:
             self.access = asked.begin
         self._unknown_commit = None
+
+    def _settle(self, channel: Channel, deadline_s: float) -> Steps[Failure | None]:
+        def ask(sessions: list[bytes]) -> Steps[Done | Failure]:
+            within_ms = max(0, int(1000 * SERVER_SHARE * (deadline_s - self._now_s())))
+            return self._exchange(channel, Settle(self._number(), sessions, within_ms), deadline_s)
+
+        self.is_beyond_token = True  # Another connection of the pool may have settled them.
+        try:
+            return (yield from self.abandoned.settle(channel.greeting, ask))
+        except Lost as lost:
+            raise NotSent(str(lost)) from lost
 
     def _restore_state(self, channel: Channel, deadline_s: float) -> Steps[None]:
         """Give the connection's pragmas and counters to a new server."""
@@ -427,25 +447,24 @@ class Core:
             )
 
     def _exchange(
-        self, channel: Channel, request: Run | End | Fetch, deadline_s: float
+        self, channel: Channel, request: Request, deadline_s: float
     ) -> Steps[Done | Failure]:
         self.outstanding, self.is_beyond_token = request.number, True
         try:
             if self._now_s() >= self._shortcut.due_s and not self.is_in_transaction:
                 yield from self._shortcut.step()
-            if self.callbacks.is_needed and not isinstance(request, End):
+            if self.callbacks.is_needed and isinstance(request, Run | Fetch):
                 answer = yield from self.callbacks.ask(channel, request, deadline_s)
             else:
                 answer = yield from channel.ask(request, deadline_s=deadline_s)
-        except (Lost, Error):
+        except (NotSent, Error):
+            raise
+        except Lost:
+            self.abandoned.note(request, channel.greeting, is_in_transaction=self.is_in_transaction)
             raise
         except BaseException:
-            self._is_cut_short = self.is_in_transaction and not isinstance(request, End)
-            self._forget()  # A response may still arrive, so the connection cannot be reused.
-            self.is_aborted &= not isinstance(request, End)
-            if isinstance(request, End) and request.is_commit:
-                self._unknown_commit = OutcomeUnknown("COMMIT was interrupted", hint=READ_FIRST)
-            yield Close()
+            self._give_up(request)
+            yield Close(resets=True)
             raise
         finally:
             self.outstanding = 0
@@ -467,6 +486,16 @@ class Core:
         self.is_in_transaction = answer.is_in_transaction
         return answer
 
+    def _give_up(self, request: Request) -> None:
+        """The caller was interrupted while it waited for the response."""
+        self.abandoned.note(request, self.greeting, is_in_transaction=self.is_in_transaction)
+        self._is_cut_short = self.is_in_transaction and not isinstance(request, End)
+        self._forget()  # A response may still arrive, so the connection cannot be reused.
+        self.is_aborted &= not isinstance(request, End)
+        if isinstance(request, End) and request.is_commit:
+            hint = self.abandoned.hint
+            self._unknown_commit = OutcomeUnknown("COMMIT was interrupted", hint=hint)
+
     def _connected(self, deadline_s: float) -> Steps[Channel]:
         self.check_open()
         if self._channel is None:
@@ -479,10 +508,10 @@ class Core:
             self._shortcut = Shortcut(self._channel, self.target, self._now_s)
         return self._channel
 
-    def _drop(self) -> Steps[None]:
+    def _drop(self, *, resets: bool = False) -> Steps[None]:
         if self._channel is not None:
             self._forget()
-            yield Close()
+            yield Close(resets)
 
     def _forget(self) -> None:
         self._channel = None

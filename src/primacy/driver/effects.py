@@ -61,7 +61,8 @@ class Swap(NamedTuple):
 
 
 class Close(NamedTuple):
-    pass
+    resets: bool = False
+    """Discard what the kernel has not sent yet, so that an abandoned request goes no further."""
 
 
 class Pause(NamedTuple):

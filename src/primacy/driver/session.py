@@ -147,7 +147,7 @@ class Session:
             return False
         if core.is_in_transaction or core.is_aborted or core.outstanding or self._pending:
             return False
-        if core.is_beyond_token or core.is_deferred or self.is_manual:
+        if core.is_beyond_token or core.abandoned.must_settle or core.is_deferred or self.is_manual:
             return False
         if affects_queries(core.state) or core.callbacks.progress_handler is not None:
             return False

@@ -26,6 +26,7 @@ from primacy.driver.effects import (
 )
 from primacy.model import Address
 from primacy.net.keepalive import SILENT_S, keepalive_within, set_keepalive
+from primacy.net.resets import reset_on_close
 from primacy.net.tls import Tls, TlsSession
 from primacy.net.tunnels import routed
 
@@ -131,7 +132,9 @@ class BlockingRunner:
             if sock is not None and self._process == os.getpid():
                 _send_all(sock, tls.encrypt(data) if tls else data, URGENT_WITHIN_S)
 
-    def close(self) -> None:
+    def close(self, *, resets: bool = False) -> None:
+        if resets:
+            reset_on_close(self._socket)
         self._swap(discard=True)
         self._close_active()
 
@@ -170,8 +173,8 @@ class BlockingRunner:
                 self._send(data, within_s)
             case Receive(within_s):
                 return self._receive(within_s)
-            case Close():
-                self.close()
+            case Close(resets):
+                self.close(resets=resets)
             case Pause(seconds):
                 time.sleep(seconds)  # noqa: TID251 - the I/O layer uses real time.
         return b""

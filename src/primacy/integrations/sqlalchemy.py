@@ -80,6 +80,13 @@ class PrimacyDialect(SQLiteDialect):
     def _open(self, url: str, **options: Any) -> Any:
         return driver.connect(url, **{"factory": ConnectionAsSqlite3, **options})
 
+    def on_connect(self) -> Callable[[Any], None]:
+        def join_pool(dbapi_connection: Any) -> None:
+            connection = self.get_driver_connection(dbapi_connection)
+            connection._sql_session.core.abandoned.join_pool()  # noqa: SLF001 - our driver.
+
+        return join_pool
+
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
         return isinstance(e, ConnectionClosed | TemporaryObjectLost)
 

@@ -195,6 +195,8 @@ class Greeting(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True,
     """The client may answer with a TLS handshake, after which the server greets it again."""
     newest: int = 1
     """The server speaks the versions from `version` to this one; the client's `Login` chooses."""
+    can_settle: bool = False
+    """The server understands `Settle`. Releases up to 0.6.0 do not."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
@@ -297,6 +299,15 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag="fetch"):
     rows_max: int = PAGE_ROWS_MAX
 
 
+class Settle(msgspec.Struct, frozen=True, array_like=True, tag="settle"):
+    """End other sessions. The primary answers when their writes are visible or never will be."""
+
+    number: int
+    sessions: list[bytes]
+    """The nonces of their greetings."""
+    within_ms: Annotated[int, msgspec.Meta(ge=0)]
+
+
 class CloseCursor(msgspec.Struct, frozen=True, array_like=True, tag="close-cursor"):
     cursor: int
 
@@ -380,7 +391,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     """With number 0: the session has ended, and no request with a higher number will run."""
 
 
-FromClient: TypeAlias = Login | Proof | Attach | Run | End | Fetch | CloseCursor | Cancel | Return
+Request: TypeAlias = Run | End | Fetch | Settle
+FromClient: TypeAlias = Login | Proof | Attach | Request | CloseCursor | Cancel | Return
 FromServer: TypeAlias = Greeting | Challenge | Welcome | Done | Failure | Call | Progress
 
 M = TypeVar("M")

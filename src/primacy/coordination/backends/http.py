@@ -17,7 +17,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from primacy.coordination.lock_backend import Busy
 from primacy.coordination.url import StoreUrl
-from primacy.errors import NOT_TRUSTED, OutcomeUnknown, Rejected, Unavailable
+from primacy.errors import MAY_STILL_APPLY, NOT_TRUSTED, OutcomeUnknown, Rejected, Unavailable
 from primacy.net.threads import resolve
 
 CONNECT_S = 2.0
@@ -116,7 +116,7 @@ class Http:
             if may_have_arrived and not is_repeatable and method != "GET":
                 raise OutcomeUnknown(
                     f"{self.url} did not confirm a write: {problem}",
-                    hint="Read again to see whether it took effect.",
+                    hint=MAY_STILL_APPLY,
                 )
         raise kind(f"{self.url} is unavailable: {problem}", hint=UNREACHABLE_HINT)
 

@@ -46,11 +46,11 @@ from primacy.coordination.embedded.commands import (
     Renewed,
     Revoke,
 )
-from primacy.coordination.embedded.failures import READ_FIRST, raised_by
+from primacy.coordination.embedded.failures import raised_by
 from primacy.coordination.embedded.keyspace import matches
 from primacy.coordination.guarantees import ALL
 from primacy.coordination.holding import in_background
-from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.errors import MAY_STILL_APPLY, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import Revision
 
 OBJECT_NAME = "primacy-state"
@@ -174,7 +174,7 @@ class ObjectStore:
         if not call.reply.done():
             what = self._error.what if self._error else f"{self._service} did not answer in time"
             if call.was_sent:
-                raise OutcomeUnknown(what, hint=READ_FIRST)
+                raise OutcomeUnknown(what, hint=MAY_STILL_APPLY)
             raise Unavailable(what, hint="Check the URL and that the service is running.")
         reply = call.reply.result()
         reply = reply[0] if isinstance(reply, tuple) else reply
@@ -251,7 +251,7 @@ class ObjectStore:
 
     def _abandon_sent(self, reason: str) -> None:
         sent = [key for key, call in self._calls.items() if call.was_sent]
-        self._answer({key: OutcomeUnknown(reason, hint=READ_FIRST) for key in sent})
+        self._answer({key: OutcomeUnknown(reason, hint=MAY_STILL_APPLY) for key in sent})
 
     def _answer(self, replies: dict[bytes, object]) -> None:
         for request_id, reply in replies.items():

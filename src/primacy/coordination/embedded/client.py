@@ -50,6 +50,7 @@ from primacy.coordination.embedded.protocol import WatchKeys
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease, RequestBody
 from primacy.coordination.guarantees import ALL, Guarantee
 from primacy.errors import (
+    MAY_STILL_APPLY,
     InvariantBroken,
     NotLeader,
     OutcomeUnknown,
@@ -354,7 +355,7 @@ class StoreClient:
         if is_lost_on_the_way and last is not None:
             raise OutcomeUnknown(
                 f"a write had no answer within {self._within_s:.1f} s ({last.what})",
-                hint="Read the keys to see whether the write took effect.",
+                hint=MAY_STILL_APPLY,
             )
         raise self._gave_up(last)
 

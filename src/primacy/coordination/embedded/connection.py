@@ -21,7 +21,7 @@ from primacy.coordination.embedded.protocol import (
     response_in,
 )
 from primacy.coordination.embedded.requests import RequestBody
-from primacy.errors import Corrupt, OutcomeUnknown, Unavailable, Untrusted
+from primacy.errors import MAY_STILL_APPLY, Corrupt, OutcomeUnknown, Unavailable, Untrusted
 from primacy.model import Address
 from primacy.net.batching import BatchWriter
 from primacy.net.network import connect
@@ -121,7 +121,7 @@ class Connection(asyncio.Protocol):
             if not future.done():
                 error = self._refusal or OutcomeUnknown(
                     f"the connection was lost before the answer came ({exc or 'closed'})",
-                    hint="Check whether the request took effect before retrying.",
+                    hint=MAY_STILL_APPLY,
                 )
                 future.set_exception(error)
 
@@ -184,7 +184,7 @@ class Connection(asyncio.Protocol):
                 self.close()
             raise OutcomeUnknown(
                 f"no answer came within {within_s:.2f} s",
-                hint="Check whether the request took effect before retrying.",
+                hint=MAY_STILL_APPLY,
             ) from error
         finally:
             timer.cancel()

@@ -4,6 +4,7 @@ from typing import assert_never
 
 from primacy.coordination.embedded.commands import Failure, Refusal
 from primacy.errors import (
+    MAY_STILL_APPLY,
     Compacted,
     LeaseLost,
     NotLeader,
@@ -12,8 +13,6 @@ from primacy.errors import (
     Rejected,
     Unavailable,
 )
-
-READ_FIRST = "Read the keys to see whether the write took effect."
 
 
 def raised_by(failure: Failure) -> PrimacyError:
@@ -26,7 +25,7 @@ def raised_by(failure: Failure) -> PrimacyError:
         case Refusal.UNAVAILABLE:
             return Unavailable(what, hint=hint or "Retry shortly.")
         case Refusal.UNKNOWN | Refusal.SESSION_UNKNOWN | Refusal.ANSWER_GONE:
-            return OutcomeUnknown(what, hint=hint or READ_FIRST)
+            return OutcomeUnknown(what, hint=hint or MAY_STILL_APPLY)
         case Refusal.REJECTED:
             return Rejected(what, hint=hint or "Change the request.")
         case Refusal.LEASE_LOST:

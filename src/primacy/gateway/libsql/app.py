@@ -16,6 +16,7 @@ from starlette.types import Receive, Scope, Send
 
 from primacy import driver
 from primacy.driver.retry import RETRYABLE
+from primacy.errors import MAY_STILL_APPLY
 from primacy.gateway.libsql import messages as m
 from primacy.gateway.libsql.idempotency import run_once
 from primacy.gateway.libsql.messages import HttpError, Json
@@ -52,7 +53,7 @@ class Gateway:
         except asyncio.CancelledError:  # uvicorn would answer with 500, even after a commit.
             unknown = driver.OutcomeUnknown(
                 "the node stopped serving during this request",
-                hint="Check whether it took effect before you repeat it.",
+                hint=MAY_STILL_APPLY,
             )
             await _response(_refusal(unknown))(scope, receive, send)
             raise

@@ -8,6 +8,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from primacy import driver
+from primacy.driver.abandoned import READ_FIRST
+from primacy.errors import MAY_STILL_APPLY
 from primacy.sqlwire.protocol import Value
 
 Json = dict[str, Any]
@@ -182,4 +184,6 @@ _CODES: dict[type[driver.Error], str] = {
 
 def encode_error(error: driver.Error) -> Json:
     code = _CODES.get(type(error)) or error.sqlite_errorname or "SQLITE_ERROR"
+    if error.hint == READ_FIRST:  # The client's next request may get another connection.
+        error = driver.OutcomeUnknown(error.what, hint=MAY_STILL_APPLY)
     return {"message": str(error), "code": code}

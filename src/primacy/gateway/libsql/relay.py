@@ -5,6 +5,7 @@ can reach either, so a baton names its process, and each process has a private U
 """
 
 import asyncio
+import math
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -14,7 +15,10 @@ from pathlib import Path
 import msgspec
 
 from primacy import driver
+from primacy.clock import SystemClock
+from primacy.errors import MAY_STILL_APPLY
 from primacy.runtime import unixsockets
+from primacy.runtime.freezes import freeze_watch
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -24,6 +28,8 @@ class Call(msgspec.Struct, frozen=True):
     authorization: str
     idempotency_key: str | None
     body: bytes
+    relayed_s: float = math.inf
+    """When another process passed it on, in boot time. Releases up to 0.6.0 do not say."""
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -46,6 +52,8 @@ class Relay:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(writer), suppress(OSError, msgspec.DecodeError):
                 call = msgspec.msgpack.decode(await reader.read(), type=Call)
+                if freeze_watch().was_frozen_since(call.relayed_s):
+                    return
                 writer.write(msgspec.msgpack.encode(await answer(call)))
                 await writer.drain()
 
@@ -75,11 +83,12 @@ class Relay:
         reader, writer = await asyncio.open_unix_connection(sock=connection)
         try:
             with closing(writer):
-                writer.write(msgspec.msgpack.encode(call))
+                relayed = msgspec.structs.replace(call, relayed_s=SystemClock().boottime_s())
+                writer.write(msgspec.msgpack.encode(relayed))
                 writer.write_eof()
                 return msgspec.msgpack.decode(await reader.read(), type=Reply)
         except (OSError, msgspec.DecodeError) as error:
             raise driver.OutcomeUnknown(
-                "the process that held this stream has ended",
-                hint="Check whether the transaction was committed before you repeat it.",
+                "the process that held this stream has ended or was frozen",
+                hint=MAY_STILL_APPLY,
             ) from error

@@ -211,6 +211,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: Mapping[str, Any]) -> driver.Connection:
         self._forget_rollback()
         connection = driver.connect(**conn_params)
+        connection._sql_session.core.abandoned.join_pool()  # noqa: SLF001  # Our driver.
         for command in self.init_commands:
             connection.execute(command)
         return connection

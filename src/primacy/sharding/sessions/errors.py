@@ -2,7 +2,7 @@
 
 from primacy.driver import exceptions
 from primacy.driver.core import FROM_THE_BEGINNING
-from primacy.errors import PrimacyError
+from primacy.errors import MAY_STILL_APPLY, PrimacyError
 
 
 class TransactionConflict(exceptions.Conflict, exceptions.Unavailable):
@@ -108,10 +108,7 @@ def consequence(error: BaseException, *, had_begun: bool, commits: bool) -> Base
     if not isinstance(error, Disconnected):
         return error
     if commits and error.may_have_run:
-        return exceptions.OutcomeUnknown(
-            f"the answer was lost: {error.what}",
-            hint="Check whether it was applied before retrying.",
-        )
+        return exceptions.OutcomeUnknown(f"the answer was lost: {error.what}", hint=MAY_STILL_APPLY)
     return transaction_lost(error.what) if had_begun else error
 
 

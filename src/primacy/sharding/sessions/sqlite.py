@@ -50,7 +50,7 @@ class _Core(Core):
         line = self._channel
         now_s = self._now_s()
         is_ready = self._state_generation == self.generation and now_s < self._shortcut.due_s
-        if line is None or not is_ready:
+        if line is None or not is_ready or self.abandoned.must_settle:
             return None
         self.outstanding = self._last_number = self._last_number + 1
         request = Run(self.outstanding, statements, is_read=True)
@@ -82,6 +82,7 @@ class SqliteSession(ShardSession):
     def _connect(self) -> None:
         self._runner = BlockingRunner()
         self._core = _Core(self._target, now_s=monotonic_s, nonce=nonce)
+        self._core.abandoned.join_pool()
 
     def _disconnect(self) -> None:
         self._runner.close()

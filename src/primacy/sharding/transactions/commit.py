@@ -18,7 +18,7 @@ from primacy.driver.exceptions import (
     StatementRefused,
     Unavailable,
 )
-from primacy.errors import Rejected
+from primacy.errors import MAY_STILL_APPLY, Rejected
 from primacy.sharding.sessions import Branch
 from primacy.sharding.sessions.base import RETRY_PAUSE_S, pause
 from primacy.sharding.sessions.errors import TransactionConflict, needs_decisions
@@ -38,7 +38,7 @@ class InDoubt(OutcomeUnknown):
     def __init__(self, branch: Branch, sent_s: float) -> None:
         super().__init__(
             f"shard {branch.decider} did not report the outcome of transaction {branch.id}",
-            hint="It takes effect on all shards or on none. Check which before retrying.",
+            hint=f"It takes effect on all shards or on none. {MAY_STILL_APPLY}",
         )
         self.branch = branch
         self.sent_s = sent_s

@@ -39,7 +39,14 @@ from primacy.coordination.embedded.commands import (
 )
 from primacy.coordination.embedded.keyspace import matches
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease, RequestBody
-from primacy.errors import Compacted, InvariantBroken, LeaseLost, OutcomeUnknown, Unavailable
+from primacy.errors import (
+    MAY_STILL_APPLY,
+    Compacted,
+    InvariantBroken,
+    LeaseLost,
+    OutcomeUnknown,
+    Unavailable,
+)
 from primacy.model import NodeId, Revision
 from primacy.sim.checks.history import StoreHistory
 from primacy.sim.core.loop import SimClock
@@ -337,7 +344,7 @@ class SimStore:
 
     def _error(self, answer: Answer | None) -> Exception:
         if answer is None:
-            return OutcomeUnknown("no answer came in time", hint="Read before you write again.")
+            return OutcomeUnknown("no answer came in time", hint=MAY_STILL_APPLY)
         if not isinstance(answer, Failure):
             return InvariantBroken("an-answer-fits-its-request", str(answer))
         match answer.refusal:

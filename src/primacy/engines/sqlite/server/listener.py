@@ -45,6 +45,7 @@ from primacy.sqlwire.protocol import (
     Proof,
     Run,
     ServerRole,
+    Settle,
     Welcome,
     frame_of,
     from_client,
@@ -70,7 +71,7 @@ LINGER_S = 1.0
 A request that met a closed socket would cause a reset, which can overtake the last message.
 """
 
-_REQUESTS = (Run, End, Fetch)
+_REQUESTS = (Run, End, Fetch, Settle)
 
 
 class Connection(asyncio.Protocol):
@@ -348,8 +349,9 @@ class Connection(asyncio.Protocol):
             self._login_timer.cancel()
         is_read_only = self._user is not None and self._user.is_read_only
         version = self._login.version if self._login else VERSIONS.oldest
+        nonce = self._greeting.nonce if self._greeting else b""
         self._session = Session(
-            self, self._listener.context, is_read_only=is_read_only, version=version
+            self, self._listener.context, nonce, is_read_only=is_read_only, version=version
         )
         if self._is_routed:
             self._ticket = self._listener.new_ticket(self)
@@ -451,6 +453,7 @@ class SqlListener:
             self._needs_login,
             self.network.tls is not None,
             VERSIONS.newest,
+            can_settle=True,
         )
 
     def check_login(self, login: Login) -> None:

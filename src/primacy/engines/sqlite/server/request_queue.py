@@ -3,12 +3,10 @@
 from collections import deque
 
 from primacy.engines.sqlite.server.failures import cancelled
-from primacy.sqlwire.protocol import End, Fetch, Run
+from primacy.sqlwire.protocol import Request
 
 WAITING_MAX = 64
 """The limit on one client's queued requests."""
-
-Request = Run | End | Fetch
 
 
 class RequestQueue:

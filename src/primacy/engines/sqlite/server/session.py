@@ -7,7 +7,7 @@ before each response.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, assert_never
 
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.server import directives
+from primacy.engines.sqlite.server.abandoned import OpenSessions
 from primacy.engines.sqlite.server.client_state import ClientState
 from primacy.engines.sqlite.server.cursors import Cursor
 from primacy.engines.sqlite.server.deferred import DeferredSnapshot
@@ -25,7 +26,7 @@ from primacy.engines.sqlite.server.gate import Gate
 from primacy.engines.sqlite.server.jobs import Answer, Job, Left, withdrawn
 from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.engines.sqlite.server.readers import Page, Readers
-from primacy.engines.sqlite.server.request_queue import WAITING_MAX, Request, RequestQueue
+from primacy.engines.sqlite.server.request_queue import WAITING_MAX, RequestQueue
 from primacy.engines.sqlite.server.requests import (
     check_begin,
     check_controls,
@@ -53,9 +54,11 @@ from primacy.sqlwire.protocol import (
     Failure,
     Fetch,
     Progress,
+    Request,
     Return,
     Row,
     Run,
+    Settle,
     affects_queries,
     frame_of,
 )
@@ -86,6 +89,7 @@ class SessionContext:
     spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
     """Starts a task that the server owns."""
     feed: FeedServer | None = None
+    sessions: OpenSessions = field(default_factory=OpenSessions)
 
 
 _NONE, _WRITE, _READ = Access.NONE, Access.WRITE, Access.READ
@@ -99,6 +103,7 @@ class Session:
         self,
         client: Client,
         context: SessionContext,
+        nonce: bytes,
         *,
         is_read_only: bool = False,
         version: int = PROTOCOL_VERSION,
@@ -124,6 +129,8 @@ class Session:
         """The gate that it holds or waits for."""
         self._lock_timer: asyncio.TimerHandle | None = None
         self._wants_progress = False
+        self._nonce = nonce
+        context.sessions.add(nonce, self._end_as_abandoned)
 
     # Called by the connection
 
@@ -138,7 +145,7 @@ class Session:
 
     def _on_other_message(self, message: Request | CloseCursor | Cancel | Return) -> None:
         match message:
-            case Run() | End() | Fetch():
+            case Run() | End() | Fetch() | Settle():
                 if self._queue.put(message):
                     self._next()
                 else:
@@ -184,6 +191,8 @@ class Session:
         self._own.leave()
         if self._job is not None:
             self._job.is_withdrawn = True
+        else:
+            self._context.sessions.remove(self._nonce)
         if self._pipeline is not None:
             self._pipeline.inbox.put_held(Left(self))
         if self._gate is not None:
@@ -194,6 +203,11 @@ class Session:
             self._task.cancel()
         self._end_deferral()
         self._cursor.leave()
+
+    def _end_as_abandoned(self) -> None:
+        self.leave()
+        self._withdraw_job()
+        self.client.cut("its client has given it up")
 
     # Dispatching
 
@@ -231,6 +245,8 @@ class Session:
                 self._run(request)
         elif isinstance(request, End):
             self._end(request)
+        elif isinstance(request, Settle):
+            self._start(self._settle(request))
         else:
             self._start(self._fetch(request))
 
@@ -338,6 +354,19 @@ class Session:
             gate.leave()
         else:
             self._job.answer = answered
+
+    async def _settle(self, settle: Settle) -> None:
+        """Only a primary that takes writes knows what has become of those of earlier epochs."""
+        state = self._context.state
+        if self._is_in is not _NONE:
+            raise Rejected("a transaction cannot wait for other sessions", hint="End it first.")
+        if state.pipeline is not None:
+            await self._context.sessions.settle(settle.sessions, within_s=settle.within_ms / 1000)
+        if state.pipeline is None:
+            self._answer(not_primary(state, settle.number))
+        else:
+            token = state.token()
+            self._answer(Done(settle.number, None, [], 0, -1, 0, token, is_in_transaction=False))
 
     # Deferred transactions
 
@@ -450,6 +479,8 @@ class Session:
         if self._lock_timer is not None:
             self._lock_timer.cancel()
         self._job = self._lock_timer = None
+        if self._queue.is_closed:
+            self._context.sessions.remove(self._nonce)
         is_in = answer.is_in_transaction
         self._is_in = _WRITE if is_in else _NONE
         if not is_in:
@@ -586,10 +617,15 @@ class Session:
         if not self._queue.cancel(number):
             return
         if self._job is not None:
-            pipeline = self._pipeline or self._context.state.pipeline
-            if pipeline is not None:
-                job = self._job
-                pipeline.committer.interrupt(job)
-                pipeline.inbox.fail_if_waiting(job, withdrawn(job))
+            self._withdraw_job()
+        elif isinstance(self._queue.current, Settle) and self._task is not None:
+            self._task.cancel()
+            self._fail(cancelled())
         elif self._cursor.reader is not None:
             self._cursor.reader.interrupt(cancelled())
+
+    def _withdraw_job(self) -> None:
+        job, pipeline = self._job, self._pipeline or self._context.state.pipeline
+        if job is not None and pipeline is not None:
+            pipeline.committer.interrupt(job)
+            pipeline.inbox.fail_if_waiting(job, withdrawn(job))

@@ -1,0 +1,41 @@
+"""Ends the sessions that a client has given up, and waits until their last writes are decided.
+
+A session is known from its login until it has ended and the writer has answered its last request.
+One that is not known can therefore commit nothing any more. Call it from the event loop.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from primacy.errors import Unavailable
+
+
+class OpenSessions:
+    """Each is named by the nonce of its greeting, which only its own client has seen."""
+
+    def __init__(self) -> None:
+        self._open: dict[bytes, tuple[Callable[[], None], asyncio.Event]] = {}
+
+    def add(self, nonce: bytes, end: Callable[[], None]) -> None:
+        """`end` must lead to `remove`, at once or when the writer has answered."""
+        self._open[nonce] = end, asyncio.Event()
+
+    def remove(self, nonce: bytes) -> None:
+        if (found := self._open.pop(nonce, None)) is not None:
+            found[1].set()
+
+    async def settle(self, nonces: Iterable[bytes], *, within_s: float) -> None:
+        """Raises `Unavailable` if a write is still undecided after `within_s`."""
+        sessions = [self._open[each] for each in set(nonces) if each in self._open]
+        for end, _ in sessions:
+            end()
+        try:
+            async with asyncio.timeout(within_s):
+                for _, removed in sessions:
+                    await removed.wait()
+        except TimeoutError as error:
+            raise Unavailable(
+                "the request was not started, because an earlier write of this client, whose"
+                " outcome is unknown, is still being committed",
+                hint="Try again. Look for missing replicas in `primacy status`.",
+            ) from error
