@@ -15,6 +15,7 @@ from tests.freezing import freeze
 
 import primacy
 from primacy.daemon.lifecycle import find_by_arguments
+from primacy.local.processes import node_parts
 from primacy.runtime.freezes import FREEZE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak, pytest.mark.release]
@@ -24,10 +25,12 @@ LONG_LEASE = {"cluster": {"lease_ttl_s": 30}}
 
 
 @contextmanager
-def frozen(cluster, node, *commands):
+def frozen(cluster, node, *names):
+    parts = node_parts(cluster.config.state_dir(node), node)
     with ExitStack() as stack:
-        for command in commands:
-            process = find_by_arguments({command, node, str(cluster.config_path)}.issubset)
+        for name in names:
+            arguments = {name, node, str(cluster.config_path)}
+            process = parts.get(name) or find_by_arguments(arguments.issubset)
             stack.callback(os.kill, process.pid, signal.SIGCONT)
             asyncio.run(freeze(process.pid))
         yield

@@ -13,7 +13,10 @@ from pathlib import Path
 import pytest
 from tests.freezing import freeze
 
-from primacy.runtime.freezes import FREEZE_S
+from primacy.clock import SystemClock
+from primacy.errors import OutcomeUnknown
+from primacy.gateway.libsql.relay import Call, Relay, Reply
+from primacy.runtime.freezes import FREEZE_S, freeze_watch
 
 pytestmark = pytest.mark.integration
 
@@ -83,6 +86,22 @@ def test_a_blocked_event_loop_is_no_freeze(server, stall):
     client = server.connect()
     echo(client, stall)
     echo(client)
+
+
+async def test_libsql_process_drops_a_call_that_another_relayed_during_a_freeze(
+    tmp_path, monkeypatch
+):
+    async def answer(_call):
+        return Reply(200, b"")
+
+    relay, baton = Relay(tmp_path), f"{os.getpid()}-baton"
+    relay.baton_prefix = "0-"  # It takes itself for another process.
+    call = Call(is_cursor=False, authorization="", idempotency_key=None, body=b"")
+    async with relay.listening(answer):
+        assert await relay.forward(baton, call) == Reply(200, b"")
+        monkeypatch.setattr(freeze_watch(), "resumed_s", SystemClock().boottime_s() + WITHIN_S)
+        with pytest.raises(OutcomeUnknown):
+            await relay.forward(baton, call)
 
 
 @pytest.mark.soak
