@@ -4,13 +4,15 @@ Their clients may have given up and written again elsewhere, and the kernel cann
 need not close its socket, and a large request holds back the end of its connection. So a connection
 is reset when it reads a byte that was already waiting at the end of a freeze. Others are kept.
 
-A thread that does nothing else notices the freeze. A slow disk does not delay it, and the time in
-which it waits for a processor or for the GIL does not count. This needs Linux.
+A freeze is a late timer together with proof that the kernel has stopped the process. A timer alone
+is late on a busy host or behind a stalled disk too. This needs Linux.
 """
 
 import asyncio
 import math
 import os
+import re
+import signal
 import socket
 import struct
 import sys
@@ -28,7 +30,7 @@ from primacy.runtime.priority import share_priority
 from primacy.telemetry import Event, Sink
 
 FREEZE_S = 1.0
-"""A process that has not tried to run for this long was frozen."""
+"""A shorter stop of the process is no freeze."""
 CHECK_EVERY_S = 0.25
 QUEUED_S = 0.25
 """A connection that was opened less than this before the end of a freeze is served."""
@@ -37,6 +39,9 @@ VERDICT_WITHIN_S = 10.0
 
 _TCP_INFO = struct.Struct("=44xI80xQ")
 """The fields last_data_sent and bytes_received of `struct tcp_info`."""
+
+_STATE_AND_SLEEPS = re.compile(rb"^(?:State|voluntary_ctxt_switches):\s+(\w+)", re.MULTILINE)
+_STATUS_BYTES_MAX = 1 << 16
 
 _now_s = SystemClock().boottime_s
 
@@ -69,22 +74,21 @@ class FreezeWatch:
         share_priority()
         try:
             with suppress(OSError):
-                self._watch(_Activity(), started)
+                self._watch(_Sleeper(), started)
         finally:
             self._trust_until(math.inf)
             started.set()
 
-    def _watch(self, activity: "_Activity", started: threading.Event) -> None:
-        """Each reading of the activity encloses the clock's, so that no wait goes uncounted."""
-        active_s, checked_s = activity.total_s(), _now_s()
+    def _watch(self, sleeper: "_Sleeper", started: threading.Event) -> None:
+        """Two readings of the sleeper enclose those of the clock, so that no stop is missed."""
+        status, checked_s = sleeper.status(), _now_s()
         while True:
             self._trust_until(checked_s + FREEZE_S)
             started.set()
             time.sleep(CHECK_EVERY_S)  # noqa: TID251 - it measures the real process.
-            was_active_s, previous_s = active_s, checked_s
-            active_s, checked_s = activity.total_s(), _now_s()
-            gap_s = checked_s - previous_s
-            if gap_s >= FREEZE_S and gap_s - (activity.total_s() - was_active_s) >= FREEZE_S:
+            previous_status, previous_s = status, checked_s
+            status, checked_s = sleeper.status(), _now_s()
+            if checked_s - previous_s >= FREEZE_S and sleeper.status() != previous_status:
                 self.resumed_s = checked_s
                 for each in self.inputs.copy():
                     each.mark_waiting()
@@ -95,24 +99,32 @@ class FreezeWatch:
             self._checked.notify_all()
 
 
-class _Activity:
-    """The scheduler's statistics of the thread that creates it. Raises `OSError` without them."""
+class _Sleeper:
+    """A thread that sleeps for ever. Raises `OSError` if the kernel does not report on it.
+
+    The kernel wakes it only to stop or resume the whole process, as for SIGSTOP, a cgroup's freezer
+    or a debugger. The scheduler's statistics would not do: a thread that waits for the GIL can be
+    held up by any other that waits for a processor.
+    """
 
     def __init__(self) -> None:
-        self._own = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
-        self._main = os.open("/proc/self/schedstat", os.O_RDONLY)
+        thread = threading.Thread(target=self._sleep, name="sleeper", daemon=True)
+        thread.start()
+        self._file = os.open(f"/proc/self/task/{thread.native_id}/status", os.O_RDONLY)
+        previous = None
+        while (status := self.status()) != previous or b"R" in status:  # It is still starting.
+            previous = status
+            time.sleep(2 * sys.getswitchinterval())  # noqa: TID251 - as above.
 
-    def total_s(self) -> float:
-        """An upper bound on the time in which the thread has run or tried to.
+    def status(self) -> list[bytes]:
+        """Its state, and how often it has gone to sleep."""
+        return _STATE_AND_SLEEPS.findall(os.pread(self._file, _STATUS_BYTES_MAX, 0))
 
-        While it waits for the GIL, it wakes up once in each switch interval. The exception is a
-        main thread that loses its processor while it hands over the GIL, so its waits count too.
-        """
-        ran_ns, waited_ns, wakeups = map(int, os.pread(self._own, 100, 0).split())
-        if not wakeups:
-            raise OSError("the kernel keeps no scheduler statistics")
-        main_waited_ns = int(os.pread(self._main, 100, 0).split()[1])
-        return (ran_ns + waited_ns + main_waited_ns) / 1e9 + 2 * wakeups * sys.getswitchinterval()
+    @staticmethod
+    def _sleep() -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        while True:
+            signal.pause()
 
 
 @cache
