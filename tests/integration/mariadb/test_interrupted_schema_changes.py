@@ -12,6 +12,7 @@ from tests.integration.mariadb.conftest import WITHIN_S, A, B
 
 from primacy.engines.mariadb.binlog.files import binary_logs
 from primacy.engines.mariadb.connection import rows
+from primacy.engines.mariadb.lifecycle import Lifecycle
 from primacy.model import Epoch
 
 SCHEMA = (
@@ -133,6 +134,70 @@ async def test_replica_has_the_primarys_data_and_log_after_a_crash(pair, moment,
                 assert await contents(b) == await contents(a), number
             assert await logged(b) == await logged(a), number
             await b.engine.kill()
+
+
+async def interrupt_start(node, monkeypatch, step):
+    """End the agent when its start reaches that step, and let a new one take the server over."""
+
+    async def interrupt(_):
+        raise InterruptedError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Lifecycle, step, interrupt)
+        with pytest.raises(InterruptedError):
+            await node.engine.start(as_primary=True)
+    node.restart_agent()
+    await node.engine.attach()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("change", CHANGES)
+async def test_a_restart_of_the_agent_during_recovery_changes_nothing(pair, monkeypatch, change):
+    b = pair[B]
+    async with pair:
+        await pair.up()
+        await in_one_session(pair[A], *SCHEMA)
+        await pair.caught_up(A, B)
+        await b.sql("STOP SLAVE SQL_THREAD")
+        await in_one_session(pair[A], *CHANGES[change].split("; "), "INSERT INTO t VALUES (1, 1)")
+        await b.engine.kill()
+        is_undone_after_logging = change in ("create_user", "alter_sequence")
+        assert await crash_while_applying(b, 1 if is_undone_after_logging else 0)
+        restore, results = saved_files(b), []
+        for step in (None, "_ready", "_complete_upgrade"):  # Just launched, and fully started.
+            restore()
+            if step is not None:
+                await interrupt_start(b, monkeypatch, step)
+            applied = (await b.engine.seal(Epoch(2))).applied
+            results.append((applied, b.engine.damage.finding, await contents(b), await logged(b)))
+            await b.engine.kill()
+        _, finding, data, _ = results[0]
+        assert data == await contents(pair[A]) or NOT_REPEATABLE[change] in finding
+        assert results[1:] == [results[0]] * 2
+
+
+@pytest.mark.soak
+@pytest.mark.release
+async def test_damage_is_reported_by_each_agent_until_it_is_stored(pair, monkeypatch):
+    b = pair[B]
+    async with pair:
+        await pair.up()
+        await in_one_session(pair[A], *SCHEMA)
+        await pair.caught_up(A, B)
+        await b.sql("STOP SLAVE SQL_THREAD")
+        await in_one_session(pair[A], CHANGES["exchange_partition"])
+        await b.engine.kill()
+        assert await crash_while_applying(b, 0)
+        await interrupt_start(b, monkeypatch, "_complete_upgrade")
+        await b.engine.salvage()
+        b.restart_agent()
+        await b.engine.attach()
+        assert "EXCHANGE PARTITION" in b.engine.damage.finding
+        b.engine.damage.finding = ""  # The agent does this once the store has the mark.
+        await b.engine.observe()
+        b.restart_agent()
+        await b.engine.attach()
+        assert not b.engine.damage.finding
 
 
 @pytest.mark.soak

@@ -7,10 +7,23 @@ import pytest
 from tests.integration.mariadb.comparing import contents, in_one_session
 from tests.integration.mariadb.conftest import A, B
 
+from primacy.engines.api import Branch
 from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
 from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.lifecycle import Lifecycle
+from primacy.engines.mariadb.recovery import checks
+from primacy.engines.mariadb.recovery.truncation import CutLimit, Truncation, plan_truncation
+from primacy.errors import Conflict
 from primacy.model import Epoch
+
+LASTING = {
+    "drop_column": "ALTER TABLE people DROP COLUMN mail",
+    "drop_table": "DROP TABLE people",
+    "create_select": "CREATE TABLE n SELECT * FROM people",
+    "xa_prepare": "XA START 'x'; UPDATE people SET mail = ''; XA END 'x'; XA PREPARE 'x'",
+}
+"""Statements whose effect a truncation of the log does not undo."""
 
 
 def lower_first_position(path, sequence):
@@ -23,11 +36,32 @@ def lower_first_position(path, sequence):
     path.write_bytes(content[:start] + event + checksum + content[end:])
 
 
-async def crash_while_waiting(node, statement):
-    waiting = asyncio.create_task(in_one_session(node, statement))
-    await node.until(lambda seen: seen.sending.waiting_commits > 0)
+async def crash_while_waiting(node, statement, behind=None):
+    """The statement `behind` is logged after the first, and then waits for its turn."""
+    running = [asyncio.create_task(in_one_session(node, statement))]
+    waiting = await node.until(lambda seen: seen.sending.waiting_commits > 0)
+    if behind is not None:
+        running.append(asyncio.create_task(in_one_session(node, *behind.split("; "))))
+        data = node.settings.layout.data
+        while (
+            await asyncio.to_thread(last_logged, data)
+        ).gtid.sequence == waiting.applied.sequence:
+            assert not running[-1].done(), running[-1].result()
     await node.engine.kill()
-    await asyncio.gather(waiting, return_exceptions=True)
+    await asyncio.gather(*running, return_exceptions=True)
+
+
+async def crash_behind_a_commit(pair, statement, file_bytes):
+    """The commit is larger than the smallest log file. Return the position that b has."""
+    await pair.up()
+    await in_one_session(
+        pair[A],
+        "CREATE TABLE people (id INT PRIMARY KEY, mail TEXT) SELECT 1 AS id, 'ann' AS mail",
+        f"SET GLOBAL max_binlog_size = {file_bytes}",
+    )
+    end = (await pair[B].engine.seal(Epoch(2))).received
+    await crash_while_waiting(pair[A], "INSERT INTO t SELECT seq, 0 FROM seq_1_to_2000", statement)
+    return end
 
 
 async def crash_after_recovery(node, monkeypatch, *, as_primary):
@@ -58,16 +92,79 @@ async def test_a_returning_primary_has_the_table_that_it_has_logged(pair, table)
 
 
 @pytest.mark.soak
-async def test_a_truncation_that_keeps_the_gtid_without_the_table_leads_to_a_copy(pair):
+async def test_a_former_primary_keeps_the_table_of_a_gtid_that_it_keeps(pair):
     async with pair:
         await pair.up()
         end = (await pair[B].engine.seal(Epoch(2))).received
         await crash_while_waiting(pair[A], "CREATE TABLE n SELECT seq FROM seq_1_to_500")
         await pair[A].engine.start(as_primary=False)
         seen = await pair[A].engine.observe()
-        assert seen.applied > end
-        assert await pair[A].sql("SHOW TABLES FROM shop LIKE 'n'") == []
-        assert seen.is_torn
+        assert (seen.applied.sequence, seen.is_torn) == (end.sequence + 1, False)
+        assert await pair[A].number("SELECT COUNT(*) FROM shop.n") == 500
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("file_bytes", [4096, 256 << 20])
+@pytest.mark.parametrize("change", LASTING)
+async def test_a_log_that_cannot_be_undone_is_not_truncated(pair, change, file_bytes):
+    """The node is elected again, so that its replica shows what the log has."""
+    a, b = pair[A], pair[B]
+    async with pair:
+        end = await crash_behind_a_commit(pair, LASTING[change], file_bytes)
+        await a.engine.start(as_primary=False)
+        assert (await a.engine.observe()).applied.sequence == end.sequence + 2
+        await pair.lead(A, 2, B, acks=0)
+        await pair.caught_up(A, B)
+        assert await contents(a) == await contents(b)
+
+
+@pytest.mark.soak
+@pytest.mark.release
+async def test_a_former_primary_with_a_discarded_schema_change_needs_a_copy(pair):
+    a = pair[A]
+    async with pair:
+        await crash_behind_a_commit(pair, LASTING["drop_table"], 4096)
+        first = await pair.lead(B, 2, acks=0)
+        found = await a.engine.save_diverged([Branch(epoch=Epoch(2), node=B, first_sequence=first)])
+        assert "DDL" in found.obstacle
+        await a.engine.start(as_primary=False)
+        with pytest.raises(Conflict):
+            await a.engine.follow(B, Epoch(2), acknowledge=False)
+        assert (await a.engine.observe()).replication.is_diverged
+
+
+@pytest.mark.soak
+async def test_a_cut_that_reaches_a_schema_change_is_noticed_by_the_next_agent(pair, monkeypatch):
+    """A commit behind the change would allow the cut, but its timing cannot be arranged."""
+    a = pair[A]
+    async with pair:
+        await crash_behind_a_commit(pair, LASTING["drop_table"], 4096)
+        change = last_logged(a.settings.layout.data)
+        limit = CutLimit(str(change.gtid), change.place.path.name, change.place.offset)
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                checks, "plan_truncation", lambda _: Truncation(is_allowed=True, limit=limit)
+            )
+            await crash_after_recovery(a, monkeypatch, as_primary=False)
+        a.restart_agent()
+        await a.engine.start(as_primary=True)
+        assert (await a.engine.observe()).is_torn
+        with pytest.raises(Conflict):
+            await a.engine.begin_epoch(Epoch(2), A)
+
+
+@pytest.mark.soak
+async def test_a_commit_after_a_schema_change_is_still_truncated(pair):
+    a = pair[A]
+    async with pair:
+        await pair.up()
+        end = (await pair[B].engine.seal(Epoch(2))).received
+        creation = last_logged(a.settings.layout.data)
+        await crash_while_waiting(a, "INSERT INTO t VALUES (1, 1)")
+        assert plan_truncation(a.settings.layout.data).limit.gtid == str(creation.gtid)
+        await a.engine.start(as_primary=False)
+        seen = await a.engine.observe()
+        assert (seen.applied, seen.is_torn) == (end, False)
 
 
 async def test_committed_transactions_are_not_applied_again(pair, monkeypatch):

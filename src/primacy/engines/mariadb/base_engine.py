@@ -277,6 +277,15 @@ class BinlogEngine(ReleasedNames, ABC):
         if not was_alive:
             self._emit("database-started", needs_salvage=self._needs_salvage)
 
+    async def _complete_start(self) -> None:
+        """Finish an interrupted `start` after a crash, before anything uses or changes the data."""
+        if self._has_unchecked_crash() and self._process.is_alive():
+            await self.start(as_primary=True)
+            self._seals.refuse_torn()
+
+    def _has_unchecked_crash(self) -> bool:
+        return False
+
     async def stop(self) -> None:
         with self._upkeep.suspended():
             await self._upkeep.finish()
@@ -297,12 +306,8 @@ class BinlogEngine(ReleasedNames, ABC):
 
     # -- as a replica
 
-    async def _repair_data(self) -> None:
-        """Finish what crash recovery left undone, in case the agent died during `start`."""
-        return
-
     async def salvage(self) -> None:
-        await self._repair_data()
+        await self._complete_start()
         try:
             async with self._upkeep.waiting_for_no_client():
                 await self._receiver.salvage()
@@ -318,6 +323,7 @@ class BinlogEngine(ReleasedNames, ABC):
         self._receiver.forget_stuck()
 
     async def overrule(self, epoch: Epoch) -> None:
+        await self._complete_start()
         async with self._upkeep.waiting_for_no_client(), self._server.changing:
             await self._overruling.begin(epoch)
         self._forget_salvage()
@@ -326,6 +332,7 @@ class BinlogEngine(ReleasedNames, ABC):
         self._seals.seal(epoch)
         async with self._upkeep.waiting_for_no_client(), self._server.changing:
             seen = await self._stop_receiving()
+        self._seals.refuse_torn()  # The checks after a crash may only just have run.
         self._seals.publish(seen.received)
         self._emit("sealed", epoch=epoch, received=str(seen.received), applied=str(seen.applied))
         return seen
@@ -346,7 +353,7 @@ class BinlogEngine(ReleasedNames, ABC):
         self._settings.peer(primary)
         self._settings.peer(upstream or primary)
         self._seals.follow(epoch)
-        await self._repair_data()
+        await self._complete_start()
         async with self._upkeep.waiting_for_no_client(), self._server.changing:
             attached = await self._follower.attach(
                 primary, epoch, acknowledge=acknowledge, via=upstream
@@ -503,6 +510,7 @@ class BinlogEngine(ReleasedNames, ABC):
             await self.start(as_primary=True)
         if self._directory.is_clone_pending:
             await self.start(as_primary=True)
+        await self._complete_start()
         await self._server.wait_for_receiver_start()
         await self._receiver.stop_receiving()
         await self._receiver.prepare_salvage()

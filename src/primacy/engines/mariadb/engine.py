@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import pairwise
 
 from primacy.clock import Clock
 from primacy.codes import FindingCode
@@ -17,7 +16,6 @@ from primacy.engines.api import (
 )
 from primacy.engines.capabilities import MARIADB
 from primacy.engines.mariadb.base_engine import BinlogEngine
-from primacy.engines.mariadb.binlog.files import has_crashed
 from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.clone import fetch
 from primacy.engines.mariadb.diverged import Remembered, save_diverged
@@ -25,10 +23,9 @@ from primacy.engines.mariadb.gtid import DOMAIN, Gtid, sequence_of
 from primacy.engines.mariadb.installation import parse_version, version_problem
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.recovery.catalog_watch import CatalogWatch
+from primacy.engines.mariadb.recovery.checks import CrashChecks
 from primacy.engines.mariadb.recovery.definition_files import keep_synced
-from primacy.engines.mariadb.recovery.log_correction import dropped_by_recovery
 from primacy.engines.mariadb.recovery.unfinished_table import Creation, UnfinishedTable
-from primacy.engines.mariadb.recovery.unlogged_changes import Kind, kind_of
 from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery
 from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
@@ -51,15 +48,24 @@ class MariaDbEngine(BinlogEngine):
         super().__init__(settings, clock, events, store)
         self._rewinder = Rewinder(settings, self._server, self._receiver, self._follower)
         self._schema_lock = SchemaLock(settings, self._notices)
-        self._xa = XaRecovery(settings, self._receiver.client, self.damage.report)
         self._unfinished = UnfinishedTable(settings)
         self.catalog = CatalogWatch(settings, self._seals, self._notices, self.damage.report)
-        self._repairing = asyncio.Lock()
+        self._checks = CrashChecks(
+            settings,
+            seals=self._seals,
+            server=self._server,
+            next_to_apply=self._receiver.next_transaction,
+            xa=XaRecovery(settings, self._receiver.client, self.damage.report),
+            catalog=self.catalog,
+            damage=self.damage,
+            notices=self._notices,
+        )
+        self._lifecycle.before_launch = self._checks.before_launch
         self._other_domains: set[Gtid] | None = None
-        self._checked_start: int | None = None
 
     async def attach(self) -> bool:
         is_found = await super().attach()
+        self._checks.report_finding()
         self.damage.report(self.catalog.finding or await self.damage.check_definitions())
         return is_found
 
@@ -68,6 +74,7 @@ class MariaDbEngine(BinlogEngine):
         return [*super()._background(), syncing, self.catalog.run(self._server.clock)]
 
     async def observe(self) -> Observation:
+        self._checks.report_finding()
         return self._with_loss(await super().observe())
 
     async def seal(self, epoch: Epoch) -> Observation:
@@ -117,10 +124,10 @@ class MariaDbEngine(BinlogEngine):
         await super().follow(primary, epoch, acknowledge=acknowledge, upstream=upstream)
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
-        await self.catalog.examine()
+        await self._complete_start()
         if self._loss() is not None:
             await self._settle_loss(await self._server.status())
-            self._seals.refuse_torn()
+        self._seals.refuse_torn()
         sequence = await super().begin_epoch(epoch, primary)
         if (loss := self._loss()) is not None:
             await self._unfinished.log_loss(loss)
@@ -132,62 +139,22 @@ class MariaDbEngine(BinlogEngine):
         return sequence
 
     async def start(self, *, as_primary: bool) -> None:
-        data = self._settings.layout.data
-        is_recovering = not self._process.is_alive() and await asyncio.to_thread(has_crashed, data)
-        if is_recovering:
-            await to_its_end(self._xa.note_crash)
-        elif not self._process.is_alive():
-            await self.catalog.note_clean_stop()
         await super().start(as_primary=as_primary)
         self.damage.report(await self.damage.check_definitions())
-        if is_recovering:
-            await self._check_last_applied(await self._server.status())
-        if is_recovering and self._needs_salvage:
-            await self._check_repeatable()
-        if is_recovering and (dropped := await asyncio.to_thread(dropped_by_recovery, data)):
-            self._notices.add_event(
-                "table-lost",
-                f"a crash has interrupted a statement after this part of it: {dropped}",
-                remedy="If this node is the primary, repeat that statement or use a backup.",
-            )
-        await self._repair_data()
+        await self._checks.run()
 
-    async def _check_last_applied(self, status: Status) -> None:
-        """An applier logs a change of accounts or routines, commits it, and then records its GTID.
-
-        Without that record, recovery may have rolled back a change that the log has.
-        """
-        if self._seals.notes.led_epoch or status.errant or not status.may_end_falsely:
-            return
-        last = await asyncio.to_thread(last_logged, self._settings.layout.data)
-        if last and last.statement and kind_of(last.statement.head()) is Kind.ACCOUNT_OR_ROUTINE:
-            self.damage.report(
-                "its server crashed while applying a change of sequences, accounts or routines"
-            )
-
-    async def _check_repeatable(self) -> None:
-        """A partition may have been exchanged but not logged, and would then be exchanged back."""
-        first = await self._receiver.next_transaction()
-        if first is None or first.statement is None or not first.is_standalone:
-            return
-        if ("EXCHANGE", "PARTITION") in pairwise(each.keyword for each in first.statement.head()):
-            self.damage.report("its server crashed during an EXCHANGE PARTITION")
-
-    async def _repair_data(self) -> None:
-        await self.catalog.examine()
-        async with self._repairing:
-            if count := await self._xa.repair():
-                self._emit("xa-recovered", count=count)
+    def _has_unchecked_crash(self) -> bool:
+        return self._checks.are_due
 
     async def enable_writes(self) -> None:
-        await self._repair_data()
+        await self._complete_start()
         await self._schema_lock.check(is_primary=True)
         await self.catalog.renew()
         await super().enable_writes()
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
         self._seals.check_not_refused(epoch)
-        await self.catalog.examine()
+        await self._complete_start()
         rewind = await self._rewinder.prepare(found)
         self._seals.mark_rewinding(epoch)
         await self._rewinder.reverse(rewind)
@@ -209,9 +176,6 @@ class MariaDbEngine(BinlogEngine):
         if problem := version_problem(parse_version(status.version)):
             what, _, remedy = problem.partition(". ")
             self._notices.add_event("server-version-unsupported", what, remedy=f"{remedy}.")
-        if self._checked_start != (start := self._seals.notes.starts):
-            await self._check_last_applied(status)  # The call of `start` may have been interrupted.
-            self._checked_start = start
         self._report_other_domains(status)
         await self._settle_loss(status)
         return status, is_undecided

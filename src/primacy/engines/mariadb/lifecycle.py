@@ -1,12 +1,14 @@
 """Starts the server in the right role, waits until it answers, and stops it.
 
 `--init-rpl-role=SLAVE` removes a crashed primary's unacknowledged transactions from its binary log,
-and `MASTER` keeps them. Only a former primary that is to become a replica starts as SLAVE. A
-replica starts as MASTER, because everything in its log came from a primary.
+and `MASTER` keeps them. Only a former primary that is to become a replica starts as SLAVE, and only
+if `recovery/truncation.py` allows it. A replica starts as MASTER, because everything in its log
+came from a primary.
 """
 
 import asyncio
 import re
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -17,7 +19,6 @@ from primacy.engines.guard.child import StartRefused, read_spec
 from primacy.engines.guard.supervisor import SPEC_NAME
 from primacy.engines.installations import read_installations, write_installations
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
-from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import is_about_the_account
@@ -89,6 +90,8 @@ class Lifecycle:
         self._server = server
         self._number = number
         self._notices = notices
+        self.before_launch: Callable[[bool], Awaitable[bool]] = _never_truncate
+        """Is told whether a truncation of the log is wanted, and returns whether it is safe."""
         self.outside_failure = ""
         """Why the last start failed, if a new copy of the data would not help."""
         self._working_file = settings.layout.secrets / "working-settings.json"
@@ -222,11 +225,12 @@ class Lifecycle:
 
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         self._server.forget_connections()
-        notes = self._notes.notes
         site = read_identity(settings.layout.data)  # Other sites may have read all of its log.
-        is_to_be_cut = notes.led_epoch > 0 and not as_primary and site is None
+        wants_cut = self._notes.notes.led_epoch > 0 and not as_primary and site is None
+        may_cut = await self.before_launch(wants_cut)
+        notes = self._notes.notes
         starts = notes.starts + 1
-        is_cut = notes.is_cut or is_to_be_cut
+        is_cut = notes.is_cut or wants_cut
         self._notes.save(
             msgspec.structs.replace(notes, is_cut=is_cut, starts=starts, following_epoch=Epoch(0))
         )
@@ -235,7 +239,8 @@ class Lifecycle:
         await to_its_end(forget_salvage, settings)
         await self.correct_log()
         creations = await asyncio.to_thread(logged_entries, settings.layout.data)
-        if creations and not is_to_be_cut:
+        is_to_be_cut = may_cut and not creations  # It would drop their tables, but keep the GTIDs.
+        if creations:
             await to_its_end(close_entries, settings.layout.data, creations)
         # No replica may read what recovery logs before it is corrected.
         self._is_private = await asyncio.to_thread(has_open_entries, settings.layout.data)
@@ -262,8 +267,6 @@ class Lifecycle:
             await self._process.start(argv)
             await self._ready()
         await to_its_end(note_start, settings.layout)
-        if creations and is_to_be_cut:
-            await self._require_cut(min(each.sequence for each in creations.values()))
 
     async def _roll_back_orphans(self, argv: list[str]) -> None:
         try:
@@ -273,12 +276,6 @@ class Lifecycle:
         finally:
             self._server.forget_connections()
             await self._process.stop(within_s=self._settings.timing.stop_s)
-
-    async def _require_cut(self, sequence: int) -> None:
-        """Recovery has dropped this transaction's table, so the log must have lost it as well."""
-        last = await asyncio.to_thread(last_logged, self._settings.layout.data)
-        if last is not None and last.gtid.sequence >= sequence:
-            self._notes.save(msgspec.structs.replace(self._notes.notes, is_torn=True))
 
     async def _recreate_grant_tables(self, argv: list[str]) -> None:
         """The server has recovered by now. It runs without accounts, and so without a TCP port."""
@@ -350,6 +347,10 @@ class Lifecycle:
         await self._begin_log_at(mark.pending_gtid)
         base = (await self._server.exact_status()).position_of(sequence_of(mark.pending_gtid))
         await to_its_end(self._directory.forget_pending_gtid, base)
+
+
+async def _never_truncate(_is_wanted: bool) -> bool:  # noqa: FBT001 - a callback.
+    return False
 
 
 def _without_times(output_tail: str) -> str:

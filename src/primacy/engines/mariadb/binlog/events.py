@@ -44,6 +44,8 @@ STANDALONE = 0x01
 """A flag of MariaDB's GTID event: the transaction is one statement, without a closing event."""
 GROUP_COMMIT = 0x02
 """A flag of MariaDB's GTID event: the ID of a group of commits follows the flags."""
+TRANSACTIONAL = 0x04
+"""A flag of MariaDB's GTID event: the transaction changes only tables that can roll back."""
 DDL = 0x20
 """A flag of MariaDB's GTID event: a parallel applier runs nothing beside the transaction."""
 

@@ -114,17 +114,17 @@ class CatalogWatch:
     async def note_clean_stop(self) -> None:
         """Every statement has ended, so only an earlier crash can be left to examine."""
         async with self._lock:
-            if self._current is not None and not (self.finding or self._is_unexamined()):
+            if self._current is not None and not (self.finding or self.is_unexamined()):
                 self._record = None
                 await to_its_end(self._path.unlink)
                 await to_its_end(sync_directory, self._path.parent)
 
     async def examine(self) -> None:
         """Judge the data if the server has crashed since the last record. Nothing may write yet."""
-        if not self._is_unexamined():
+        if not self.is_unexamined():
             return
         async with self._lock:
-            if (record := self._current) is None or not self._is_unexamined():
+            if (record := self._current) is None or not self.is_unexamined():
                 return
             tail = await asyncio.to_thread(self._read_tail, record)
             doubt = await self._session.run(
@@ -140,7 +140,7 @@ class CatalogWatch:
                 self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
             await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
 
-    def _is_unexamined(self) -> bool:
+    def is_unexamined(self) -> bool:
         record = self._current
         return bool(record and not record.finding and record.starts != self._seals.notes.starts)
 
@@ -153,7 +153,7 @@ class CatalogWatch:
         """Record the catalog, unless a statement is running that could leave the log behind."""
         async with self._lock:
             notes = self._seals.notes
-            if not notes.led_epoch or self.finding or self._is_unexamined():
+            if not notes.led_epoch or self.finding or self.is_unexamined():
                 return
             with suppress(PrimacyError, OSError):  # An older record only makes a doubt more likely.
                 known = self._current

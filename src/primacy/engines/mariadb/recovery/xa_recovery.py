@@ -2,7 +2,7 @@
 
 MariaDB writes XA PREPARE, XA COMMIT and XA ROLLBACK to the binary log before InnoDB performs them,
 and its own recovery does not compare the two. The node would then claim a GTID whose effect it
-lacks. A marker file exists from before the server's start until the repair is complete.
+lacks.
 """
 
 import re
@@ -22,7 +22,6 @@ from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.errors import code_of
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.node_state import replace_durably
 from primacy.engines.programs import running
 from primacy.runtime.threads import to_its_end
 
@@ -55,23 +54,10 @@ class XaRecovery:
         self._settings = settings
         self._client = client
         self._report_damage = report_damage
-        self._marker = settings.layout.data / "primacy-xa-recovery"
 
-    @property
-    def is_pending(self) -> bool:
-        return self._marker.exists()
-
-    def note_crash(self) -> None:
-        """Call it after a crash, before the server starts. Blocks."""
-        recent = binary_logs(self._settings.layout.data)[-2:]
-        if not self.is_pending and any(map(_mentions_xa, recent)):
-            replace_durably(self._marker, recent[0].name.encode())
-
-    async def repair(self) -> int:
+    async def repair(self, first_log: str) -> int:
         """Call it before the server replicates or takes writes. Returns the number of repairs."""
-        if not self.is_pending:
-            return 0
-        first = log_number(Path(self._marker.read_text()))
+        first = log_number(Path(first_log))
         logs = binary_logs(self._settings.layout.data)
         files = [each for each in logs if log_number(each) >= first]
         prepared = await run_as_maintenance(self._settings, _prepared)
@@ -81,7 +67,6 @@ class XaRecovery:
                 await self._prepare_again(xid, logged.transaction)
             else:
                 await run_as_maintenance(self._settings, partial(_run, f"XA {logged.verb} {xid}"))
-        self._marker.unlink()
         return len(missing)
 
     async def _prepare_again(self, xid: str, transaction: Transaction) -> None:
@@ -109,6 +94,12 @@ class XaRecovery:
                     await sink.write(line + b"\n")
             await source.succeeded()
             await sink.succeeded()
+
+
+def first_log_to_examine(data: Path) -> str:
+    """Name the file at which a repair begins, if it may be needed. Call it before the launch."""
+    recent = binary_logs(data)[-2:]
+    return recent[0].name if any(map(_mentions_xa, recent)) else ""
 
 
 def unfinished(files: list[Path], prepared: set[str]) -> dict[str, Logged]:

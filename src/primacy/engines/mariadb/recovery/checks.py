@@ -1,0 +1,147 @@
+"""Records a crash before the server is launched, and checks the data once it has recovered.
+
+Nothing may write until the checks have finished, so any agent can repeat them from the beginning.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from primacy.engines.damage import NodeDamage
+from primacy.engines.mariadb.binlog.files import has_crashed
+from primacy.engines.mariadb.binlog.transactions import Transaction, last_logged
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.recovery.catalog_watch import CatalogWatch
+from primacy.engines.mariadb.recovery.crash_record import Crash, CrashRecord
+from primacy.engines.mariadb.recovery.log_correction import dropped_by_recovery
+from primacy.engines.mariadb.recovery.truncation import Truncation, plan_truncation
+from primacy.engines.mariadb.recovery.unlogged_changes import Kind, kind_of
+from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery, first_log_to_examine
+from primacy.engines.mariadb.server import LocalServer
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.seals import Seals
+from primacy.telemetry import Event
+
+
+class CrashChecks:
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
+        self,
+        settings: MariaDbSettings,
+        *,
+        seals: Seals,
+        server: LocalServer,
+        next_to_apply: Callable[[], Awaitable[Transaction | None]],
+        xa: XaRecovery,
+        catalog: CatalogWatch,
+        damage: NodeDamage,
+        notices: Notices,
+    ) -> None:
+        self._node = settings.node
+        self._data = settings.layout.data
+        self._seals = seals
+        self._server = server
+        self._next_to_apply = next_to_apply
+        self._catalog = catalog
+        self._damage = damage
+        self._notices = notices
+        self._xa = xa
+        self._record = CrashRecord(settings.layout, seals)
+        self._has_reported = False
+        """Whether this agent has passed the record's finding on."""
+
+    @property
+    def are_due(self) -> bool:
+        """A crash under a release up to 0.6.0 may show only in the record of the catalog."""
+        crash = self._record.crash
+        return (crash is not None and not crash.is_checked) or self._catalog.is_unexamined()
+
+    async def before_launch(self, wants_truncation: bool) -> bool:  # noqa: FBT001 - a callback.
+        """Record a crash of the stopped server, and return whether it may truncate its log."""
+        if not await asyncio.to_thread(has_crashed, self._data):
+            await self._catalog.note_clean_stop()
+            return False
+        truncation = Truncation(is_allowed=False)
+        if wants_truncation:
+            truncation = await asyncio.to_thread(plan_truncation, self._data)
+        crash = self._crash()
+        xa_from = crash.xa_from or await asyncio.to_thread(first_log_to_examine, self._data)
+        limits = crash.cut_limits | ({truncation.limit} if truncation.limit else set())
+        self._record.save(replace(crash, is_checked=False, xa_from=xa_from, cut_limits=limits))
+        return truncation.is_allowed
+
+    async def run(self) -> None:
+        """Run the checks if they are due. The server must be running, with its log corrected."""
+        self.report_finding()
+        if not self.are_due:
+            return
+        for check in (
+            self._check_truncation,
+            self._check_last_applied,
+            self._check_next_to_apply,
+            self._report_partial_drop,
+            self._catalog.examine,
+            self._complete_xa,
+        ):
+            await check()
+        if finding := self._damage.finding:
+            incarnation = self._seals.notes.incarnation
+            self._record.save(Crash(incarnation=incarnation, is_checked=True, finding=finding))
+            self._has_reported = True
+        else:
+            self._record.remove()
+
+    def report_finding(self) -> None:
+        """Report damage that an earlier agent has found, and forget it once the store has it."""
+        with suppress(OSError):  # The next observation tries again.
+            if (crash := self._record.crash) is None or not crash.finding:
+                return
+            if not self._has_reported:
+                self._damage.report(crash.finding)
+                self._has_reported = True
+            elif crash.is_checked and not self._damage.finding:
+                self._record.remove()
+
+    def _crash(self) -> Crash:
+        return self._record.crash or Crash(incarnation=self._seals.notes.incarnation)
+
+    async def _check_truncation(self) -> None:
+        for limit in self._crash().cut_limits:
+            if await asyncio.to_thread(limit.is_crossed, self._data):
+                self._seals.note(is_torn=True)
+
+    async def _check_last_applied(self) -> None:
+        """An applier logs a change of accounts or routines, commits it, and then records its GTID.
+
+        Without that record, recovery may have rolled back a change that the log has.
+        """
+        status = await self._server.status()
+        if self._seals.notes.led_epoch or status.errant or not status.may_end_falsely:
+            return
+        last = await asyncio.to_thread(last_logged, self._data)
+        if last and last.statement and kind_of(last.statement.head()) is Kind.ACCOUNT_OR_ROUTINE:
+            self._damage.report(
+                "its server crashed while applying a change of sequences, accounts or routines"
+            )
+
+    async def _check_next_to_apply(self) -> None:
+        """A partition may have been exchanged but not logged, and would then be exchanged back."""
+        first = await self._next_to_apply()
+        if first is None or first.statement is None or not first.is_standalone:
+            return
+        if ("EXCHANGE", "PARTITION") in pairwise(each.keyword for each in first.statement.head()):
+            self._damage.report("its server crashed during an EXCHANGE PARTITION")
+
+    async def _report_partial_drop(self) -> None:
+        if dropped := await asyncio.to_thread(dropped_by_recovery, self._data):
+            self._notices.add_event(
+                "table-lost",
+                f"a crash has interrupted a statement after this part of it: {dropped}",
+                remedy="If this node is the primary, repeat that statement or use a backup.",
+            )
+
+    async def _complete_xa(self) -> None:
+        if (first := self._crash().xa_from) and (count := await self._xa.repair(first)):
+            self._notices.events(Event("xa-recovered", {"node": self._node, "count": count}))
