@@ -1,19 +1,21 @@
 """The MariaDB engine, and the code that the MySQL engine shares with it.
 
-Start at `base_engine`. By subject, the modules are:
+Start at `base_engine`. A star marks what MySQL does not use. By subject, the modules are:
 
-- Assembly: base_engine, engine, components, dialect, settings, errors, notices.
+- Assembly: base_engine, engine*, components, dialect, settings, errors, notices.
 - The server's process: lifecycle, directory, config_file, option_names, installation, tls, server,
-  connection, node_number.
-- Observation: observe, activity, audit, data_checks, local_objects, schema_watch, damage.
-- The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock.
+  connection, node_number, first_user.
+- Observation: observe, activity, audit, data_checks, local_objects, schema_watch, damage,
+  inexact_logging*, base_tables.
+- The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock*.
 - Replicas: follower, replica, blockers, stalled_receiver, overruling, continuity, gtid, binlog/.
-- Rejoining: former_primary, diverged, errant, harmless_writes, rewinder, rewind_checks,
-  xa_recovery.
+- Acknowledgements: relay_control (for the acknowledgement relay), late_acknowledgement.
+- After a crash: recovery/* (its introduction lists the steps).
+- Rejoining: former_primary, diverged, errant, harmless_writes, rewinder*, rewind_checks*.
 - Repairs of a running server: upkeep, drift, headroom, table_repair, system_tables, accounts,
   account_repair, password_hashes.
 - Scheduled events: event_scheduler, event_statements, event_states.
-- Copies: clone, imported_tablespaces, seed, outbound, in_place, variables, backup/.
-- Upgrades: upgrader, upgrade_step.
-- Linked sites: sites/.
+- Copies: clone, imported_tablespaces*, seed, outbound, in_place, variables, backup/.
+- Upgrades: upgrader, upgrade_step*.
+- Linked sites: sites/*.
 """

@@ -1,1 +1,18 @@
-"""The PostgreSQL engine. docs/protocols/postgresql.md explains how it keeps the guarantees."""
+"""The PostgreSQL engine. docs/protocols/postgresql.md explains how it keeps the guarantees.
+
+Start at `engine`. By subject, the modules are:
+
+- Assembly: engine, settings, notices.
+- The server's process: server, backends, programs, config_file, parameters, initial_settings,
+  connection, server_log, single_user, shutdown.
+- Observation: observer, sample, activity, risks, collations, login_settings, damage, commit_log.
+- The primary: primary, handover, catalog, archive_queue.
+- Standbys: standby, upstream, timelines, wal.
+- Replication slots: slots, user_slots, failover_slots.
+- Rejoining: diverged, wal_tail.
+- Repairs of a running server: maintenance, repairs.
+- Unlogged tables: unlogged, unlogged_queries, unlogged_survey.
+- Reading users' tables with their owners' rights: readers.
+- Copies: provisioning, first_user, seed, outbound, in_place, backup/.
+- Upgrades: upgrade/.
+"""
