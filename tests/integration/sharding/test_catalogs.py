@@ -23,6 +23,7 @@ COMMON = [
 ]
 MYSQL = [
     "CREATE TABLE plain (id serial, t varchar(9) COLLATE utf8mb4_bin) COLLATE utf8mb4_unicode_ci",
+    "ALTER TABLE plain ADD signature varbinary(9) DEFAULT x'89275C00FF'",
     "INSERT INTO plain (t) VALUES ('a')",
     "CREATE FUNCTION plain_count() RETURNS int READS SQL DATA RETURN (SELECT count(*) FROM plain)",
     "create trigger touch before update on docs for each row set new.n = 2",

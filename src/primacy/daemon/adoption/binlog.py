@@ -34,6 +34,7 @@ from primacy.engines.mariadb.event_states import ScheduledEvent, read_events
 from primacy.engines.mariadb.installation import server_version
 from primacy.engines.mariadb.observe import Upstream, is_read_only
 from primacy.engines.mariadb.server import maintenance_session
+from primacy.engines.mariadb.server_text import accept_any_text
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 from primacy.engines.process import ServerProcess
@@ -73,6 +74,7 @@ def connected(url: SourceUrl, read_s: int = QUERY_S) -> Iterator[Connection]:
             read_timeout=read_s,
             cursorclass=pymysql.cursors.DictCursor,
         ) as connection:
+            accept_any_text(connection)
             keepalive = keepalive_within(PATIENT_SILENT_S, limits_sending=True)
             set_keepalive(vars(connection)["_sock"], keepalive)
             if url.ca_file and not rows(connection, "SHOW STATUS LIKE 'Ssl_cipher'")[0]["Value"]:

@@ -22,6 +22,7 @@ import pymysql.cursors
 
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, Login, is_own_account
 from primacy.engines.mariadb.errors import translated
+from primacy.engines.mariadb.server_text import accept_any_text
 from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Address
 from primacy.net.keepalive import (
@@ -109,6 +110,7 @@ def connect(target: Target, opened: socket.socket) -> Connection:
     # MySQL logs in differently on a Unix socket, which PyMySQL cannot tell that this is.
     vars(connection)["_secure"] = isinstance(target.where, Path)
     connection.connect(opened)
+    accept_any_text(connection)
     if target.tls is not None and opened.fileno() >= 0:  # TLS takes the descriptor over.
         connection.close()
         raise Unavailable(f"{target.where} does not offer TLS", hint="Restart that database.")
@@ -146,6 +148,11 @@ def rows(connection: Connection, sql: str, *arguments: object) -> list[Row]:
     with connection.cursor() as cursor:
         cursor.execute(sql, arguments or None)
         return cast(list[Row], list(cursor.fetchall()))  # The stubs do not know DictCursor's rows.
+
+
+def quoted(*parts: object) -> str:
+    """Quote a name, which may be qualified, for a statement without arguments."""
+    return ".".join("`" + str(part).replace("`", "``") + "`" for part in parts)
 
 
 def changed_count(connection: Connection, sql: str) -> int:

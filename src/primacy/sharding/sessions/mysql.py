@@ -21,6 +21,7 @@ from pymysql.cursors import Cursor, SSCursor
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError, Unavailable
+from primacy.engines.mariadb.server_text import accept_any_text
 from primacy.model import Address
 from primacy.net.keepalive import Keepalive, set_keepalive
 from primacy.sharding.sessions.base import (
@@ -156,6 +157,7 @@ class MySqlSession(ServerSession):
         self, sql: str, parameters: Parameters, version: int, *, write: bool, stream: bool
     ) -> Result:
         cursor = self._connection.cursor(SSCursor if stream else Cursor)
+        accept_any_text(self._connection, is_on=sql.startswith("SHOW CREATE "))
         text = without_terminator(cursor.mogrify(sql, parameters))
         is_wrapped = bool(version) and (write or stream) and not self.in_transaction
         before = self._preamble(version, begins=is_wrapped or self.in_transaction)

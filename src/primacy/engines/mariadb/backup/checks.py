@@ -8,7 +8,7 @@ import pymysql
 
 from primacy.engines.archiving import Checked, Fault, Presence
 from primacy.engines.mariadb.base_tables import frozen_name, held_table
-from primacy.engines.mariadb.connection import Connection, integer, is_mariadb, rows
+from primacy.engines.mariadb.connection import Connection, integer, is_mariadb, quoted, rows
 from primacy.engines.programs import is_lack_of_host
 from primacy.engines.seed import Report
 from primacy.errors import Corrupt, Unavailable
@@ -47,7 +47,7 @@ def check_tables(sql: Connection, report: Report) -> Checked:
             raise Corrupt(message, hint="Check the node from which the backup was taken.")
         repair = f"Rebuild it with ALTER TABLE {name} FORCE, load it again, or drop it."
         if index := _WRONG_INDEX.search("\n".join(complaints)):
-            faults.append(Fault((name, _quoted(index[1])), message, repair))
+            faults.append(Fault((name, quoted(index[1])), message, repair))
         elif NEEDS_PLUGIN.search(said) or _LOCKED in said:
             skipped.append(f"{name}: {complaints[0]}")
         else:
@@ -59,7 +59,7 @@ def check_tables(sql: Connection, report: Report) -> Checked:
 
 
 def _table_names(sql: Connection) -> list[str]:
-    return [_quoted(table["db"], table["name"]) for table in rows(sql, _TABLES)]
+    return [quoted(table["db"], table["name"]) for table in rows(sql, _TABLES)]
 
 
 def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:
@@ -96,10 +96,6 @@ def _count_entries(sql: Connection, table: str, index: str) -> Presence:
             return Presence.PRESENT
         raise
     return Presence.PRESENT if differs else Presence.ABSENT
-
-
-def _quoted(*names: object) -> str:
-    return ".".join(f"`{str(each).replace('`', '``')}`" for each in names)
 
 
 def _complaints(sql: Connection, name: str) -> list[str]:

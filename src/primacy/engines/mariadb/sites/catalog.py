@@ -22,7 +22,7 @@ from typing import NamedTuple
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.base_tables import held_table
 from primacy.engines.mariadb.blockers import kill
-from primacy.engines.mariadb.connection import Connection, Row, rows, value
+from primacy.engines.mariadb.connection import Connection, Row, quoted, rows, value
 from primacy.engines.mariadb.gtid import DOMAIN, parse_list
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.sites.identity import SITES_MAX, Identity
@@ -192,7 +192,3 @@ def _tables(sql: Connection) -> dict[str, str]:
     """The applications' tables, each with its quoted name."""
     names = [(str(row["db"]), str(row["name"])) for row in rows(sql, _TABLES)]
     return {".".join(each): quoted(*each) for each in names}
-
-
-def quoted(*parts: str) -> str:
-    return ".".join(f"`{part.replace('`', '``')}`" for part in parts)

@@ -51,7 +51,8 @@ class Table(NamedTuple):
     @classmethod
     def parse(cls, body: bytes) -> "Table":
         data = BytesIO(body[8:])
-        database, name = (data.read(data.read(1)[0] + 1)[:-1].decode() for _ in range(2))
+        names = [data.read(data.read(1)[0] + 1)[:-1] for _ in range(2)]
+        database, name = (each.decode(errors="backslashreplace") for each in names)
         return cls(database, name, data.read())
 
     @property

@@ -9,8 +9,8 @@ import msgspec
 import pymysql
 
 from primacy.engines.mariadb.base_tables import held_table
-from primacy.engines.mariadb.connection import Connection, Row, rows, value
-from primacy.engines.mariadb.sites.catalog import DATABASE, quoted
+from primacy.engines.mariadb.connection import Connection, Row, quoted, rows, value
+from primacy.engines.mariadb.sites.catalog import DATABASE
 from primacy.engines.mariadb.sites.log_stream import Server, Transaction
 from primacy.engines.mariadb.sites.row_events import WRITE, Image, RowWriter, Table, length_prefixes
 

@@ -67,7 +67,9 @@ def check_reach(reach: Reach) -> None:
         raise Unmovable(Ended.OTHER_STATE, f"it may have called {name}(), whose state cannot move")
     for setting in sorted(reach.possible.settings):
         if catalog.NEUTRAL_VALUES.get(setting, b"") is None:
-            raise Unmovable(Ended.OTHER_STATE, f"it may have set {setting.decode()}")
+            raise Unmovable(
+                Ended.OTHER_STATE, f"it may have set {setting.decode(errors='replace')}"
+            )
 
 
 class Reading:
@@ -183,7 +185,8 @@ class Reading:
                 )
             elif await self._is_session_variable(name):
                 raise Unmovable(
-                    Ended.SETTING, f"it may have set {name.decode()}, which is not known"
+                    Ended.SETTING,
+                    f"it may have set {name.decode(errors='replace')}, which is not known",
                 )
 
     async def _is_session_variable(self, name: bytes) -> bool:
@@ -202,7 +205,7 @@ class Reading:
         ]
         for name, is_neutral in zip(names, await state.values(self._server, tests), strict=True):
             if is_neutral != b"1":
-                raise Unmovable(Ended.OTHER_STATE, f"it has set {name.decode()}")
+                raise Unmovable(Ended.OTHER_STATE, f"it has set {name.decode(errors='replace')}")
 
     async def _check_temporary_tables(self) -> None:
         counters, origin, possible = self._counters, self._facts.origin, self.reach.possible
