@@ -5,6 +5,7 @@ from tests.unit.routing.mysql_packets import FAILURE, OK, facts_of, moved, query
 
 from primacy.routing.moving.mysql.commands import ConfirmSequences, PrepareAgain, TranslateKill
 from primacy.routing.moving.mysql.effects import Name, Trait, Value
+from primacy.routing.moving.mysql.facts import Origin
 from primacy.routing.moving.mysql.packets import Command, command, packet
 from primacy.routing.moving.mysql.previous import Expected
 from primacy.routing.moving.mysql.tracker import KEPT_BYTES_MAX, Tracker
@@ -187,7 +188,36 @@ def test_the_id_of_a_kill_is_translated():
     tracker = run(Tracker(), "/* 1 */ KILL /*!50000 QUERY */ 77;")
     assert tracker.errand == TranslateKill(77)
     tracker.commands.kill_targets[77] = 1234
-    assert tracker.from_client(query("KILL QUERY 77;")) == query("KILL QUERY 1234;")
+    assert tracker.from_client(query("KILL QUERY 77;")) == query("KILL SOFT QUERY 1234;")
+
+
+@pytest.mark.parametrize(
+    ("sent", "passed_on"),
+    [
+        ("kill hard query id 5", "kill SOFT query id 5"),
+        ("KILL SOFT USER app", "KILL SOFT USER app"),
+        ("/*!50000 KILL*/ /* HARD */ @id", "/*!50000 KILL SOFT*/ /* HARD */ @id"),
+        ("KILL /*M!100000 HARD */(1 + 1)", "KILL /*M!100000 SOFT */(1 + 1)"),
+        (
+            "SELECT t.kill, ';KILL 1'; KILL 1; KILL 2",
+            "SELECT t.kill, ';KILL 1'; KILL SOFT 1; KILL SOFT 2",
+        ),
+        ("SET STATEMENT sql_mode = '' FOR KILL 1", "SET STATEMENT sql_mode = '' FOR KILL SOFT 1"),
+        ("CREATE PROCEDURE p() BEGIN DO 1; KILL 1; END", None),
+    ],
+)
+def test_every_kill_of_a_mariadb_client_is_soft(sent, passed_on):
+    for kind in (Command.QUERY, Command.PREPARE):
+        expected = command(kind, (passed_on or sent).encode())
+        assert Tracker().from_client(command(kind, sent.encode())) == expected
+
+
+@pytest.mark.parametrize(("engine", "text"), [("mariadb", "KILL SOFT 7"), ("mysql", "KILL 7")])
+def test_kill_command_of_the_protocol_is_soft_where_the_server_allows_it(engine, text):
+    tracker = Tracker()
+    tracker.commands.begin(Origin(engine=engine), tracker.commands.status)
+    tracker.commands.kill_targets[7] = 7
+    assert tracker.from_client(command(Command.KILL, b"\7\0\0\0")) == query(text)
 
 
 def test_only_a_write_without_the_binary_log_can_be_lost():

@@ -36,7 +36,7 @@ def waits_for_lock(connection: Connection) -> bool:
 def end_blocking_clients(connection: Connection) -> list[str]:
     """End the client sessions if an internal session waits for a lock. Return their names.
 
-    A primary is left alone, and so is a former one with a waiting commit, which this would commit.
+    A primary is left alone, and so is a former one with a waiting commit, which no kill can end.
     """
     if not is_read_only(value(connection, "SELECT @@global.read_only")):
         return []
@@ -67,9 +67,12 @@ def client_sessions(connection: Connection) -> list[Row]:
 
 
 def kill(connection: Connection, thread: object, *, only_query: bool = False) -> None:
-    """End a session or its statement. A session that has already ended is not an error."""
+    """End a session or its statement. A session that has already ended is not an error.
+
+    Without SOFT, MariaDB would end a commit's wait for replicas. MySQL skips that comment.
+    """
     try:
-        rows(connection, "KILL QUERY %s" if only_query else "KILL %s", thread)
+        rows(connection, f"KILL /*M! SOFT */ {'QUERY' if only_query else 'CONNECTION'} %s", thread)
     except pymysql.MySQLError as error:
         if code_of(error) != NO_SUCH_THREAD:
             raise

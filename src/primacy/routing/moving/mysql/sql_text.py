@@ -285,6 +285,25 @@ def _kill_number(text: bytes, terms: list[Term], reader: Reader) -> re.Match[byt
     return re.compile(rb"\d{1,10}").fullmatch(text, last[0].start, last[0].end)
 
 
+def with_soft_kills(text: bytes, reader: Reader) -> bytes:
+    """Turn each KILL statement into MariaDB's KILL SOFT.
+
+    A hard kill, which is the default, ends a commit's wait for replicas. The server then reports
+    that commit as successful, together with all others of its group.
+    """
+    tokens = _code_tokens(reader.normalised(text), reader)
+    for index in reversed(range(len(tokens) - 1)):
+        word, following = tokens[index : index + 2]
+        begins_statement = index == 0 or tokens[index - 1].text.upper() in (";", "FOR")
+        if word.keyword != "KILL" or not begins_statement:
+            continue
+        if following.keyword == "HARD":
+            text = b"%bSOFT%b" % (text[: following.start], text[following.end :])
+        elif following.keyword != "SOFT":
+            text = b"%b SOFT%b" % (text[: word.end], text[word.end :])
+    return text
+
+
 def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
     if len(text) > REMEMBERED_BYTES_MAX:
         return (None,)
