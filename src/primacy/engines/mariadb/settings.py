@@ -22,7 +22,7 @@ from primacy.net.network import PLAIN, Network
 
 SHARED_MEMORY = Path("/dev/shm")
 SERVER_IDS_PER_NODE = 10_000_000
-"""A server ID has 32 bits, enough for 400 nodes with ten million starts each."""
+"""A server ID has 32 bits, enough for 400 nodes with a range of this size each."""
 
 PROXY_NETWORKS = ("127.0.0.1/32", "::1/128")
 """Loopback. A server that is bound elsewhere adds its own host's addresses."""
@@ -253,8 +253,13 @@ class MariaDbSettings:
 
         A replica ignores events with its own server ID, but it must receive its earlier
         transactions again if it truncated them and other nodes kept them.
+
+        The lowest byte is the node's number, because it becomes the highest byte of `UUID_SHORT()`.
+        Below 128, those values also fit a signed BIGINT.
         """
-        return self.server_id * SERVER_IDS_PER_NODE + starts % SERVER_IDS_PER_NODE
+        lowest = self.server_id * SERVER_IDS_PER_NODE
+        first = lowest + (self.server_id % 128 - lowest) % 256
+        return first + 256 * (starts % (SERVER_IDS_PER_NODE // 256))
 
     @property
     def page(self) -> Path:

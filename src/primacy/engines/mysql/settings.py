@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from primacy.engines.mariadb import config_file as shared
 from primacy.engines.mariadb.dialect import Dialect
 from primacy.engines.mariadb.password_hashes import caching_sha2_hash
-from primacy.engines.mariadb.settings import SERVER_IDS_PER_NODE, MariaDbSettings, Programs
+from primacy.engines.mariadb.settings import MariaDbSettings, Programs
 from primacy.engines.mariadb.tls import tls_options
 
 PLUGINS = "semisync_source.so;semisync_replica.so;mysql_clone.so;auth_socket.so"
@@ -48,7 +48,7 @@ class MySqlSettings(MariaDbSettings):
         """Return the same id for every start. The primary counts acknowledgements by server id,
         so a replica with a new one could acknowledge a commit twice."""
         del starts
-        return self.server_id * SERVER_IDS_PER_NODE
+        return MariaDbSettings.server_id_of_start(self, 0)
 
 
 def replica_format(settings: MariaDbSettings) -> str:
