@@ -9,11 +9,22 @@ event on the other nodes.
 import math
 from contextlib import suppress
 from functools import partial
+from typing import cast
 
 import pymysql
 
 from primacy.clock import SystemClock
-from primacy.engines.mariadb.connection import Connection, Query, T, integer, rows, value
+from primacy.engines.mariadb.connection import (
+    Connection,
+    Query,
+    Row,
+    T,
+    integer,
+    is_mariadb,
+    quoted,
+    rows,
+    value,
+)
 from primacy.engines.mariadb.event_states import ScheduledEvent, previous_states, read_events
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.server import run_as_maintenance
@@ -23,6 +34,14 @@ from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 
 LOADED_AFTER_S = 5.0
 """By then a dump's rows are applied. A parallel applier must be able to roll them back."""
+
+_CONTEXTS = (
+    "SELECT EVENT_SCHEMA AS db, EVENT_NAME AS name, CHARACTER_SET_CLIENT AS client,"
+    " COLLATION_CONNECTION AS connection, DATABASE_COLLATION AS own,"
+    " DEFAULT_COLLATION_NAME AS inherited FROM information_schema.EVENTS"
+    " JOIN information_schema.SCHEMATA ON BINARY SCHEMA_NAME = BINARY EVENT_SCHEMA"
+)
+_KEEP_DATABASE_COLLATION = "UPDATE mysql.event SET db_collation = %s WHERE db = %s AND name = %s"
 
 
 class Scheduler:
@@ -106,22 +125,41 @@ def _repair_table(connection: Connection, table: str) -> None:
 
 
 def set_states(connection: Connection, enabled: dict[ScheduledEvent, bool]) -> None:
+    """Enable or disable the events, and leave their definitions as they are."""
+    contexts = {(row["db"], row["name"]): row for row in rows(connection, _CONTEXTS)}
     for each, is_enabled in enabled.items():
-        user, _, host = each.definer.rpartition("@")
-        event = f"{_quoted(each.schema)}.{_quoted(each.name)}"
-        state = "ENABLE" if is_enabled else "DISABLE"
         try:
-            rows(connection, f"ALTER DEFINER = %s@%s EVENT {event} {state}", user, host)
+            if context := contexts.get((each.schema, each.name)):
+                _set_state(connection, each, context, "ENABLE" if is_enabled else "DISABLE")
         except pymysql.MySQLError:
             if not connection.open:
                 raise
             # One event that the server rejects must not keep writes disabled.
 
 
+def _set_state(connection: Connection, event: ScheduledEvent, context: Row, state: str) -> None:
+    """ALTER EVENT gives an event the session's character set and collation, and its database's."""
+    user, _, host = event.definer.rpartition("@")
+    is_role = not host
+    definer = quoted(user) if is_role else f"{quoted(user)}@{quoted(host)}"
+    text = f"ALTER DEFINER = {definer} EVENT {quoted(event.name)} {state}"
+    charset = str(context["client"])
+    converted = f"CONVERT(%s USING {quoted(charset)})"
+    if value(connection, f"SELECT CONVERT({converted} USING utf8mb4)", text) != text:
+        charset, converted = "utf8mb4", "%s"  # The event's character set cannot spell its definer.
+    statement = cast(bytes, value(connection, f"SELECT CAST({converted} AS BINARY)", text))
+    connection.select_db(event.schema)
+    switch = "SET character_set_client = %s, collation_connection = %s"
+    rows(connection, switch, charset, context["connection"])
+    try:
+        connection.query(statement)
+    finally:
+        if connection.open:
+            rows(connection, "SET NAMES utf8mb4")
+    if is_mariadb(connection) and context["own"] != context["inherited"]:
+        rows(connection, "SET SESSION binlog_format = STATEMENT")  # Replicas have another status.
+        rows(connection, _KEEP_DATABASE_COLLATION, context["own"], event.schema, event.name)
+
+
 def _switch_on(connection: Connection) -> None:
     rows(connection, "SET GLOBAL event_scheduler = ON")
-
-
-def _quoted(name: str) -> str:
-    """Quote an identifier, escaping `%` for a statement that has arguments."""
-    return "`" + name.replace("`", "``").replace("%", "%%") + "`"
