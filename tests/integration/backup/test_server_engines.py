@@ -80,6 +80,30 @@ def test_restore_to_just_before_a_drop_after_a_failover(engine, tmp_path):
         assert sql(restored, "SELECT id FROM orders ORDER BY id") == [1, 3, 4, 5]
 
 
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("engine", BINLOG_ENGINES, indirect=True)
+def test_restore_passes_binary_literals_and_repeats_no_generated_value(engine, tmp_path):
+    archive, output = tmp_path / "archive", tmp_path / "restored"
+    default = "DEFAULT NEXTVAL(numbers)" if engine == "mariadb" else "AUTO_INCREMENT"
+    with start(engine, backup=archive, nodes=1) as cluster:
+        cluster.wait_until_archived()
+        admin(
+            cluster,
+            *["CREATE SEQUENCE numbers NOCACHE"] * (engine == "mariadb"),
+            f"CREATE TABLE audit (id int PRIMARY KEY {default})",
+            "CREATE TABLE images (content longblob)",
+            "CREATE TRIGGER noted AFTER INSERT ON images FOR EACH ROW INSERT audit VALUES ()",
+            *[b"INSERT images VALUES (REPEAT(_binary'\x89PNG', 1000000))"] * 10,
+            *[b"ALTER /* \xff */ TABLE images ALGORITHM = COPY, FORCE"] * 3,
+        )
+        cluster.wait_until_archived()
+    assert "error" not in cli("restore", archive, "--output", output)
+    with start(engine, source=output, nodes=1) as restored:
+        sql(restored, "INSERT INTO audit VALUES ()")
+        assert sql(restored, "SELECT id FROM audit ORDER BY id") == list(range(1, 12))
+
+
 XA = [
     "XA START 'x'",
     "INSERT INTO kept VALUES (7)",

@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 
 from primacy.clock import Clock
 from primacy.codes import FindingCode
@@ -16,6 +17,7 @@ from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.inexact_logging import of_sequences, of_versioning
 from primacy.engines.mariadb.local_objects import read_first_values, read_local_objects
 from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.sequences.catalog import catalog_of
 from primacy.engines.mariadb.server import maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity
@@ -95,9 +97,21 @@ class Audit:
             self.local_objects = await self._session.run(
                 self._read_local_objects, within_s=settings.timing.command_s
             )
-        if status.is_read_only or now_s < self._scan_due_s:
+        if now_s < self._scan_due_s:
             return
         began_s = self._clock.now_s()
+        if not status.is_read_only:
+            await self._examine_tables()
+        with suppress(PrimacyError, OSError):
+            if settings.dialect.engine == "mariadb":  # On a replica, this prepares a promotion.
+                self._of_sequences = await self._session.run(
+                    partial(of_sequences, catalog=catalog_of(settings.layout.data)),
+                    within_s=settings.timing.command_s,
+                )
+        self._scan_due_s = began_s + min((self._clock.now_s() - began_s) / SCAN_SHARE, 600.0)
+
+    async def _examine_tables(self) -> None:
+        settings = self._settings
         with suppress(OSError):
             found = await asyncio.to_thread(obstacles, settings.layout.data, settings.further)
             self._of_tables = [
@@ -115,8 +129,6 @@ class Audit:
             if settings.dialect.engine == "mariadb":
                 within_s = settings.timing.command_s
                 self._of_versioning = await self._session.run(of_versioning, within_s=within_s)
-                self._of_sequences = await self._session.run(of_sequences, within_s=within_s)
-        self._scan_due_s = began_s + min((self._clock.now_s() - began_s) / SCAN_SHARE, 600.0)
 
     def _read_local_objects(self, connection: Connection) -> tuple[LocalObject, ...]:
         self._first_values = self._first_values or read_first_values(connection, self._settings)

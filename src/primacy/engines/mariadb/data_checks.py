@@ -79,7 +79,7 @@ def obstacles(data: Path, variables: Mapping[str, str]) -> list[Obstacle]:
     allows_plugins = variables.get("enforce_storage_engine", "InnoDB").lower() not in ("innodb", "")
     other: list[Table] = []
     linked: list[Table] = []
-    for folder in _schemas(data):
+    for folder in user_schemas(data):
         with suppress(FileNotFoundError):  # The database was dropped meanwhile.
             names = {name for name in os.listdir(folder) if not name.startswith("#")}  # noqa: PTH208 - much faster with many tables.
             other += _not_innodb(folder, names, allows_plugins=allows_plugins)
@@ -119,7 +119,7 @@ def require_copyable(settings: MariaDbSettings) -> None:
     refuse(obstacles(settings.layout.data, settings.further), "a copy would lack rows")
 
 
-def _schemas(data: Path) -> list[Path]:
+def user_schemas(data: Path) -> list[Path]:
     return [
         path
         for path in data.iterdir()

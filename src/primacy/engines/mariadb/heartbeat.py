@@ -1,18 +1,22 @@
 """Writes the primary's heartbeats, and repairs the `primacy` database through the log."""
 
+from contextlib import suppress
+
 import pymysql
 
-from primacy.engines.mariadb.connection import Connection, changed_count
+from primacy.engines.mariadb.connection import Connection, changed_count, is_mariadb
 from primacy.engines.mariadb.errors import LOCKED, code_of, is_about_an_object
 from primacy.engines.mariadb.event_states import record_events
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import EpochRow, read_epochs
+from primacy.engines.mariadb.sequences.catalog import catalog_of
+from primacy.engines.mariadb.sequences.record import Recorder
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import begin_own_writes, write_numbered
 from primacy.engines.mariadb.table_repair import Damage, describe, find_damage, restore_tables
 from primacy.engines.mariadb.tables import BEAT
-from primacy.errors import Conflict
+from primacy.errors import Conflict, Rejected
 
 RESTORED_AFTER_S = 2.0
 """How long damage must stay the same before it is repaired. A dump that is being loaded drops,
@@ -37,6 +41,7 @@ class Heartbeat:
         self._damaged_since_s = 0.0
         self._repaired: Damage = {}
         self._has_event_record = False
+        self.sequences = Recorder(catalog_of(settings.layout.data))
 
     async def write(self) -> None:
         """Raises `Conflict` while the database is damaged."""
@@ -52,6 +57,16 @@ class Heartbeat:
             raise Conflict(
                 describe(self._damage), hint=f"It is repaired after {RESTORED_AFTER_S:.0f} s."
             )
+
+    async def write_final_record(self) -> None:
+        """Once writes are disabled, record the sequences, so that the successor skips no value."""
+
+        def query(connection: Connection) -> None:
+            if is_mariadb(connection) and not self._damage and not begin_own_writes(connection):
+                self.sequences.record(connection, is_final=True)
+
+        with suppress(Conflict, Rejected, ValueError):  # The table is damaged.
+            await self._server.heartbeat_session.run(query, within_s=self._within_s)
 
     def _beat(self, connection: Connection, history: tuple[EpochRow, ...]) -> None:
         self._count += 1
@@ -80,6 +95,8 @@ class Heartbeat:
             return False
         # A record that has just vanished is probably being loaded from a dump.
         self._has_event_record = record_events(connection, may_create=not self._has_event_record)
+        if is_mariadb(connection) and not is_site:
+            self.sequences.record(connection)
         return True
 
     def _inspect(self, connection: Connection, history: tuple[EpochRow, ...]) -> None:

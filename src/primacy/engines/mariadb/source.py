@@ -10,14 +10,18 @@ from primacy.engines.mariadb.account_repair import nodes_with_accounts
 from primacy.engines.mariadb.accounts import is_own_account, replication_account
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import LOCK_WAIT_S, Connection, rows, value
+from primacy.engines.mariadb.data_checks import NAMES_SHOWN
 from primacy.engines.mariadb.event_scheduler import Scheduler
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.heartbeat import Heartbeat
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import EpochRow, Status, semi_sync_counters
+from primacy.engines.mariadb.sequences.advance import PROMOTION_S, advance_sequences
+from primacy.engines.mariadb.sequences.catalog import catalog_of
 from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import begin_own_writes
+from primacy.engines.mariadb.unacknowledged import UnacknowledgedCommits
 from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.runtime.wait import wait_until
@@ -60,6 +64,8 @@ class Source:
         """The end of the log at the last `disable_writes`. None while writes may be enabled."""
         self._is_disabling_writes = False
         self._heartbeat = Heartbeat(settings, server, notices)
+        self._notices = notices
+        self._unacknowledged = UnacknowledgedCommits(settings, notices)
 
     async def write_epoch_row(self, epoch: Epoch, status: Status) -> int:
         """Write the epoch row and return its sequence.
@@ -67,6 +73,8 @@ class Source:
         The row contains its own sequence and the statement requests that sequence, so the server
         refuses it if anything was written since `status`.
         """
+        if self._settings.dialect.engine == "mariadb":
+            await self._advance_sequences(status.log_end)
         sequence = status.log_end + 1
         node = self._settings.node
         row = EpochRow(epoch, node, sequence)
@@ -77,6 +85,24 @@ class Source:
             )
         await self._server.exact_status()  # The history now has the row.
         return written
+
+    async def _advance_sequences(self, log_end: int) -> None:
+        self._heartbeat.sequences.begin_epoch()
+        advance = partial(
+            advance_sequences,
+            catalog=catalog_of(self._settings.layout.data),
+            clock=self._server.clock,
+            log_end=log_end,
+            within_s=PROMOTION_S,
+        )
+        if unproven := await run_as_maintenance(self._settings, advance):
+            self._notices.add_event(
+                "sequences-unchecked",
+                "these sequences may repeat values, because the promotion had no time to search"
+                f" their columns: {', '.join(map(str, unproven[:NAMES_SHOWN]))}",
+                remedy="Advance each past its columns with SETVAL, and index those columns.",
+                check="writers",
+            )
 
     def _insert_epoch_row(self, connection: Connection, row: EpochRow) -> int:
         rows(connection, "SET SESSION gtid_domain_id = 0")
@@ -123,9 +149,11 @@ class Source:
         switching it off and on again makes them wait at once."""
         switch = self._settings.dialect.wait_switch
         if not acks or not (await self._server.status()).sends_semi_sync:
+            self._unacknowledged.expect_any()
             await self._server.execute(f"SET GLOBAL {switch} = 0")
         if acks:
             await self._server.execute(f"SET GLOBAL {switch} = 1")
+            self._unacknowledged.expect_none(await self._server.status())
 
     async def enable_writes(self) -> None:
         """Enable writes. Raises `Unavailable` if commits would wait and no replica acknowledges.
@@ -173,6 +201,8 @@ class Source:
                     "SET GLOBAL read_only = 1",
                     f"SET SESSION lock_wait_timeout = {LOCK_WAIT_S}",
                 )
+                if self._closed_at is None and await self._server.run(_is_acknowledged):
+                    await self._heartbeat.write_final_record()
                 return await self._settled_log_end()
             except Unavailable as error:
                 if clock.now_s() >= deadline_s or not await self._may_kill_blockers():
@@ -224,7 +254,7 @@ class Source:
         return second.applied_sequence
 
     async def _may_kill_blockers(self) -> bool:
-        """Sessions may be killed only if no commit is waiting: killing one would commit it."""
+        """Killing sessions is useless while a commit is waiting, because it keeps its locks."""
         status = await self._server.health()
         return not status.waiting_commits
 

@@ -19,7 +19,13 @@ from primacy.engines.mariadb.errors import (
     is_about_an_object,
 )
 from primacy.engines.mariadb.observe import EpochRow, read_epochs, unless_missing
-from primacy.engines.mariadb.tables import CREATE_DATABASE, EVENTS_TABLE, TABLES, first_row
+from primacy.engines.mariadb.tables import (
+    CREATE_DATABASE,
+    EVENTS_TABLE,
+    SEQUENCES_TABLE,
+    TABLES,
+    first_row,
+)
 
 Fault = Literal["missing", "altered", "replaced by a view", "overwritten", "read-only"]
 Damage = Mapping[str, Fault]
@@ -42,7 +48,11 @@ def find_damage(connection: Connection, history: Collection[EpochRow]) -> Damage
     if "READ ONLY" in str(database[0]["Create Database"]):
         damage[""] = "read-only"
     triggered = _tables_with_triggers(connection)
-    for name, definition in {**TABLES, "events": EVENTS_TABLE}.items():
+    for name, definition in {
+        **TABLES,
+        "events": EVENTS_TABLE,
+        "sequences": SEQUENCES_TABLE,
+    }.items():
         fault = "altered" if name in triggered else _fault(connection, name, definition, history)
         if fault is not None and (name in TABLES or fault != "missing"):
             damage[name] = fault

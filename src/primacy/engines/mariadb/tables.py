@@ -32,6 +32,16 @@ TABLES = {
 }
 EVENTS_TABLE = _with_one_row("events", "states LONGBLOB", "which events are enabled: replicated")
 """It is created with the first scheduled event."""
+SEQUENCES_TABLE = """CREATE TABLE IF NOT EXISTS primacy.sequences (
+  db VARCHAR(64) COLLATE utf8mb4_bin NOT NULL,
+  name VARCHAR(64) COLLATE utf8mb4_bin NOT NULL,
+  reserved DECIMAL(20) NOT NULL,
+  cycles BIGINT NOT NULL,
+  steps BIGINT NOT NULL,
+  final_at BIGINT UNSIGNED NOT NULL,
+  PRIMARY KEY (db, name)
+) ENGINE=InnoDB COMMENT='what each sequence has reserved: replicated'"""
+"""It is created with the first sequence, on MariaDB."""
 
 DEFINITIONS = (CREATE_DATABASE, *TABLES.values())
 FIRST_ROWS = tuple(map(first_row, _COUNTERS))

@@ -19,6 +19,7 @@ from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status, Upstream
 from primacy.engines.mariadb.server import LocalServer, maintenance_session, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.unacknowledged import UnacknowledgedCommits
 from primacy.errors import PrimacyError
 from primacy.model import Epoch, Finding
 from primacy.runtime.tasks import background, start_task
@@ -39,6 +40,7 @@ class Upkeep:
         self.accounts = AccountRepair(settings, server, server.clock, notices)
         self.audit = Audit(settings, server.clock, server.headroom, notices.events)
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
+        self._unacknowledged = UnacknowledgedCommits(settings, notices)
         self._required: Mapping[str, str] = {}
         self._ran_s = self._replica_ran_s = float("-inf")
         self.is_overruling: Callable[[], bool] = bool
@@ -111,6 +113,7 @@ class Upkeep:
             return
         self._ran_s = now_s
         self.accounts.watch(status)
+        self._unacknowledged.check(status)
         within_s = self._settings.timing.health_s / 2
         with suppress(PrimacyError, OSError):
             for report in await self._session.run(self._repair_drift, within_s=within_s):

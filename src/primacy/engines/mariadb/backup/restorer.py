@@ -14,6 +14,7 @@ from typing import ClassVar
 
 import pymysql
 
+from primacy.clock import SystemClock
 from primacy.engines.archiving import (
     BaseInfo,
     Checked,
@@ -45,6 +46,8 @@ from primacy.engines.mariadb.observe import Upstream, read_upstream
 from primacy.engines.mariadb.option_names import bare
 from primacy.engines.mariadb.recovery.position_table import EMPTYING_TABLE
 from primacy.engines.mariadb.seed import remove_history
+from primacy.engines.mariadb.sequences.advance import advance_sequences
+from primacy.engines.mariadb.sequences.catalog import Catalog
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.process import program_path
 from primacy.engines.programs import Owner, Sandbox, is_lack_of_host, run_blocking
@@ -161,6 +164,7 @@ class MariaDbRestorer:
                 )
             self._replay(server, relay, report)
             _restore_event_states(server.sql)
+            advance_sequences(server.sql, Catalog(output), SystemClock())
             warnings = relay.warnings(target) + _prepared_warnings(server.sql)
         remove_history(output)
         if listed := abridged(f"{k} = {v!r}" for k, v in (unmet | server.unmet).items()):
@@ -326,9 +330,8 @@ def _version(info: BaseInfo) -> str:
 
 def _is_idle(sql: Connection) -> bool:
     """Return whether all replication threads are waiting for more log."""
-    states = [
-        str(row["State"]) for row in rows(sql, "SHOW PROCESSLIST") if row["User"] == "system user"
-    ]
+    query = "SELECT STATE FROM information_schema.PROCESSLIST WHERE USER = 'system user'"
+    states = (str(row["STATE"]) for row in rows(sql, query))
     return all(re.search("read all relay log|event from Coordinator", each) for each in states)
 
 

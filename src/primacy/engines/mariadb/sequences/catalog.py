@@ -1,0 +1,206 @@
+"""Finds the sequences, their present state, and the columns that have one as their default.
+
+It searches the tables' definition files, and remembers what it has found in each. Asking
+`information_schema` would open every table, and would run the functions of views as the agent.
+Everything here blocks.
+"""
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import pymysql
+
+from primacy.engines.mariadb.base_tables import held_table
+from primacy.engines.mariadb.connection import Connection, Row, rows
+from primacy.engines.mariadb.data_checks import user_schemas
+from primacy.errors import Unavailable
+from primacy.sqlwire import lexer
+from primacy.sqlwire.volatile_defaults import TableName, leading_name
+
+READ_TOGETHER_MAX = 50
+
+_NAME = "CONVERT(CONVERT(BINARY %s USING filename) USING utf8mb4)"
+_COLUMNS = (
+    "SELECT COLUMN_NAME, COLUMN_DEFAULT, COLUMN_TYPE, COLUMN_KEY, DATA_TYPE, NUMERIC_PRECISION,"
+    " NUMERIC_SCALE FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
+    " AND COLUMN_DEFAULT LIKE 'nextval(%%' AND NUMERIC_SCALE IS NOT NULL"
+)
+_INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64}
+_STATE = (
+    "SELECT {index} AS at, next_not_cached_value, minimum_value, maximum_value, increment,"
+    " cache_size, cycle_option, cycle_count, LASTVAL({name}) IS NULL FROM {name}"
+)
+"""LASTVAL refuses a view that has taken the name, before any of the view's functions runs."""
+
+
+class State(NamedTuple):
+    reserved: int
+    """The first value that the server has not reserved."""
+    minimum: int
+    maximum: int
+    increment: int
+    cache: int
+    is_cycling: int
+    cycles: int
+
+    @property
+    def stride(self) -> int:
+        """An increment of 0 stands for `auto_increment_increment`, which the server applies."""
+        return self.increment or 1
+
+    def steps_to(self, value: int) -> int:
+        """Return how many whole increments lie between the reservation and `value`."""
+        return (value - self.reserved) // self.stride
+
+
+class Column(NamedTuple):
+    """A numeric column whose default is exactly the next value of a sequence."""
+
+    table: TableName
+    name: str
+    sequence: TableName
+    is_indexed: bool
+    minimum: int
+    maximum: int
+
+
+@dataclass(slots=True)
+class _Definition:
+    path: Path
+    version: tuple[int, int]
+    is_sequence: bool
+    has_next_value: bool
+    name: TableName | None = None
+    columns: list[Column] | None = None
+
+
+class _Folder(NamedTuple):
+    changed_ns: int
+    is_settled: bool
+    """Whether it was read twice at this time, which is too coarse to show every change."""
+    definitions: Mapping[str, _Definition]
+    relevant: list[_Definition]
+
+
+class Catalog:
+    """Several threads may use it, because each only replaces an entry by a complete one."""
+
+    def __init__(self, data: Path) -> None:
+        self._data = data
+        self._folders: dict[Path, _Folder] = {}
+
+    def sequences(self, connection: Connection) -> list[TableName]:
+        return [_name(connection, each) for each in self._scan() if each.is_sequence]
+
+    def columns(self, connection: Connection) -> Iterator[Column]:
+        for each in self._scan():
+            if each.has_next_value:
+                if each.columns is None:
+                    each.columns = _read_columns(connection, _name(connection, each))
+                yield from each.columns
+
+    def _scan(self) -> list[_Definition]:
+        try:
+            paths = user_schemas(self._data)
+        except OSError as error:
+            raise Unavailable(f"cannot list the databases: {error}", hint="Try again.") from error
+        folders = {}
+        for path in paths:
+            with suppress(OSError):  # It was just dropped, or the server cannot read it either.
+                folders[path] = _read_folder(path, self._folders.get(path))
+        self._folders = folders
+        return [each for folder in folders.values() for each in folder.relevant]
+
+
+@cache
+def catalog_of(data: Path) -> Catalog:
+    """Return the agent's catalog. The audit keeps it filled, so that a promotion is quick."""
+    return Catalog(data)
+
+
+def read_states(connection: Connection, names: Sequence[TableName]) -> dict[TableName, State]:
+    """Read the sequences, except those that are locked or were just dropped."""
+    states: dict[TableName, State] = {}
+    for start in range(0, len(names), READ_TOGETHER_MAX):
+        states |= _read_together(connection, names[start : start + READ_TOGETHER_MAX])
+    return states
+
+
+def _read_folder(path: Path, before: _Folder | None) -> _Folder:
+    changed_ns = path.stat().st_mtime_ns
+    is_unchanged = before is not None and before.changed_ns == changed_ns
+    if before is not None and is_unchanged and before.is_settled:
+        return before
+    known = before.definitions if before else {}
+    definitions = {}
+    with os.scandir(path) as entries:
+        for entry in entries:
+            if entry.name.endswith(".frm") and not entry.name.startswith("#"):
+                with suppress(OSError):
+                    definitions[entry.name] = _read_definition(entry, known.get(entry.name))
+    relevant = [each for each in definitions.values() if each.is_sequence or each.has_next_value]
+    return _Folder(changed_ns, is_unchanged, definitions, relevant)
+
+
+def _read_definition(entry: os.DirEntry[str], before: _Definition | None) -> _Definition:
+    version = entry.inode(), entry.stat().st_ctime_ns
+    if before is not None and before.version == version:
+        return before
+    path = Path(entry.path)
+    content = path.read_bytes()
+    is_sequence = b"\xffnext_not_cached_value\xff" in content
+    return _Definition(path, version, is_sequence, has_next_value=b"nextval(" in content)
+
+
+def _name(connection: Connection, definition: _Definition) -> TableName:
+    """Only the server knows how it encodes names for files."""
+    if definition.name is None:
+        path = definition.path
+        query = f"SELECT {_NAME} AS db, {_NAME} AS name"
+        (row,) = rows(connection, query, path.parent.name, path.stem)
+        definition.name = TableName(str(row["db"]), str(row["name"]))
+    return definition.name
+
+
+def _read_together(connection: Connection, names: Sequence[TableName]) -> dict[TableName, State]:
+    parts = (_STATE.format(index=index, name=name.quoted) for index, name in enumerate(names))
+    query = f"SET STATEMENT lock_wait_timeout = 0 FOR {' UNION ALL '.join(parts)}"
+    try:
+        found = [[int(str(each)) for each in row.values()] for row in rows(connection, query)]
+    except pymysql.MySQLError:
+        if not connection.open:
+            raise
+        middle = len(names) // 2
+        if not middle:
+            return {}
+        return _read_together(connection, names[:middle]) | _read_together(
+            connection, names[middle:]
+        )
+    return {names[index]: State(*values) for index, *values, _ in found}
+
+
+def _read_columns(connection: Connection, table: TableName) -> list[Column]:
+    with held_table(connection, table.quoted) as is_table:
+        found = rows(connection, _COLUMNS, *table) if is_table else []
+    columns = []
+    for row in found:
+        code = list(lexer.tokens(str(row["COLUMN_DEFAULT"]), "mariadb"))
+        if [each.text for each in code[3::2]] == [".", ")"] and len(code) == 6:
+            sequence, is_indexed = leading_name(code[2:]), bool(row["COLUMN_KEY"])
+            name = str(row["COLUMN_NAME"])
+            columns.append(Column(table, name, sequence, is_indexed, *_range_of(row)))
+    return columns
+
+
+def _range_of(column: Row) -> tuple[int, int]:
+    is_unsigned = "unsigned" in str(column["COLUMN_TYPE"])
+    if bits := _INTEGER_BITS.get(str(column["DATA_TYPE"])):
+        half = 1 << (bits - 1)
+        return (0, 2 * half - 1) if is_unsigned else (-half, half - 1)
+    digits = int(str(column["NUMERIC_PRECISION"])) - int(str(column["NUMERIC_SCALE"]))
+    return 0 if is_unsigned else 1 - 10**digits, 10**digits - 1

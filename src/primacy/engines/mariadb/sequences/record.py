@@ -1,0 +1,88 @@
+"""Writes the primary's reservations to the replicated table `primacy.sequences`.
+
+A sequence can be read while the statement that has reserved its values is still running. Commits
+reach the replicas in order, so every row that they have was written before the next record.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.observe import unless_missing
+from primacy.engines.mariadb.sequences.catalog import Catalog, State, read_states
+from primacy.engines.mariadb.tables import SEQUENCES_TABLE
+from primacy.sqlwire.volatile_defaults import TableName
+
+STEPS_MAX = 1_000_000
+"""More values than a server gives out between two heartbeats. A longer jump comes from SETVAL."""
+
+_READ = "SELECT db, name, reserved, cycles, steps, final_at FROM primacy.sequences"
+
+
+class Reservation(NamedTuple):
+    reserved: int
+    cycles: int
+    steps: int
+    """The most values that were ever reserved between two records."""
+    final_at: int = 0
+    """If writes were disabled, the record's own place in the log. It is exact if none follows."""
+
+
+def read_record(connection: Connection) -> dict[TableName, Reservation]:
+    found = (row.values() for row in unless_missing(lambda: rows(connection, _READ)) or [])
+    return {
+        TableName(str(schema), str(name)): Reservation(*(int(str(each)) for each in numbers))
+        for schema, name, *numbers in found
+    }
+
+
+class Recorder:
+    """Its methods block, and need a connection that logs its writes as rows."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._last: Mapping[TableName, State] = {}
+        self._had_record = False
+
+    def begin_epoch(self) -> None:
+        """What a sequence has moved since this node was last the primary says nothing."""
+        self._last = {}
+
+    def record(self, connection: Connection, *, is_final: bool = False) -> None:
+        """Write the reservations that have changed. A database without sequences gets no table."""
+        names = self._catalog.sequences(connection)
+        states, stored = read_states(connection, names), read_record(connection)
+        is_being_loaded, self._had_record = self._had_record and not stored, bool(stored)
+        if is_being_loaded:  # A dump that replaces the table would fail on a row of ours.
+            return
+        if states and not stored and not _has_table(connection):
+            rows(connection, SEQUENCES_TABLE)
+        if dropped := [tuple(name) for name in stored.keys() - set(names)]:
+            rows(connection, "DELETE FROM primacy.sequences WHERE (db, name) IN %s", dropped)
+        final_at = _log_end(connection) + 1 if is_final else 0
+        current = {
+            name: Reservation(
+                state.reserved, state.cycles, self._steps(name, state, stored.get(name)), final_at
+            )
+            for name, state in states.items()
+        }
+        if changed := [(*name, *it) for name, it in current.items() if it != stored.get(name)]:
+            places = ", ".join(["%s"] * len(changed))
+            rows(connection, f"REPLACE INTO primacy.sequences VALUES {places}", *changed)
+        self._last = states
+
+    def _steps(self, name: TableName, state: State, stored: Reservation | None) -> int:
+        last = self._last.get(name, state)
+        steps = last.steps_to(state.reserved) if last.cycles == state.cycles else 0
+        if steps < 0 or stored is None:  # It was restarted or created.
+            return 0
+        return max(stored.steps, min(steps, STEPS_MAX))
+
+
+def _has_table(connection: Connection) -> bool:
+    return bool(rows(connection, "SHOW TABLES FROM primacy LIKE 'sequences'"))
+
+
+def _log_end(connection: Connection) -> int:
+    return sequence_of(str(value(connection, "SELECT @@global.gtid_binlog_pos")))

@@ -1,0 +1,193 @@
+"""The next primary gives out no value of a sequence that a committed row holds."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+from tests.integration.mariadb.conftest import A, B
+from tests.integration.mariadb.reconfiguring import warns
+
+from primacy.engines.mariadb import source
+from primacy.engines.mariadb.connection import rows
+from primacy.errors import PrimacyError
+
+pytestmark = [pytest.mark.soak, pytest.mark.release]
+
+
+@pytest.fixture(autouse=True)
+def time_for_a_slow_machine(monkeypatch):
+    monkeypatch.setattr(source, "PROMOTION_S", 30.0)
+
+
+async def run_all(node, *statements):
+    session = node.session()
+    try:
+        await session.run(lambda c: [rows(c, it) for it in ("USE shop", *statements)], within_s=100)
+    finally:
+        session.reset()
+
+
+@asynccontextmanager
+async def unlogged_reservations(node, *names, count=1):
+    """Take values in statements that do not end, so that the log lacks their reservations."""
+    holder = node.session()
+    await holder.run(lambda c: rows(c, "DO GET_LOCK('end', 60)"), within_s=30)
+    series = f"FROM shop.seq_1_to_{count}"
+    wait = f"IF(seq = {count}, GET_LOCK('end', 100), 0)"
+    tasks = [
+        asyncio.create_task(node.sql(f"SELECT MAX(NEXTVAL(shop.{name}) + {wait}) {series}"))
+        for name in names
+    ]
+    waiting = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'"
+    while await node.number(waiting) < len(names):
+        assert not any(each.done() for each in tasks), await asyncio.gather(*tasks)
+    yield
+    await node.engine.kill()
+    holder.reset()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def fail_over(pair):
+    await pair[A].engine.kill()
+    await pair.lead(B, 2, acks=0)
+
+
+async def next_value(node, name):
+    return await node.number(f"SELECT NEXTVAL(shop.{name})")
+
+
+async def test_columns_are_passed_without_any_record(pair):
+    kinds = {
+        "up": ("", "INT PRIMARY KEY", 4992),
+        "down": ("INCREMENT -3", "BIGINT UNIQUE", -14974),
+        "`é``/#%s`": ("INCREMENT 50 START 7", "DECIMAL(12, 2)", 249557),
+    }
+    async with pair:
+        await pair.up()
+        for at, (name, (options, column, _)) in enumerate(kinds.items()):
+            table = f"CREATE TABLE t{at} (id {column} DEFAULT NEXTVAL({name}))"
+            await run_all(pair[A], f"CREATE SEQUENCE {name} {options}", table)
+        async with unlogged_reservations(pair[A], *kinds, count=4990):
+            await run_all(pair[A], *(f"INSERT t{at} VALUES ()" for at in range(len(kinds))))
+        await fail_over(pair)
+        for name, (*_, expected) in kinds.items():
+            assert await next_value(pair[B], name) == expected
+
+
+async def test_default_that_a_trigger_draws_is_not_given_out_again(pair):
+    """The server never logs this sequence. Markers far ahead of it do not exhaust it."""
+    async with pair:
+        await pair.up()
+        await run_all(
+            pair[A],
+            "CREATE SEQUENCE numbers NOCACHE",
+            "CREATE TABLE audit (id INT PRIMARY KEY DEFAULT NEXTVAL(numbers))",
+            "CREATE TABLE small (id SMALLINT DEFAULT NEXTVAL(numbers))",
+            "CREATE TRIGGER noted AFTER INSERT ON t FOR EACH ROW INSERT audit VALUES ()",
+            "INSERT t VALUES (1, 0), (2, 0), (3, 0)",
+            "INSERT audit VALUES (999999999)",
+            "INSERT small VALUES (32767)",
+        )
+        await fail_over(pair)
+        assert await next_value(pair[B], "numbers") == 4
+
+
+async def test_record_covers_explicit_values_up_to_the_next_heartbeat(pair):
+    a = pair[A]
+    async with pair:
+        await pair.up()
+        await run_all(a, "CREATE SEQUENCE busy", "CREATE SEQUENCE quiet", "CREATE SEQUENCE failed")
+        await run_all(a, "CREATE SEQUENCE exact NOCACHE", "DO NEXTVAL(exact)")
+        await a.engine.beat()
+        async with unlogged_reservations(a, "busy", count=50_000):
+            await a.engine.beat()
+            with pytest.raises(PrimacyError, match="Duplicate"):
+                await run_all(
+                    a,
+                    "CREATE TABLE x (k INT PRIMARY KEY) SELECT 1 k, NEXTVAL(failed) v"
+                    " FROM seq_1_to_3",
+                )
+            taken = {
+                name: await a.number(
+                    f"INSERT shop.t VALUES ({at}, NEXTVAL(shop.{name})) RETURNING v"
+                )
+                for at, name in enumerate(("busy", "quiet", "failed", "exact"))
+            }
+        await fail_over(pair)
+        assert taken == {"busy": 50_001, "quiet": 1, "failed": 4, "exact": 2}
+        given = {name: await next_value(pair[B], name) for name in taken}
+        assert given == {"busy": 250_001, "quiet": 4001, "failed": 4001, "exact": 3}
+
+
+async def test_switchover_skips_only_the_cache_and_keeps_a_restart(pair):
+    a, b = pair[A], pair[B]
+    async with pair:
+        await pair.up()
+        await run_all(
+            a,
+            "CREATE SEQUENCE cached",
+            "CREATE SEQUENCE tickets NOCACHE",
+            "CREATE TABLE queue (ticket INT DEFAULT NEXTVAL(tickets))",
+            "CREATE TRIGGER noted AFTER INSERT ON t FOR EACH ROW INSERT queue VALUES ()",
+            "INSERT t SELECT seq, NEXTVAL(cached) FROM seq_1_to_9",
+        )
+        await a.engine.beat()
+        await run_all(a, "ALTER SEQUENCE tickets RESTART", "INSERT t VALUES (10, 0)")
+        end = await a.engine.disable_writes()
+        assert await a.engine.disable_writes() == end
+        await b.until(lambda seen: seen.received.sequence >= end)
+        await a.engine.demote()
+        await pair.lead(B, 2, A)
+        assert (await next_value(b, "cached"), await next_value(b, "tickets")) == (1001, 2)
+        await b.engine.beat()
+        await pair.caught_up(B, A)
+
+
+async def test_record_follows_dropped_sequences_and_ignores_views(pair):
+    a = pair[A]
+    async with pair:
+        await pair.up()
+        await run_all(a, "CREATE SEQUENCE s NOCACHE", "DO SETVAL(s, 500)", "CREATE SEQUENCE v")
+        await a.engine.beat()
+        await run_all(
+            a,
+            "DROP SEQUENCE s, v",
+            "CREATE FUNCTION f() RETURNS INT NO SQL SQL SECURITY INVOKER RETURN GET_LOCK('ran', 0)",
+            "CREATE SQL SECURITY INVOKER VIEW v AS SELECT f() AS `nextval(`",
+        )
+        await a.engine.beat()
+        assert await a.number("SELECT COUNT(*) FROM primacy.sequences") == 0
+        assert await a.number("SELECT IS_FREE_LOCK('ran')")
+        await run_all(a, "CREATE SEQUENCE s NOCACHE")
+        await fail_over(pair)
+        assert await next_value(pair[B], "s") == 1
+
+
+async def test_column_that_takes_too_long_is_named_instead_of_delaying(pair, monkeypatch):
+    monkeypatch.setattr(source, "PROMOTION_S", 0.01)
+    async with pair:
+        await pair.up()
+        await run_all(
+            pair[A],
+            "CREATE SEQUENCE s",
+            "CREATE TABLE large (id INT DEFAULT NEXTVAL(s))",
+            "INSERT large SELECT 0 FROM seq_1_to_300000",
+        )
+        await fail_over(pair)
+        await pair[B].until(warns("no time to search their columns: shop.s"))
+
+
+async def test_only_cached_sequences_without_an_indexed_column_are_named(pair):
+    async with pair:
+        await pair.up()
+        await run_all(
+            pair[A],
+            "CREATE TABLE a SELECT 5 AS cache_size, 1 AS next_not_cached_value",
+            "CREATE SEQUENCE b CACHE 1",
+            "CREATE SEQUENCE c",
+            "CREATE TABLE d (id INT PRIMARY KEY DEFAULT NEXTVAL(c))",
+            "CREATE SEQUENCE `é``/#%s`",
+        )
+        await pair[A].until(warns("an indexed column: shop.é`/#%s. "))
+        await pair[A].sql("ALTER SEQUENCE shop.`é``/#%s` NOCACHE")
+        await pair[A].until(lambda seen: not seen.findings)

@@ -1,0 +1,157 @@
+"""Behaviour of the code that MariaDB and MySQL share, on each of them."""
+
+import asyncio
+from contextlib import closing
+
+import pymysql
+import pytest
+from tests.integration.mariadb.conftest import (
+    STEADY,
+    A,
+    B,
+    C,
+    Trio,
+    folder_for_all,
+    patient_with_guards,
+    template,  # noqa: F401 - a fixture.
+)
+from tests.integration.mariadb.reconfiguring import warns
+
+from primacy.engines.mariadb.accounts import MAINTENANCE, login
+from primacy.engines.mariadb.blockers import kill
+from primacy.engines.mariadb.connection import rows
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
+
+WAITING = "SELECT ID FROM information_schema.PROCESSLIST WHERE STATE LIKE '%semi-sync ACK%'"
+
+
+@pytest.fixture(params=["mariadb", "mysql"])
+def nodes(request):
+    if request.param == "mysql":
+        yield request.getfixturevalue("trio")
+        return
+    with folder_for_all() as root, patient_with_guards():
+        yield Trio(root, request.getfixturevalue("template"), further=STEADY)
+
+
+def client(node, charset):
+    account = login(node.settings.cluster_secret, MAINTENANCE)
+    return closing(
+        pymysql.connect(
+            unix_socket=str(node.settings.layout.socket),
+            user=account.user,
+            password=account.password,
+            database="shop",
+            charset=charset,
+            autocommit=True,
+        )
+    )
+
+
+def is_mariadb(node):
+    return node.settings.dialect.engine == "mariadb"
+
+
+async def test_uuid_short_differs_between_nodes_and_fits_a_signed_column(nodes):
+    async with nodes:
+        await nodes.start()
+        await nodes[C].engine.stop()
+        await nodes[C].engine.start(as_primary=False)
+        highest_bytes = [await nodes[it].number("SELECT UUID_SHORT() >> 56") for it in (A, B, C)]
+        assert highest_bytes == [1, 2, 3]
+
+
+async def test_change_of_primary_leaves_the_definitions_of_events_alone(nodes):
+    schedule = "ON SCHEDULE EVERY 1 DAY STARTS '2037-01-01' ON COMPLETION PRESERVE"
+    async with nodes:
+        await nodes.up()
+        await nodes[A].sql("CREATE ROLE owner")
+        with client(nodes[A], "latin1") as db:
+            db.query("SET collation_connection = latin1_german1_ci, time_zone = '+03:00'")
+            db.query("SET sql_mode = 'PIPES_AS_CONCAT'")
+            db.query(f"CREATE EVENT `für 5%` {schedule} COMMENT 'süß' DO SELECT 'ä' || 'ö'")
+        with client(nodes[A], "sjis") as db:
+            db.query(f"CREATE EVENT `チ表` {schedule} DISABLE DO SELECT '表'")
+        with client(nodes[A], "utf8mb4") as db:
+            db.query("SET NAMES utf8mb4 COLLATE utf8mb4_bin")
+            db.query(f"CREATE DEFINER = owner EVENT exact {schedule} DO SELECT 'a' = 'A'")
+            if is_mariadb(nodes[A]):  # MySQL has no way to keep this in an event.
+                db.query("ALTER DATABASE shop COLLATE latin1_bin")
+
+        async def definitions(node, *left_out):
+            found = await node.sql("SELECT * FROM information_schema.EVENTS ORDER BY EVENT_NAME")
+            left_out += ("CREATED", "LAST_ALTERED", "ORIGINATOR")
+            return [{k: v for k, v in row.items() if k not in left_out} for row in found]
+
+        before, without_status = await definitions(nodes[A]), await definitions(nodes[A], "STATUS")
+        await nodes[A].engine.beat()
+        await nodes[A].engine.kill()
+        await nodes.lead(B, 2, C)
+        assert await definitions(nodes[B]) == before
+        await nodes.caught_up(B, C)
+        assert await definitions(nodes[C], "STATUS") == without_status
+        enabled = "SELECT COUNT(*) FROM information_schema.EVENTS WHERE STATUS = 'ENABLED'"
+        assert await nodes[C].number(enabled) == 0
+
+
+async def test_binary_text_in_a_replication_error_is_reported(nodes):
+    async with nodes:
+        await nodes.up()
+        with client(nodes[B], "latin1") as db:
+            db.query("SET sql_log_bin = 0")
+            db.query("ALTER TABLE t ADD `größe` INT")
+        with client(nodes[A], "latin1") as db:
+            db.query(b"ALTER TABLE t ADD `gr\xf6\xdfe` VARBINARY(9) DEFAULT '\x89PNG\xff'")
+        seen = await nodes[B].until(lambda seen: seen.replication.error)
+        assert "1060" in seen.replication.error
+        (table,) = await nodes[A].sql("SHOW CREATE TABLE shop.t")
+        assert "89504e47ff" in table["Create Table"].lower()
+
+
+async def blocked_commit(nodes, key):
+    for node in (B, C):
+        await nodes[A].engine.exclude(node)
+    commit = asyncio.create_task(nodes[A].app(f"INSERT INTO shop.t VALUES ({key}, 0)"))
+    while not (waiting := await nodes[A].sql(WAITING)):
+        assert not commit.done()
+    return commit, waiting[0]["ID"]
+
+
+@pytest.mark.parametrize("only_query", [True, False])
+async def test_kill_by_the_agent_confirms_no_waiting_commit(nodes, only_query):
+    async with nodes:
+        await nodes.up()
+        commit, thread = await blocked_commit(nodes, 1)
+        session = nodes[A].session()
+        await session.run(lambda c: kill(c, thread, only_query=only_query), within_s=30)
+        await session.run(lambda c: rows(c, "DO SLEEP(1)"), within_s=30)
+        session.reset()
+        assert await nodes[A].number("SELECT COUNT(*) FROM shop.t") == 0
+        assert not commit.done() or commit.exception()
+        commit.cancel()
+
+
+async def test_only_commits_that_a_hard_kill_confirms_are_reported(nodes):
+    a = nodes[A]
+
+    async def has_warning():
+        await asyncio.sleep(0.2)
+        await a.engine.observe()
+        return warns("confirmed before any replica had them")(await a.engine.observe())
+
+    async with nodes:
+        await nodes.up()
+        commit, _ = await blocked_commit(nodes, 1)
+        await a.engine.set_acks(0, may_release=True)
+        await commit
+        assert not await has_warning()
+        await a.engine.set_acks(1)
+        commit, thread = await blocked_commit(nodes, 2)
+        assert not await has_warning()
+        await a.sql(f"KILL QUERY {thread}")
+        await asyncio.wait([commit], timeout=30 if is_mariadb(a) else 1)
+        a.restart_agent()
+        await a.engine.attach()
+        assert await has_warning() == commit.done() == is_mariadb(a)
+        commit.cancel()
