@@ -34,18 +34,21 @@ def check_copies(bed: Testbed) -> None:
 
     last = bed.wait(commit_last, "the unfinished transactions end")
     bed.wait_until_healed()
-    differences = []
+    differences, numbered = [], []
     for node in sorted(bed.nodes, key=lambda node: node != bed.logs.primary):
         bed.wait(partial(has_last, node), f"{node} has the last commit")
         try:
             with bed.direct(node) as connection:
                 copy = read_tables(connection, bed.dialect)
+                if "sequences" in bed.setup.work:
+                    numbered.append(bed.numbers.check(connection, f"on {node}"))
         except ERRORS as error:
             raise AssertionError(f"{node} cannot read a table: {error!r}") from None
         for has_committed in bed.ledger.decide(copy):
             bed.report.count("Unknown bulk transactions", "kept" if has_committed else "undone")
         differences += [f"on {node}, {each}" for each in bed.ledger.differences(copy)]
     assert not differences, "; ".join(differences)
+    assert all(each == numbered[0] for each in numbered), "the nodes have other generated values"
 
 
 def check_explained(bed: Testbed, causes: Causes) -> None:
@@ -120,5 +123,8 @@ def check_restore(bed: Testbed, *options: str) -> None:
         closing(open_connection(cluster.url)) as connection,
     ):
         differences = list(bed.ledger.differences(read_tables(connection, bed.dialect)))
+        if "sequences" in bed.setup.work:
+            bed.numbers.add(connection)
+            bed.numbers.check(connection, "in the restored database")
     assert not differences, f"in the restored database, {'; '.join(differences)}"
     bed.report.count("Checks passed", "restore")

@@ -37,6 +37,7 @@ class Sqlite:
     rewrite = "ALTER TABLE {table} ADD COLUMN {column} INTEGER DEFAULT {value}"
     repeat = "replace(hex(zeroblob({times})), '00', {text})"
     tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB '_primacy*'"
+    tables += " AND name <> 'sqlite_sequence'"
     indexes = "SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name = '{table}'"
     partitions = ""
     hold = ("BEGIN", "SELECT count(*) FROM commits")
@@ -47,6 +48,13 @@ class Sqlite:
     irreversible = r"diverged: .*(DDL|schema|too large|can be undone)"
     """Matches the reasons for which a node with diverged transactions may be cloned."""
     log_is_gone = r"no longer (has|in)|purged|removed"
+    numbered: tuple[str, ...] = ("numbered",)
+    create_numbered: tuple[str, ...] = (
+        "CREATE TABLE numbered (k INTEGER, automatic INTEGER PRIMARY KEY AUTOINCREMENT)",
+    )
+    add_numbered = "INSERT INTO numbered (k) VALUES ({key})"
+    reserve_numbers = ""
+    """A slow statement that takes values from a sequence, and stores none."""
 
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
         return {"log_keep_mb": 64} if log_file_bytes else {}
@@ -71,6 +79,14 @@ class Sqlite:
             values = ", ".join(map(repr, rows[start : start + count]))
             query(connection, f"INSERT INTO {table} (id, n, body) VALUES {values}")
         query(connection, "COMMIT")
+
+    def run_as_foreign_text(self, connection, statement: str) -> None:
+        """Send it in latin1, if the engine allows that, with a binary literal for `{png}`."""
+        query(connection, statement.format(png="hex(x'89504E47')"))
+
+    def cancel(self, connection, victim, *, also_waiting: bool) -> None:
+        """Cancel the statement of `victim`, and perhaps those that wait for a replica."""
+        victim.interrupt()
 
     def log_file(self, connection, state_dir: Path) -> object:
         """Return something that changes when the node's log reaches the end of a file."""
@@ -102,6 +118,12 @@ class Postgresql(Sqlite):
     hold = ("BEGIN", "SELECT count(*) FROM report")
     conflict = ("SET lock_timeout = '1s'", "TRUNCATE report")
     irreversible = r"diverged: .*(has been recycled|checkpoint)"
+    create_numbered = (
+        "CREATE SEQUENCE cached CACHE 20",
+        """CREATE TABLE numbered (k INTEGER PRIMARY KEY, cached BIGINT DEFAULT nextval('cached'),
+            automatic BIGSERIAL)""",
+    )
+    reserve_numbers = "SELECT nextval('cached'), pg_sleep(0.01) FROM generate_series(1, 100)"
 
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
         programs = {}
@@ -128,6 +150,13 @@ class Postgresql(Sqlite):
             for row in rows:
                 copy.write_row(row)
 
+    def run_as_foreign_text(self, connection, statement: str) -> None:
+        text = statement.format(png=r"upper(encode('\x89504e47', 'hex'))")
+        query(connection, "SET client_encoding = LATIN1", text, "RESET client_encoding")
+
+    def cancel(self, connection, victim, *, also_waiting: bool) -> None:
+        victim.cancel_safe()
+
     def log_file(self, connection, state_dir: Path) -> object:
         """Segments are recycled, so their files say nothing."""
         flushed = """CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
@@ -152,7 +181,7 @@ class MariaDb(Sqlite):
     truncate = Postgresql.truncate
     rewrite = f"{Sqlite.rewrite}, ALGORITHM = COPY"
     repeat = Postgresql.repeat
-    tables = "SHOW TABLES"
+    tables = "SHOW FULL TABLES WHERE table_type = 'BASE TABLE'"
     _of_table = "table_schema = database() AND table_name = '{table}'"
     indexes = f"""SELECT DISTINCT index_name FROM information_schema.statistics
         WHERE {_of_table} AND index_name <> 'PRIMARY'"""
@@ -163,12 +192,29 @@ class MariaDb(Sqlite):
     hold = ("LOCK TABLES commits READ",)
     log_files = "data/binlog.[0-9]*"
     irreversible = r"diverged: .*(DDL|an event of kind|outside of transactions|are reversed)"
+    numbered = ("numbered", "numbered_by_trigger")
+    create_numbered = (
+        "CREATE SEQUENCE cached CACHE 20",
+        "CREATE SEQUENCE uncached NOCACHE",
+        "CREATE SEQUENCE unlogged NOCACHE",
+        """CREATE TABLE numbered (k INTEGER PRIMARY KEY, cached BIGINT DEFAULT NEXTVAL(cached),
+            explicit BIGINT, short BIGINT, automatic SERIAL, KEY (cached))""",
+        """CREATE TABLE numbered_by_trigger (k INTEGER PRIMARY KEY,
+            unlogged BIGINT DEFAULT NEXTVAL(unlogged), KEY (unlogged))""",
+        """CREATE TRIGGER noted AFTER INSERT ON numbered FOR EACH ROW
+            INSERT INTO numbered_by_trigger (k) VALUES (NEW.k)""",
+    )
+    add_numbered = (
+        "INSERT INTO numbered (k, explicit, short) VALUES ({key}, NEXTVAL(uncached), UUID_SHORT())"
+    )
+    reserve_numbers = "SELECT MAX(NEXTVAL(cached) + SLEEP(0.01)) FROM seq_1_to_200"
 
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
         names = {"server": "mariadbd", "client": "mariadb", "install_db": "mariadb-install-db"}
         names |= {"backup": "mariadb-backup", "binlog": "mariadb-binlog"}
         programs = {key: servers.program(server, name) for key, name in names.items()}
-        return {**programs, "settings": self._log_sizes(log_file_bytes)}
+        variables = {"log_bin_trust_function_creators": 1, **self._log_sizes(log_file_bytes)}
+        return {**programs, "settings": variables}
 
     def _log_sizes(self, log_file_bytes: int | None) -> dict:
         if not log_file_bytes:
@@ -185,6 +231,16 @@ class MariaDb(Sqlite):
 
     def prepare(self, name: str, statements: Iterable[str]) -> list[str]:
         return [f"XA START '{name}'", *statements, f"XA END '{name}'", f"XA PREPARE '{name}'"]
+
+    def run_as_foreign_text(self, connection, statement: str) -> None:
+        connection.set_character_set("latin1")
+        query(connection, statement.format(png="hex(_binary'\x89PNG')").encode("latin-1"))
+        connection.set_character_set("utf8mb4")
+
+    def cancel(self, connection, victim, *, also_waiting: bool) -> None:
+        waiting = "SELECT id FROM information_schema.processlist WHERE state LIKE '%semi-sync ACK%'"
+        for session in [victim.thread_id(), *(column(connection, waiting) if also_waiting else ())]:
+            query(connection, f"KILL QUERY {session}")
 
     def finish_transactions(self, connection) -> bool:
         others = "information_schema.processlist WHERE id <> connection_id()"
@@ -204,6 +260,10 @@ class MariaDb(Sqlite):
 class MySql(MariaDb):
     irreversible = "diverged: "
     series = Sqlite.series
+    numbered = Sqlite.numbered
+    create_numbered = ("CREATE TABLE numbered (k INT PRIMARY KEY, short BIGINT, automatic SERIAL)",)
+    add_numbered = "INSERT INTO numbered (k, short) VALUES ({key}, UUID_SHORT())"
+    reserve_numbers = ""
 
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
         variables = {"cte_max_recursion_depth": 1_000_000, **self._log_sizes(log_file_bytes)}

@@ -55,6 +55,16 @@ class Job:
         with self._ledger.changing({self.name: self._with(rows)}):
             self._dialect.send_rows(self._connection, self.name, rows)
 
+    def foreign_text(self) -> None:
+        """The text that is not UTF-8 comes first, because process lists show the beginning."""
+        _, rows = self._insertion(*self._shape())
+        series = self._dialect.series(range(rows[0][0], rows[-1][0] + 1))
+        body = self._dialect.repeat.format(text="concat('größe', {png}, id)", times=5)
+        statement = f"INSERT /* größe */ INTO {self.name} (id, n, body) SELECT id, 0, {body}"
+        rows = [(key, 0, f"größe89504E47{key}" * 5) for key, *_ in rows]
+        with self._ledger.changing({self.name: self._with(rows)}):
+            self._dialect.run_as_foreign_text(self._connection, f"{statement} FROM {series}")
+
     def large_value(self) -> None:
         statement, rows = self._insertion(1, min(self._size_bytes(), VALUE_BYTES_MAX))
         self._run([statement], self._with(rows))

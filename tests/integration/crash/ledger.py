@@ -30,7 +30,7 @@ def checksum(body: str) -> int:
 
 def read_tables(connection, dialect: Sqlite) -> dict[str, Table]:
     tables = {}
-    for name in column(connection, dialect.tables):
+    for name in set(column(connection, dialect.tables)) - set(dialect.numbered):
         indexes = column(connection, dialect.indexes.format(table=name))
         partitions = dialect.partitions and column(
             connection, dialect.partitions.format(table=name)

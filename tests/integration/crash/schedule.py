@@ -8,6 +8,7 @@ WORK = (
     *("truncate", "savepoints", "prepared", "readers"),
 )
 """A seed picks from these. Small commits and bulk loads always run."""
+FREQUENT_WORK = ("foreign-text", "cancels", "sequences")
 CRASHES = {"power-cut": 5, "kill-host": 2, "kill-database": 2}
 OTHER_FAULTS = {
     "cut-links": 3,
@@ -57,9 +58,10 @@ class Setup:
 def draw_setup(seed: int) -> Setup:
     rng = random.Random(seed)
     log_file_bytes = rng.choice([4096, 1 << 16, 1 << 20, None])
+    frequent = [each for each in FREQUENT_WORK if random.Random(f"{seed}/{each}").random() < 0.75]
     return Setup(
         seed=seed,
-        work=tuple(each for each in WORK if rng.random() < 0.6),
+        work=(*(each for each in WORK if rng.random() < 0.6), *frequent),
         log_file_bytes=log_file_bytes,
         statement_bytes_max=rng.choice([2, 6]) << 20 if log_file_bytes else 16 << 20,
         commit_every_s=rng.choice([0.05, 0.2, 1.0]),

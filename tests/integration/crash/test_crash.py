@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.integration.crash.report import Report
 from tests.integration.crash.run import play
-from tests.integration.crash.schedule import Fault, Setup
+from tests.integration.crash.schedule import FREQUENT_WORK, Fault, Setup
 from tests.integration.partial.syncs import Syncs
 
 pytestmark = [
@@ -33,8 +33,9 @@ ONLY_REPLICAS_RETURN = [Fault("power-cut", "all", stays_away=True)]
 def test_power_cut_during_bulk_work_loses_nothing(engine: str) -> None:
     """The tests of backups restore the other engines, which is slow."""
     report = Report()
+    setup = replace(SETUP, work=SETUP.work + FREQUENT_WORK)
 
-    play(engine, SETUP, [ONLY_REPLICAS_RETURN], report, LEASE_S, restores=engine == "sqlite")
+    play(engine, setup, [ONLY_REPLICAS_RETURN], report, LEASE_S, restores=engine == "sqlite")
 
     assert report.counts["Work done"]["load"] > 0
     assert report.counts["Agents' actions"]["Claim"] > 0

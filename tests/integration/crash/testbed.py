@@ -10,6 +10,7 @@ from pathlib import Path
 from tests.integration.crash.dialects import DIALECTS, column, query
 from tests.integration.crash.ledger import COMMITS, Ledger, Table
 from tests.integration.crash.logs import Logs
+from tests.integration.crash.numbers import Numbers
 from tests.integration.crash.report import Report, say
 from tests.integration.crash.schedule import Setup
 from tests.integration.partial import clients
@@ -40,6 +41,7 @@ class Testbed:
         self.report = report
         self.dialect = DIALECTS[self.config.cluster.engine]
         self.ledger = Ledger()
+        self.numbers = Numbers(self.dialect)
         self.disks: dict[str, Disk] = {}
         state_dirs = {name: node.state_dir for name, node in processes.nodes.items()}
         self.logs = Logs(state_dirs, processes.root / "logs")
@@ -119,6 +121,8 @@ class Testbed:
         self.dialect.create_user(self.config, self.logs.primary)
         with self.routed() as connection, self.ledger.changing({"report": Table()}):
             query(connection, *self.dialect.create(COMMITS), *self.dialect.create("report"))
+            if "sequences" in self.setup.work:
+                self.numbers.create(connection)
             self.say(f"{self.server} {column(connection, self.dialect.version)[0]}, {self.setup}")
         self.cluster.wait_until_archived()
         self.watch()
@@ -156,7 +160,8 @@ def running(
         try:
             bed.prepare()
             yield bed
-        except Exception:
+        except Exception as error:
+            bed.logs.note(f"FAILED: {error!r}")
             with bed.command("status") as status, suppress(subprocess.TimeoutExpired):
                 status.wait(lease_s * 4)
             raise

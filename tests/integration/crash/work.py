@@ -19,6 +19,9 @@ STEPS_PER_JOB = 5
 TABLES_KEPT = 4
 """So many checked tables stay for the next round. The others are dropped, to bound the checks."""
 RETRY_S = 0.2
+CANCEL_EVERY_S = 0.3
+OWN_CLIENTS = ["readers", "cancels", "sequences"]
+"""The kinds of work that are not steps of a bulk job."""
 NOT_FROM_FAULTS = {"ProgrammingError", "IntegrityError", "DataError", "NotSupportedError"}
 
 _keys = itertools.count(1)
@@ -30,6 +33,10 @@ def commit_row(bed: Testbed, connection) -> int:
     with bed.ledger.committing(key, (0, checksum(body))):
         query(connection, f"INSERT INTO {COMMITS} VALUES ({key}, 0, '{body}')")
     return key
+
+
+def _classes_of(error: Exception) -> set[str]:
+    return {each.__name__ for each in type(error).__mro__}
 
 
 class Work:
@@ -63,6 +70,12 @@ class Work:
         clients = [(self._commit, node) for node in nodes]
         clients += [(self._run_job, node) for node in self._rng.sample(nodes, JOBS)]
         clients += [(self._read, node) for node in nodes if "readers" in self._kinds]
+        if "cancels" in self._kinds:
+            clients += [(self._commit_and_cancel, node) for node in self._rng.sample(nodes, 2)]
+        if "sequences" in self._kinds:
+            clients += [(self._number, node) for node in self._rng.sample(nodes, 2)]
+            if self._bed.dialect.reserve_numbers:
+                clients.append((self._reserve_numbers, self._rng.choice(nodes)))
         threads = ThreadPoolExecutor(len(clients))
         self._results = results = [threads.submit(self._repeat, *client) for client in clients]
         try:
@@ -95,8 +108,7 @@ class Work:
                 client(node)
             except ERRORS as error:
                 self._bed.logs.note(f"{client.__name__} through {node}: {error!r:.300}")
-                classes = {each.__name__ for each in type(error).__mro__}
-                if not self.expects_errors or classes & NOT_FROM_FAULTS:
+                if not self.expects_errors or _classes_of(error) & NOT_FROM_FAULTS:
                     raise AssertionError(f"no fault explains a client's {error!r}") from error
                 time.sleep(RETRY_S)
 
@@ -126,6 +138,41 @@ class Work:
                 self.newest_sent_s = max(self.newest_sent_s, sent_s)
                 self._bed.report.count("Work done", "small commit")
 
+    def _commit_and_cancel(self, router: str) -> None:
+        """Cancel at random moments, as timeouts do. An error is then the expected answer."""
+        bed, is_done = self._bed, threading.Event()
+
+        def cancel() -> None:
+            while not is_done.wait(self._rng.expovariate(1 / CANCEL_EVERY_S)):
+                with suppress(*ERRORS):
+                    bed.dialect.cancel(other, victim, also_waiting=self.expects_errors)
+                    bed.report.count("Work done", "cancel")
+
+        with bed.routed(router) as victim, bed.routed(router) as other:
+            with ThreadPoolExecutor(1) as thread:
+                canceller = thread.submit(cancel)
+                try:
+                    while not self._is_over.wait(self._rng.uniform(0, CANCEL_EVERY_S)):
+                        commit_row(bed, victim)
+                except ERRORS as error:
+                    if _classes_of(error) & NOT_FROM_FAULTS:
+                        raise
+                    bed.logs.note(f"a commit that may have been cancelled: {error!r:.300}")
+                finally:
+                    is_done.set()
+            canceller.result()
+
+    def _number(self, router: str) -> None:
+        with self._bed.routed(router) as connection:
+            while not self._is_over.wait(self._rng.uniform(0, 2 * self._bed.setup.commit_every_s)):
+                self._bed.numbers.add(connection)
+                self._bed.report.count("Work done", "generated values")
+
+    def _reserve_numbers(self, router: str) -> None:
+        with self._bed.routed(router) as connection:
+            while not self._is_over.is_set():
+                query(connection, self._bed.dialect.reserve_numbers)
+
     def _run_job(self, router: str) -> None:
         bed = self._bed
         if not self._may_begin():
@@ -133,7 +180,7 @@ class Work:
         with bed.routed(router) as connection:
             job = Job(next(self._names), connection, bed.dialect, bed.ledger, bed.setup)
             is_partitioned = "partition" in self._kinds and job.rng.random() < 0.5
-            left_out = ["readers"] if is_partitioned else ["readers", "partition"]
+            left_out = OWN_CLIENTS if is_partitioned else [*OWN_CLIENTS, "partition"]
             kinds = ["load", "client-load", *(k for k in self._kinds if k not in left_out)]
             first = "create-partitioned" if is_partitioned else "create"
             for kind in [first, "load", *job.rng.choices(kinds, k=STEPS_PER_JOB)]:
