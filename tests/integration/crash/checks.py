@@ -54,6 +54,9 @@ def check_copies(bed: Testbed) -> None:
 def check_explained(bed: Testbed, causes: Causes) -> None:
     """The faults explain every election and every clone since the last check."""
     bed.watch()
+    # MariaDB skips the wait of a schema change that fills a log file, which small files provoke.
+    if not (bed.setup.log_file_bytes and bed.config.cluster.engine == "mariadb"):
+        assert not bed.logs.unacknowledged, bed.logs.unacknowledged[0]
     decisions = bed.logs.decisions
     claimants, elected = set(), []
     for each in decisions:

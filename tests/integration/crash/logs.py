@@ -13,7 +13,7 @@ FILES = ("agent.log", "guard/guard.log", "guard/server.out", "server.log")
 DECISION = re.compile(r" decided action=(\w+) reason=(.*?)(?: code=([a-z-]+))?$")
 ALARM = re.compile(
     r"PANIC|Traceback \(most|got signal (6|11)\b|by signal (6|11)\b|Assertion.*fail|\[FATAL\]"
-    r"|decided action=Report(Damage|Mismatch)|router-session-failed|commits-unacknowledged"
+    r"|decided action=Report(Damage|Mismatch)|router-session-failed"
 )
 UNSAFE_MOMENT = re.compile(r"just after (a TRUNCATE|a change of partitions)|\.par is lost")
 """The crashes of MariaDB after which the guarantees have the node copied anew."""
@@ -35,6 +35,8 @@ class Logs:
         self.alarms: list[str] = []
         self.recovered_ddl: set[str] = set()
         """The MariaDB nodes that have finished or undone a schema change since the last check."""
+        self.unacknowledged: list[str] = []
+        """The agents' reports of commits that were confirmed without a replica."""
         self.primary = ""
         """The node that has last enabled writes."""
         self._state_dirs = state_dirs
@@ -57,6 +59,8 @@ class Logs:
         for line, node in sorted(lines, key=lambda each: each[0].partition(" ")[0]):
             if ALARM.search(line) and not (UNSAFE_MOMENT.search(line) and "ReportDamage" in line):
                 self.alarms.append(f"{node} logged: {line}")
+            if " commits-unacknowledged " in line:
+                self.unacknowledged.append(line)
             if "DDL_LOG: Crash recovery executed" in line:
                 self.recovered_ddl.add(node)
             if decided := DECISION.search(line):

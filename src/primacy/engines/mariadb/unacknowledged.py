@@ -1,17 +1,29 @@
-"""Reports commits that the primary has confirmed although no replica had acknowledged them.
+"""Commits that a primary confirms although no replica has acknowledged them.
 
-MariaDB does that after a hard KILL that did not pass through the router's session mode. The server
-counts such commits together with those that the agent releases when the cluster degrades. A file
-therefore says which count is already explained, and outlasts a restart of the agent.
+MariaDB does that after a hard KILL, and for a schema change that fills its binary log file. The
+server counts such commits together with those that the agent releases when the cluster degrades. A
+file therefore says which count is already explained, and outlasts a restart of the agent.
 """
 
 from contextlib import suppress
 
+from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.settings import MariaDbSettings
 
 _ANY = b"any"
+
+
+def rotate_log_early(connection: Connection) -> None:
+    """Begin a new binary log file once half of the present one is used.
+
+    If a statement outside a transaction fills the file, MariaDB looks for its acknowledgement under
+    the next file's name, does not find it there, and skips the wait.
+    """
+    used_bytes = sum(int(str(row["Position"])) for row in rows(connection, "SHOW MASTER STATUS"))
+    if 2 * used_bytes >= integer(connection, "SELECT @@global.max_binlog_size"):
+        rows(connection, "FLUSH LOCAL BINARY LOGS")
 
 
 class UnacknowledgedCommits:
@@ -37,7 +49,8 @@ class UnacknowledgedCommits:
                 "commits-unacknowledged",
                 f"{count - int(explained)} commit(s) were confirmed before any replica had them. A"
                 " failover loses them until a replica has caught up",
-                remedy="Cancel statements with KILL SOFT, or through a router in session mode.",
+                remedy="Cancel statements with KILL SOFT, or through a router in session mode. If"
+                " none was, a schema change has filled a log file: raise max_binlog_size.",
                 check="writers",
             )
         self._write(b"%d" % count)  # A restart or FLUSH STATUS lowers the count.

@@ -335,7 +335,7 @@ class MySqlSession(ServerSession):
 
     def _kill(self, thread: int) -> None:
         try:
-            self.execute(f"KILL {thread:d}")
+            self.execute(f"KILL /*M! SOFT */ {thread:d}")  # It must not confirm a commit.
         except Error as error:
             if _code(error.__cause__) != _UNKNOWN_THREAD:
                 raise
