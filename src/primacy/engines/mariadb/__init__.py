@@ -4,12 +4,13 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
 
 - Assembly: base_engine, engine*, components, dialect, settings, errors, notices.
 - The server's process: lifecycle, directory, config_file, option_names, installation, tls, server,
-  connection, node_number, first_user.
+  connection, server_text, node_number, first_user.
 - Observation: observe, activity, audit, data_checks, local_objects, schema_watch, damage,
   inexact_logging*, base_tables.
-- The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock*.
+- The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock*, sequences/*.
 - Replicas: follower, replica, blockers, stalled_receiver, overruling, continuity, gtid, binlog/.
-- Acknowledgements: relay_control (for the acknowledgement relay), late_acknowledgement.
+- Acknowledgements: relay_control (for the acknowledgement relay), late_acknowledgement,
+  unacknowledged.
 - After a crash: recovery/* (its introduction lists the steps).
 - Rejoining: former_primary, diverged, errant, harmless_writes, rewinder*, rewind_checks*.
 - Repairs of a running server: upkeep, drift, headroom, table_repair, system_tables, accounts,

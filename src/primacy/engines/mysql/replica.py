@@ -12,6 +12,7 @@ from pathlib import Path
 from primacy.engines.mariadb.binlog.files import log_number, relay_logs
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.drift import started_options
 from primacy.engines.mariadb.errors import server_code
 from primacy.engines.mariadb.follower import Follower, History, unlocking
 from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
@@ -179,8 +180,11 @@ class MySqlFollower(Follower):
         return f"only this node has {extra}" if extra else None
 
     def _acknowledging_id(self) -> int:
-        """MySQL counts acknowledgements by server ID, so any other would count this node twice."""
-        return self._settings.server_id_of_start(0)
+        """MySQL counts acknowledgements by server ID, so any other would count this node twice.
+
+        An earlier release may have started the server with another ID than this one would.
+        """
+        return int(started_options(self._settings)["server_id"])
 
     def _stored_password(self, upstream: NodeId) -> str:
         """Users can read it in `mysql.slave_master_info`. Only earlier releases need it there."""
