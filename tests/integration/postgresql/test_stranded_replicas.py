@@ -73,3 +73,29 @@ def test_only_replica_of_a_closed_primary_is_copied_if_it_cannot_start(cluster):
         cluster.start(node, wait=False)
     add_row(cluster, ledger)
     eventually(lambda: admin(cluster, broken, LEDGER) == ledger)
+
+
+def test_replica_that_missed_two_promotions_in_one_archived_segment_is_not_copied():
+    archiving = {"archive_mode": "on", "archive_command": "true"}
+    settings = {"cluster": {"lease_ttl_s": 8.0}, "postgresql": {"settings": archiving}}
+    with start_cluster(settings) as cluster:
+        query(cluster.url, "CREATE TABLE ledger (id int PRIMARY KEY)")
+        ledger, absent = [], cluster.replicas[0]
+        pgdata = cluster.config.state_dir(absent) / "data/pgdata"
+        inode = pgdata.stat().st_ino
+        cluster.kill(absent)
+        add_row(cluster, ledger)
+        cluster.switchover()
+        add_row(cluster, ledger)
+        timeline = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+        second = query(cluster.url, timeline)
+        pid_file = cluster.config.state_dir(cluster.primary) / "data/pgdata/postmaster.pid"
+        os.kill(int(pid_file.read_text().split()[0]), signal.SIGKILL)
+        eventually(lambda: query(cluster.url, timeline) != second)
+        add_row(cluster, ledger)
+        directory = cluster.config.state_dir(cluster.primary) / "data/pgdata/pg_wal"
+        [partial] = directory.glob(f"{second}*.partial")
+        cluster.start(absent, wait=False)
+        eventually(lambda: admin(cluster, absent, LEDGER) == ledger)
+        assert pgdata.stat().st_ino == inode
+        assert (directory / "archive_status" / f"{partial.stem}.done").exists()

@@ -11,8 +11,11 @@ and given up if it fails again after the command has succeeded for another file.
 """
 
 import asyncio
+import os
 import signal
+from collections.abc import Iterator
 from contextlib import suppress
+from typing import IO
 
 import msgspec
 
@@ -25,11 +28,13 @@ from primacy.engines.postgresql.settings import ARCHIVE_RECORD
 from primacy.engines.postgresql.timelines import History, format_lsn, history_name, segment_lsn
 from primacy.model import Finding
 from primacy.runtime.files import replace_file
+from primacy.runtime.threads import to_its_end
 
 SLOT = "primacy_archive_command"
 FAILING_AFTER_S = 10.0
 HANGING_AFTER_S = 120.0
 GAP_SHOWN_S = 86_400.0
+COPY_BYTES = 1 << 20
 
 _ARCHIVER = """
 SELECT json_strip_nulls(json_build_object(
@@ -100,6 +105,7 @@ class ArchiveQueue:
         before = await asyncio.to_thread(self._read)
         record, is_changed, gap = await asyncio.to_thread(self._advance, before, archiver, flushed)
         if record.writer != self._timeline:
+            await to_its_end(self._copy_partial_segments)
             self._timeline = record.writer
             self._advanced_s = server.clock.now_s()
         if gap:
@@ -114,6 +120,23 @@ class ArchiveQueue:
         if record != before and not record.inherited:
             await slots.drop_slots(server.sql, "slot_name = %s", SLOT)
         return self._findings(archiver)
+
+    def _copy_partial_segments(self) -> None:
+        """Give the segments that promotions have renamed their plain names too.
+
+        A WAL sender reads the end of a timeline from the next timeline's file of that segment. A
+        hard link would not do, because the server recycles both names as future segments.
+        """
+        owner = self._server.settings.owner
+        for partial in self._server.wal.directory.glob("[0-9A-F]" * 24 + ".partial"):
+            if (plain := partial.with_suffix("")).exists():
+                continue
+            with (
+                suppress(FileNotFoundError),  # A checkpoint has removed it.
+                os.fdopen(os.open(partial, os.O_RDONLY | os.O_NOFOLLOW), "rb") as source,
+            ):
+                replace_file(self._status / f"{plain.name}.done", [], owner=owner)
+                replace_file(plain, _pieces(source), owner=owner)
 
     def _findings(self, archiver: Archiver) -> list[Finding]:
         now_s = self._server.clock.now_s()
@@ -223,6 +246,11 @@ class ArchiveQueue:
         elif record != self._read():
             owner = self._server.settings.owner
             replace_file(self._path, [msgspec.json.encode(record)], owner=owner)
+
+
+def _pieces(file: IO[bytes]) -> Iterator[bytes]:
+    while piece := file.read(COPY_BYTES):
+        yield piece
 
 
 def _decode(data: bytes) -> Record | None:
