@@ -31,6 +31,7 @@ from primacy.sqlwire import shards
 
 STEP_PAGES = 4096
 NAMES_MAX = 20
+DEFINITION_SHOWN_BYTES = 200
 
 _OBJECTS = """
 SELECT type, name, rootpage FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'"""
@@ -76,7 +77,13 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
             changed, doubts = version_checks.compare(copy, baseline, report)
             warnings += [*_roll_back_prepared(copy), *doubts, *_warnings(copy), *_actions(copy)]
             warnings += _violated_checks(copy)
-    except (apsw.Error, UnicodeDecodeError) as error:
+    except UnicodeDecodeError as error:
+        shown = error.object[:DEFINITION_SHOWN_BYTES].decode(errors="backslashreplace")
+        raise Rejected(
+            f"{source} cannot be imported: a name or definition is not UTF-8: {shown}",
+            hint="Create that object again with its text in UTF-8.",
+        ) from error
+    except apsw.Error as error:
         raise Rejected(
             f"{source} cannot be imported: {error}",
             hint="Check that `sqlite3` can open it. Load a SQL dump with `primacy sql` instead.",

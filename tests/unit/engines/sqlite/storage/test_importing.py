@@ -163,3 +163,10 @@ def test_cascading_foreign_keys_are_pointed_out(tmp_path, capsys, action):
     assert init(tmp_path, script) == 0
     notes = capsys.readouterr().err
     assert ("of child are now enforced" in notes and "foreign_keys=off" in notes) == bool(action)
+
+
+def test_definition_that_is_not_utf8_is_quoted(tmp_path, capsys):
+    script = """CREATE TABLE t(a DEFAULT 'e'); PRAGMA writable_schema = ON;
+        UPDATE sqlite_schema SET sql = replace(sql, 'e', CAST(x'e9' AS TEXT))"""
+    assert init(tmp_path, script) == 2
+    assert "not UTF-8: CREATE TABLE t(a DEFAULT '\\xe9')" in capsys.readouterr().err
