@@ -254,11 +254,11 @@ def test_no_task_continues_after_its_task_group_fails() -> None:
 
 def test_postgresql_connections_are_opened_only_where_their_settings_are_pinned() -> None:
     """A superuser's connection with a database's own `search_path` would run its owner's code."""
-    opening = re.compile(r"\bpsycopg\.(\w*Connection\.)?connect\(")
+    opening = re.compile(r"\bpsycopg\.(\w*Connection\.)?connect\(|\bis_for_shared=")
     assert {relative(path) for path in SOURCES if opening.search(path.read_text())} == {
         f"src/primacy/{name}.py"
         for name in (
-            "engines/postgresql/connection",
+            *("engines/postgresql/connection", "engines/postgresql/driver"),
             "daemon/adoption/postgresql",  # The source may be too old for the usual options.
             "local/engines/postgresql",  # For tests, and for setting up a local cluster.
             *("daemon/drill/connections", "demo/postgresql_client"),  # As the application.

@@ -13,7 +13,9 @@ from typing import Any
 
 import psycopg
 
-from primacy.engines.postgresql.config_file import conninfo
+from primacy.engines.postgresql import driver
+from primacy.engines.postgresql.driver import BlockingConnection as BlockingConnection
+from primacy.engines.postgresql.driver import Connection as Connection
 from primacy.engines.postgresql.settings import (
     AGENT_ROLE,
     APPLICATION,
@@ -21,6 +23,7 @@ from primacy.engines.postgresql.settings import (
     PASSWORD_VERSIONS,
     PostgresSettings,
 )
+from primacy.engines.postgresql.text import encoded
 from primacy.errors import Unavailable
 from primacy.model import NodeId
 
@@ -60,8 +63,6 @@ _WRONG_PASSWORD = "password authentication failed"
 _NO_DATABASE = ('FATAL:  database "', "invalid database")
 _NO_ROLE = ('FATAL:  role "', "permission denied", "must be superuser", "too many connections")
 
-Connection = psycopg.AsyncConnection[tuple[Any, ...]]
-BlockingConnection = psycopg.Connection[tuple[Any, ...]]
 Login = Callable[[], AbstractContextManager[Mapping[str, str]]]
 
 
@@ -93,11 +94,17 @@ def socket_login(settings: PostgresSettings) -> Iterator[dict[str, str]]:
 
 
 def connect_blocking(
-    login: Mapping[str, str], version: int = 0, *, role: str = "", options: str = ""
+    login: Mapping[str, str],
+    version: int = 0,
+    *,
+    database: str = "",
+    role: str = "",
+    options: str = "",
 ) -> BlockingConnection:
     """Log in as the superuser of `login`, or else as the ordinary `role`.
 
     `version` is the server's, if it is known. `options` are added to those of `SESSION`.
+    Without a `database`, the connection is for the shared catalogs.
     """
     is_newer = version >= LOGIN_TRIGGERS_VERSION
     if role:
@@ -105,8 +112,11 @@ def connect_blocking(
     else:
         usual = SESSION["options"] + _NEWER_OPTIONS * is_newer
     own = {"user": role or login["user"], "options": f"{usual} {options}"}
+    own["dbname"] = database or login["dbname"]
     parameters = {"connect_timeout": "10", **login, **SESSION, **own}
-    return psycopg.connect(conninfo(parameters), autocommit=True, prepare_threshold=None)
+    connection = driver.connect_blocking(parameters, is_for_shared=not database)
+    connection.prepare_threshold = None
+    return connection
 
 
 class Pool:
@@ -152,7 +162,7 @@ class Pool:
 
     async def _connect(self) -> Connection:
         with self._login() as login:
-            return await _connect({**SESSION, **login})
+            return await _connect({**SESSION, **login}, is_for_shared=False)
 
 
 class AgentPool(Pool):
@@ -163,7 +173,7 @@ class AgentPool(Pool):
         self._users = users
         self._version = version
         self.databases: tuple[str, ...] = DATABASES
-        """In the order in which they are tried."""
+        """In the order in which they are tried. A pool for the shared catalogs has several."""
         # The user and database of the newest connection.
         self.user = users[0]
         self.database = DATABASES[0]
@@ -211,7 +221,9 @@ class AgentPool(Pool):
                 for user in self._users:
                     given = {"user": user, "dbname": database, "options": options}
                     try:
-                        connection = await _connect_superuser({**login, **SESSION, **given})
+                        connection = await _connect_superuser(
+                            {**login, **SESSION, **given}, is_for_shared=len(self.databases) > 1
+                        )
                     except psycopg.OperationalError as error:
                         if not any(text in str(error) for text in _NO_DATABASE + _NO_ROLE):
                             raise
@@ -279,25 +291,23 @@ async def find_primary(settings: PostgresSettings) -> NodeId:
     raise Unavailable("no primary answers", hint="See `primacy status`.")
 
 
-async def _connect(parameters: Mapping[str, str]) -> Connection:
-    return await psycopg.AsyncConnection.connect(
-        conninfo(parameters), autocommit=True, prepare_threshold=2
-    )
+async def _connect(parameters: Mapping[str, str], *, is_for_shared: bool) -> Connection:
+    connection = await driver.connect(parameters, is_for_shared=is_for_shared)
+    connection.prepare_threshold = 2
+    return connection
 
 
-async def _connect_superuser(parameters: Mapping[str, str]) -> Connection:
+async def _connect_superuser(parameters: Mapping[str, str], *, is_for_shared: bool) -> Connection:
     try:
-        connection = await _connect(parameters)
+        connection = await _connect(parameters, is_for_shared=is_for_shared)
     except psycopg.OperationalError as error:
         if not any(text in str(error) for text in _NO_SLOT):
             raise
         # A WAL sender is not limited by max_connections, and runs SQL in the simple protocol.
-        connection = await psycopg.AsyncConnection.connect(
-            conninfo({**parameters, "replication": "database"}),
-            autocommit=True,
-            prepare_threshold=None,
-            cursor_factory=psycopg.AsyncClientCursor,
-        )
+        as_sender = {**parameters, "replication": "database"}
+        connection = await driver.connect(as_sender, is_for_shared=is_for_shared)
+        connection.prepare_threshold = None
+        connection.cursor_factory = psycopg.AsyncClientCursor
     await _interruptible(connection, _RESET_DEFAULTS, ())
     return connection
 
@@ -316,7 +326,7 @@ async def _interruptible(
 
     async def fetch() -> tuple[Any, psycopg.Error | None]:
         try:
-            cursor = await connection.execute(statement.encode(), values or None)
+            cursor = await connection.execute(encoded(statement), values or None)
             while cursor.nextset():
                 pass
             row = await cursor.fetchone() if cursor.description else None

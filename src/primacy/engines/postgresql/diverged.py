@@ -35,8 +35,9 @@ _RECORD = re.compile(r"rmgr: (\w+) .*?tx: +(\d+), lsn: (\S+), prev \S+ desc: (\w
 _BEFORE_ANY_CHANGE = re.compile(
     "pg_rewind: error: (connection to server|could not fetch file list)"
 )
+_DATABASE = "SELECT ARRAY[datname, quote_ident(datname)] FROM pg_database WHERE oid = %s::oid"
 _TABLES = """
-SELECT array_agg(format('%%I.%%s', current_database(), oid::regclass)) FROM pg_class
+SELECT array_agg(oid::regclass::text) FROM pg_class
 WHERE pg_relation_filenode(oid) = ANY(%s::oid[]) AND relkind IN ('r', 'm')
   AND relnamespace::regnamespace::text NOT IN ('pg_catalog', 'primacy')
 """
@@ -176,10 +177,11 @@ async def _table_names(
     names: list[str] = []
     for oid in {database for database, _ in relations}:
         with suppress(Unavailable), peer_pool(server.settings, primary) as sql:
-            if name := await sql.value("SELECT datname FROM pg_database WHERE oid = %s::oid", oid):
+            if found := await sql.value(_DATABASE, oid):
+                name, quoted = found
                 files = [file for database, file in relations if database == oid]
                 with peer_pool(server.settings, primary, name) as inside:
-                    names += await inside.value(_TABLES, files) or ()
+                    names += [f"{quoted}.{e}" for e in await inside.value(_TABLES, files) or ()]
     return tuple(sorted(names))
 
 

@@ -291,6 +291,7 @@ class PostgresEngine(ReleasedNames):
             )
         await to_its_end(unlogged.put_back, server.layout)
         await self._primary.reset_blank_sequences()
+        await self._primary.advance_sequences()
         await to_its_end(self._seals.record_existing_epoch_row, epoch, start + 1)
         return start + 1
 

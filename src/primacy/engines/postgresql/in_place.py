@@ -11,14 +11,14 @@ _FENCE = "SELECT nspname FROM pg_namespace WHERE nspname = 'primacy_shard'"
 
 
 def is_shard(settings: PostgresSettings) -> bool:
-    return any(_column(settings, _FENCE, dbname=name) for name in _column(settings, _DATABASES))
+    return any(_column(settings, _FENCE, name) for name in _column(settings, _DATABASES))
 
 
-def _column(settings: PostgresSettings, query: str, **database: str) -> list[str]:
+def _column(settings: PostgresSettings, query: str, database: str = "") -> list[str]:
     try:
         with (
             socket_login(settings) as login,
-            connect_blocking(login | database, settings.layout.version) as connection,
+            connect_blocking(login, settings.layout.version, database=database) as connection,
         ):
             return [value for (value,) in connection.execute(query)]
     except psycopg.Error as error:

@@ -11,12 +11,17 @@ from contextlib import suppress
 
 import psycopg
 
-from primacy.engines.postgresql import catalog, slots, unlogged
+from primacy.engines.postgresql import catalog, sequences, slots, unlogged
 from primacy.engines.postgresql.config_file import write_owned
-from primacy.engines.postgresql.connection import QUERY_S
+from primacy.engines.postgresql.connection import QUERY_S, peer_pool
 from primacy.engines.postgresql.failover_slots import read_awaited_slots
 from primacy.engines.postgresql.sample import Sample
-from primacy.engines.postgresql.server import POLL_FIRST_S, PROMOTING_NAME, Server
+from primacy.engines.postgresql.server import (
+    POLL_FIRST_S,
+    PROMOTING_NAME,
+    SET_ASIDE_SHOWN_S,
+    Server,
+)
 from primacy.engines.postgresql.settings import AGENT_ROLE, DATABASES, node_role
 from primacy.engines.postgresql.single_user import restore_access
 from primacy.errors import Conflict, Rejected, Unavailable
@@ -27,6 +32,8 @@ from primacy.runtime.threads import to_its_end
 PROMOTE_S = 120.0
 CLOSE_S = 2.0
 """How long waiting commits may delay a switchover before it is refused."""
+DATABASES_AT_ONCE = 4
+"""The number of databases in which a promotion advances sequences at the same time."""
 
 _SESSIONS = f"{catalog.CLIENTS} AND backend_type IN ('client backend', 'walsender')"
 _WRITERS = (
@@ -34,6 +41,11 @@ _WRITERS = (
     " '^(client backend|autovacuum worker|walsender|logical replication .*worker)$')"
 )
 """An extension's idle worker is left alone, because it might not be started again."""
+_DATABASES = f"""
+SELECT json_agg(json_build_array(oid::int8, datname)) {sequences.DATABASES}
+AND oid = ANY(%s::oid[]) AND (datallowconn OR NOT datistemplate)
+"""
+"""A template that allows no connections has given out no values, unless it once did allow them."""
 _TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58")
 """SQLSTATEs of lost connections, conflicts, lack of resources, locks, timeouts and I/O errors."""
 
@@ -103,6 +115,45 @@ class Primary:
             for path in paths:
                 with suppress(FileNotFoundError):  # A checkpoint removes dropped relations.
                     await to_its_end(unlogged.reset_again, path)
+
+    async def advance_sequences(self) -> None:
+        """Skip the values that an earlier primary may have given out without logging them.
+
+        Call this before the primary opens. What a user has locked or closed does not delay that.
+        """
+        server = self._server
+        if server.role.is_open:
+            return
+        found = await asyncio.to_thread(sequences.find, server.layout.pgdata, *server.primary_pages)
+        if not found:
+            return
+        unchecked: set[str] = set()
+        try:
+            pending = await self._sql.value(_DATABASES, list(found)) or []
+        except Unavailable:
+            pending, unchecked = [], {f"(OID {oid})" for oid in found}
+
+        async def visit_pending() -> None:
+            while pending:
+                oid, name = pending.pop()
+                if not await self._advance_in(name, found[oid]):
+                    unchecked.add(name)
+
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(DATABASES_AT_ONCE):
+                tasks.create_task(visit_pending())
+        if unchecked:
+            await server.sample()  # If the server itself has failed, so has the promotion.
+            server.notices.add(
+                sequences.warning(unchecked), sequences.REMEDY, for_s=SET_ASIDE_SHOWN_S
+            )
+
+    async def _advance_in(self, database: str, files: list[int]) -> bool:
+        """Return whether all the sequences among `files` could be checked."""
+        with suppress(Unavailable), peer_pool(self._settings, self._settings.node, database) as sql:
+            locked = [await sql.value(each) for each in sequences.statements(files)]
+            return not any(locked)
+        return False
 
     async def set_acks(self, acks: int, *, may_release: bool) -> None:
         server = self._server

@@ -10,10 +10,12 @@ from pathlib import Path
 
 from primacy.engines.api import Progress, ProgressSink, ServerState
 from primacy.engines.directory import DataDirectory, Mark, new_incarnation
-from primacy.engines.postgresql import initial_settings, slots
+from primacy.engines.postgresql import initial_settings, sequences, slots
+from primacy.engines.postgresql.backup.scratch import ScratchServer
+from primacy.engines.postgresql.backup.stopped_sequences import advance_stopped
 from primacy.engines.postgresql.config_file import Role, remove_overrides, write_files
 from primacy.engines.postgresql.connection import peer_pool
-from primacy.engines.postgresql.programs import VERSION_MIN, Programs, data_version
+from primacy.engines.postgresql.programs import VERSION_MIN, Programs, bin_dir_of, data_version
 from primacy.engines.postgresql.seed import remove_epoch_comments
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import ARCHIVE_RECORD, FIRST_TIMELINE
@@ -115,11 +117,30 @@ class Provisioner:
             )
         await to_its_end(remove_overrides, settings, pgdata)
         await to_its_end(write_files, settings, Role(), version)
+        if (pgdata / "backup_label").exists():
+            await self._recover_sequences(pgdata)
         await restore_access(settings, pgdata, is_new=True)
         if is_first:
             await add_first_user(settings, pgdata)
         await to_its_end(self._forget_epochs, pgdata)
         await to_its_end(self._adopt)
+
+    async def _recover_sequences(self, pgdata: Path) -> None:
+        """Replay a base backup's WAL, and advance the sequences that this leaves behind.
+
+        A start with the node's own parameters must follow, since the control file records them.
+        """
+        settings = self._settings
+        exact = await to_its_end(sequences.exact_until, pgdata)
+        await restore_access(settings, pgdata, is_new=True)
+        scratch = ScratchServer(
+            pgdata=pgdata,
+            bin_dir=bin_dir_of(settings, pgdata),
+            owner=settings.owner,
+            configured=settings.parameters,
+        )
+        for warning in await to_its_end(advance_stopped, scratch, exact):
+            self._server.notices.add(warning, sequences.REMEDY)
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         server, settings = self._server, self._settings

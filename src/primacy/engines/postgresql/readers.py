@@ -83,8 +83,9 @@ class Access:
     def connect(self, database: str, options: str, role: str = "") -> BlockingConnection:
         """Log in as `role` or else as a superuser, to any database if its name is empty."""
         with self.login() as login:
-            chosen = {**login, "dbname": database or login["dbname"]}
-            return connect_blocking(chosen, self.version(), role=role, options=options)
+            return connect_blocking(
+                login, self.version(), database=database, role=role, options=options
+            )
 
 
 def changes(missing: Sequence[tuple[str, int]], unusable: Sequence[str]) -> list[str]:

@@ -63,7 +63,8 @@ def remove_epoch_comments(pgdata: Path, owner: tuple[int, int] | None) -> None:
     """The files are the server's, so root follows no link to read or replace them."""
     for name in [each.name for each in pgdata.glob("pg_wal/*.history")]:
         with without_links(pgdata, "pg_wal") as directory:
-            with os.fdopen(os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW)) as file:
+            fd = os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW)
+            with os.fdopen(fd, errors="replace") as file:  # It can name a restore point.
                 text = EPOCH_COMMENT.sub("", file.read())
             if text:
                 replace_file(directory / name, [text.encode()], owner=owner)

@@ -17,7 +17,7 @@ import msgspec
 
 from primacy.clock import Clock
 from primacy.engines.node_state import NodeStateFile
-from primacy.engines.postgresql import backends, slots, unlogged
+from primacy.engines.postgresql import backends, sequences, slots, unlogged
 from primacy.engines.postgresql.commit_log import check_commit_log
 from primacy.engines.postgresql.config_file import (
     OVERRIDES_NAME,
@@ -78,6 +78,8 @@ class Server:
     """While it `lacks_sql`: what its upstream knows about it."""
     may_await_tail = False
     """Recovery may not have noticed yet that the WAL beyond a fork was erased."""
+    primary_pages = (0, 0)
+    """The LSNs for `sequences.find`, if this agent has started the server on a primary's data."""
 
     def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink = ignore) -> None:
         self.settings = settings
@@ -249,6 +251,10 @@ class Server:
         self.role = msgspec.structs.replace(role, minimums=minimums, retention_mb=retention_mb)
         if self.wal_end:
             await self._remove_later_timelines()
+        notes = self.seals.notes
+        is_half_promoted = notes.led_epoch and not notes.led_from
+        exact = 0 if is_half_promoted else sequences.exact_until(pgdata)
+        self.primary_pages = (exact, self.wal_end if exact else 0)
         await to_its_end(self._prepare_files)
         self.is_detached = role.upstream is None
         self._recovery = self._out_of_wal = None

@@ -7,7 +7,7 @@ TABLES_READ_MAX = 50
 """Larger and further tables are taken to have rows."""
 
 NAMES = """
-SELECT format('%I.%s', current_database(), oid::regclass) FROM pg_class
+SELECT oid::regclass::text FROM pg_class
 WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
 """
 RELATIONS = f"""

@@ -87,7 +87,8 @@ class Wal:
         try:
             names = os.listdir(self.directory)  # noqa: PTH208 - there can be very many.
             timeline = int(max(filter(SEGMENT_NAME.fullmatch, names))[:8], 16)
-            text = "" if timeline == 1 else (self.directory / history_name(timeline)).read_text()
+            path = self.directory / history_name(timeline)
+            text = "" if timeline == 1 else path.read_text(errors="replace")
             return History.parse(timeline, text)
         except (OSError, ValueError) as error:
             raise _damaged(error) from error
@@ -227,9 +228,17 @@ class Wal:
 
     def _backup_start(self) -> int:
         label = self._pgdata / "backup_label"
-        text = label.read_text() if label.exists() else ""
+        text = label.read_text(errors="replace") if label.exists() else ""
         found = re.search(r"CHECKPOINT LOCATION: (\S+)", text)
         return parse_lsn(found[1]) if found else 0
+
+
+def primary_redo(pgdata: Path) -> int:
+    """Return the redo point of the last checkpoint if the data last ran as a primary, or else 0."""
+    control = (pgdata / "global" / "pg_control").read_bytes()
+    if int.from_bytes(control[_STATE_FIELD], sys.byteorder) not in (_SHUT_DOWN, _IN_PRODUCTION):
+        return 0
+    return int(_CHECKPOINT_FIELDS.unpack_from(control)[1])
 
 
 def _is_blank(segment: Path) -> bool:

@@ -101,6 +101,8 @@ class PostgresReader:
     def tables(self) -> list[Table]:
         tables: list[Table] = []
         has_shared = False
+        if not self._session.has_snapshot:
+            self._session.close()  # A connection to a chosen database would convert the names.
         for database, is_open in self._query(_DATABASES):
             try:
                 if not is_open:

@@ -7,6 +7,7 @@ import psycopg
 
 from primacy.engines.postgresql.connection import BlockingConnection
 from primacy.engines.postgresql.readers import Access
+from primacy.engines.postgresql.text import encoded
 from primacy.errors import Corrupt, PrimacyError, Unavailable
 
 BEGIN = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
@@ -43,8 +44,7 @@ class Session:
         try:
             connection = self._connected(database)
             with connection.transaction() if self.has_snapshot else nullcontext():
-                encoded = statement.encode(connection.info.encoding)
-                cursor = connection.execute(encoded, values or None, prepare=is_frequent)
+                cursor = connection.execute(encoded(statement), values or None, prepare=is_frequent)
                 while cursor.nextset():
                     pass
                 return cursor.fetchall() if cursor.description else []

@@ -15,6 +15,7 @@ from psycopg.pq.abc import PGresult
 
 from primacy.clock import SystemClock
 from primacy.engines.postgresql.connection import BlockingConnection
+from primacy.engines.postgresql.text import encoded
 from primacy.errors import Corrupt
 from primacy.verification.model import TableGone, TableName, Withheld
 from primacy.verification.postgresql.session import BEGIN, translated
@@ -46,7 +47,7 @@ def run(
     """Return the rows as text. After any error, the connection must be closed."""
     server = connection.pgconn
     snapshot = query.snapshot and f"; SET TRANSACTION SNAPSHOT '{query.snapshot}'"
-    declare = f"DECLARE lines NO SCROLL CURSOR FOR {query.text}".encode()
+    declare = encoded(f"DECLARE lines NO SCROLL CURSOR FOR {query.text}")
     is_parsed = is_planned = False
     try:
         _checked(server.exec_(f"RESET ALL; {BEGIN}{snapshot}".encode()))

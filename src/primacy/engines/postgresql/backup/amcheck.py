@@ -7,7 +7,7 @@ runs the functions of an index as the table's owner, and nothing that they do co
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from primacy.engines.archiving import Fault, Presence, encodable
+from primacy.engines.archiving import Fault, Presence
 from primacy.engines.postgresql.backup.scratch import ScratchServer
 from primacy.engines.postgresql.connection import find_primary, peer_pool
 from primacy.engines.postgresql.settings import PostgresSettings
@@ -151,7 +151,7 @@ def check(server: ScratchServer, database: str) -> Outcome:
     return Outcome(
         int(indexes),
         int(skipped),
-        first_skipped=name and encodable(f"{database}.{_text(name)}"),
+        first_skipped=name and f"{database}.{_text(name)}",
         faults=tuple(_fault(database, each) for each in rows if each[0] != "counts"),
     )
 
@@ -164,7 +164,7 @@ def _fault(database: str, row: Sequence[str]) -> Fault:
     kind, oid, file_node = row[:3]
     name, reason = map(_text, row[3:])
     subject = (database, oid, file_node)
-    where = f"{name} of database {encodable(database)}"
+    where = f"{name} of database {database}"
     reindex = f"In that database, run REINDEX INDEX CONCURRENTLY {name}."
     if kind == "outdated":
         # The function may depend on a setting, such as the time zone, that only a live server has.

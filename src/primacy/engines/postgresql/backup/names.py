@@ -13,7 +13,7 @@ from primacy.engines.postgresql.backup.records import Block
 
 FIRST_USER_OID = 16384
 CATALOG_QUERY = f"""
-SELECT oid::int8, datname, pg_relation_filenode('pg_class')::int8, (
+SELECT oid::int8, pg_relation_filenode('pg_class')::int8, (
   SELECT coalesce(json_agg(json_build_array((ctid::text::point)[0], (ctid::text::point)[1],
            json_build_array(oid::int8, relname, relfilenode::int8, relkind))), '[]')
   FROM (SELECT ctid, * FROM pg_class

@@ -27,14 +27,16 @@ from primacy.engines.archiving import (
     prepared_warnings,
 )
 from primacy.engines.lending import proof_owner
-from primacy.engines.postgresql import unlogged, unlogged_queries
+from primacy.engines.postgresql import sequences, unlogged, unlogged_queries
 from primacy.engines.postgresql.backup import tablespaces
 from primacy.engines.postgresql.backup.chunks import WalChunk
 from primacy.engines.postgresql.backup.names import decoded_name
 from primacy.engines.postgresql.backup.records import PAGE_BYTES, WalRange
 from primacy.engines.postgresql.backup.scratch import ScratchServer
+from primacy.engines.postgresql.backup.stopped_sequences import advance_stopped
 from primacy.engines.postgresql.backup.summary import Summariser
 from primacy.engines.postgresql.programs import data_version, find_bin_dir
+from primacy.engines.postgresql.text import decoded
 from primacy.engines.postgresql.timelines import History, format_lsn, history_name
 from primacy.engines.programs import DIRECTORY, Owner, ProgramFailed
 from primacy.engines.seed import Report
@@ -83,7 +85,7 @@ every row. A damaged value is left to amcheck, because the live database may hav
 prepared transaction's exclusive lock would block the check forever."""
 _UNLOGGED = (
     "SELECT pg_char_to_encoding(getdatabaseencoding()) || '_' || encode(textsend(name), 'hex')"
-    " AS result"
+    " || '_' || encode(textsend(quote_ident(current_database())), 'hex') AS result"
     f" FROM ({' '.join(unlogged_queries.NAMES.split())}) AS tables (name)"
 )
 _OLDER_BACKUP = "Restore to an earlier point, and take a new base backup."
@@ -133,9 +135,11 @@ class PostgresRestorer:
         segments.finish(end)
         self._periods = [each for each in info.settings if each.after < end]
         server = self._server(output)
+        exact = sequences.exact_until(output)
         prepared = _recover(server, segments.history.timeline_at(end), end, report)
         warnings = prepared_warnings(prepared, _PREPARED_OUTCOME)
         warnings += _dissolve_tablespaces(server, report) + _emptied_tables(server)
+        warnings += advance_stopped(server, exact)
         sync_tree(output)
         return LogPoint(segments.history.position(end), time_s, warnings)
 
@@ -143,7 +147,7 @@ class PostgresRestorer:
         server = self._server(output)
         others = []
         for encoded in server.query(None, _PREPARED_WITH_DATABASES):
-            name, database = (os.fsdecode(bytes.fromhex(each)) for each in encoded.split("_"))
+            name, database = (decoded(bytes.fromhex(each)) for each in encoded.split("_"))
             if name.startswith(prefix) and re.fullmatch(r"[\w:-]+", name):
                 server.query(database, f"ROLLBACK PREPARED '{name}'")
             else:
@@ -238,7 +242,7 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
     options = ("--fsync=on", "--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
     with _reporting(report, f"replaying WAL up to {format_lsn(end)}"):
         prepared = server.query(None, _PREPARED, *options)
-    text = (output / "pg_wal" / history_name(timeline + 1)).read_text()
+    text = (output / "pg_wal" / history_name(timeline + 1)).read_text(errors="replace")
     reached = History.parse(timeline + 1, text).starts[-1][1]
     if reached != end:
         raise Corrupt(
@@ -280,8 +284,9 @@ def _emptied_tables(server: ScratchServer) -> tuple[str, ...]:
     if oids := ", ".join(map(str, unlogged.find(server.pgdata))):
         for database in server.names(None, f"{_DATABASES} AND oid IN ({oids})"):
             for row in server.query(database, _UNLOGGED):
-                encoding, name = row.split("_")
-                names.append(decoded_name(bytes.fromhex(name), int(encoding)))
+                encoding, name, quoted = row.split("_")
+                table = decoded_name(bytes.fromhex(name), int(encoding))
+                names.append(f"{decoded(bytes.fromhex(quoted))}.{table}")
     return (f"unlogged tables are empty: {abridged(names)}",) if names else ()
 
 

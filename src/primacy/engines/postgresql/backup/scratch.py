@@ -20,6 +20,7 @@ from primacy.engines.archiving import Settings, library_hint
 from primacy.engines.postgresql.backup import parameters
 from primacy.engines.postgresql.config_file import OVERRIDES_NAME
 from primacy.engines.postgresql.programs import data_version
+from primacy.engines.postgresql.text import decoded, encoded
 from primacy.engines.programs import DIRECTORY, Sandbox, run_blocking, start_blocking
 from primacy.errors import Rejected, Unavailable
 
@@ -66,7 +67,7 @@ class ScratchServer:
         return run_blocking(
             [str(self.bin_dir / name), *arguments],
             self.pgdata,
-            source=io.BytesIO(os.fsencode(f"{script}\n")),
+            source=io.BytesIO(encoded(f"{script}\n")),
             owner=self.owner,
             sandbox=Sandbox(),
         )
@@ -76,7 +77,7 @@ class ScratchServer:
 
     def names(self, database: str | None, sql: str, *options: str) -> list[str]:
         """Like `query`, for a result that is encoded in hexadecimal."""
-        return [os.fsdecode(bytes.fromhex(each)) for each in self.query(database, sql, *options)]
+        return [decoded(bytes.fromhex(each)) for each in self.query(database, sql, *options)]
 
     def query(self, database: str | None, sql: str, *options: str) -> list[str]:
         """Run one line of SQL, and return the values of its column `result`.
@@ -121,7 +122,8 @@ class ScratchServer:
         return [*_OPTIONS, *recorded, *self._libraries]
 
     def _query(self, database: str, sql: str, options: Sequence[str]) -> list[str]:
-        arguments = ("--single", "-D", DIRECTORY, *self.options(), *options, "--", database)
+        name = os.fsdecode(encoded(database))
+        arguments = ("--single", "-D", DIRECTORY, *self.options(), *options, "--", name)
         try:
             with self.without_overrides():
                 return re.findall(r'result = "(\w+)"', self.run("postgres", *arguments, script=sql))

@@ -41,6 +41,10 @@ SLOT = "primacy_archive"
 _PIECE_BYTES = 1 << 20
 """The smallest size of a segment."""
 _DATABASES = "SELECT datname, oid::int8, encoding, datallowconn FROM pg_database"
+_OPEN_DATABASES = (
+    "SELECT datname, quote_ident(datname) FROM pg_database"
+    " WHERE datallowconn AND oid = ANY(%s::oid[])"
+)
 _SETTINGS = (
     "SELECT name, current_setting(name, true) AS setting FROM unnest(%s::text[]) AS name"
     " WHERE current_setting(name, true) IS NOT NULL"
@@ -152,11 +156,11 @@ class PostgresBackupSource:
     def unlogged_tables(self) -> list[str]:
         oids = unlogged.find(self._settings.layout.pgdata)
         with self._connect() as sql:
-            databases = sql.execute(_DATABASES).fetchall()
+            databases = sql.execute(_OPEN_DATABASES, [list(oids)]).fetchall()
         found = []
-        for name in (name for name, oid, _, is_open in databases if is_open and oid in oids):
-            with self._connect(dbname=name) as sql:
-                found += [each for (each,) in sql.execute(unlogged_queries.NAMES)]
+        for name, quoted in databases:
+            with self._connect(name) as sql:
+                found += [f"{quoted}.{each}" for (each,) in sql.execute(unlogged_queries.NAMES)]
         return sorted(found)
 
     def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
@@ -241,17 +245,21 @@ class PostgresBackupSource:
         for name in databases:
             with (
                 suppress(Unavailable),
-                self._connect(dbname=name) as sql,
+                self._connect(name) as sql,
             ):  # It may have been dropped.
-                found += sql.execute(CATALOG_QUERY).fetchall()
+                found += [(oid, name, *rest) for oid, *rest in sql.execute(CATALOG_QUERY)]
         return msgspec.json.encode(found).decode()
 
     @contextmanager
-    def _connect(self, **parameters: str) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
+    def _connect(
+        self, database: str = "", **parameters: str
+    ) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
         try:
             with (
                 socket_login(self._settings) as login,
-                connect_blocking(login | parameters, self._settings.layout.version) as connection,
+                connect_blocking(
+                    login | parameters, self._settings.layout.version, database=database
+                ) as connection,
             ):
                 yield connection
         except psycopg.Error as error:

@@ -4,6 +4,7 @@
 often. The programs and their options are those that pg_upgrade uses. No table data is copied.
 """
 
+import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -13,6 +14,7 @@ from primacy.engines.postgresql.config_file import conninfo
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import DATABASES
+from primacy.engines.postgresql.text import encoded
 from primacy.engines.postgresql.upgrade.workspace import PORTS, Workspace
 from primacy.engines.seed import Report
 from primacy.errors import Rejected
@@ -78,7 +80,7 @@ class _Rehearsal:
         """initdb has created `postgres` and `template1`, so each is replaced from the other."""
         await self._workspace.run(
             *("pg_dump", *_DUMP, "--schema-only", "--format=custom", "--file=schema"),
-            f"--dbname={conninfo(self._live | {'dbname': database})}",
+            f"--dbname={conninfo(self._live | {'dbname': os.fsdecode(encoded(database))})}",
         )
         entry = DATABASES[0] if database == DATABASES[1] else DATABASES[1]
         options = ["--clean"] if database in DATABASES else []

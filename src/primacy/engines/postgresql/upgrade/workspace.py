@@ -271,7 +271,9 @@ class Workspace:
             keep_settings(self.pgdata, kept, self._settings.owner)
         source = self._settings.layout.pgdata / OVERRIDES_NAME
         if source.is_file() and not source.is_symlink():
-            write_owned(self.pgdata / OVERRIDES_NAME, source.read_text(), self._settings.owner)
+            replace_file(
+                self.pgdata / OVERRIDES_NAME, [source.read_bytes()], owner=self._settings.owner
+            )
 
     def _explain(self, output: str) -> str:
         """Quote the failure and the files that it names, since they are about to be removed."""

@@ -1,0 +1,130 @@
+"""Advances the sequences that replay has left behind the values that their primary gave out.
+
+A sequence's page counts the values that can be given out without a WAL record (`log_cnt`). An
+ordinary record skips those values and has a count of 0. But CREATE DATABASE, SET LOGGED and some
+forms of ALTER SEQUENCE log the page as it is, and the primary then uses up its count in silence.
+A promotion or a restore therefore skips the values that a replayed page still counts.
+
+The files show which databases need a visit. This module imports no driver.
+"""
+
+import os
+import re
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from primacy.engines.archiving import abridged
+from primacy.engines.postgresql.timelines import PAGE_BYTES, parse_lsn
+from primacy.engines.postgresql.wal import primary_redo
+
+SEQUENCES_PER_TRANSACTION = 500
+"""Each takes an entry in the server's lock table."""
+REMEDY = "Compare them with the values in their tables, and correct them with setval()."
+
+_FIRST_USER_FILE = 16384
+_HEADER = struct.Struct("=II8xH6xI")
+"""The halves of a page's LSN, the offset of its special space, and the pointer to its first row."""
+_SPECIAL = struct.Struct("=Q")
+_SEQUENCE_MAGIC = 0x1717
+_ROW_OFFSET_MASK = 0x7FFF
+_COUNT = struct.Struct("=32xq")
+"""`log_cnt` follows the row's header and `last_value`."""
+
+_CHOSEN = """
+FROM pg_class c JOIN pg_sequence ON seqrelid = c.oid
+WHERE reltablespace = 0 AND relfilenode = ANY('{{{files}}}') AND relpersistence = 'p'
+"""
+_LOCKED = """
+SELECT relation FROM pg_lock_status() JOIN pg_database d ON d.oid = database
+WHERE datname = current_database() AND pid IS NULL AND relation IS NOT NULL
+  AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+"""
+_ADVANCE = f"""
+SET lock_timeout = '500ms';
+DO $$ DECLARE s record; BEGIN
+  FOR s IN SELECT c.oid, seqincrement, seqmin, seqmax {_CHOSEN} AND c.oid NOT IN ({_LOCKED}) LOOP
+    PERFORM pg_sequence_last_value(s.oid);
+    EXECUTE format('SELECT setval($1, greatest($3, least($4, last_value + log_cnt * $2))::int8)
+      FROM %s WHERE log_cnt > 0 AND is_called', s.oid::regclass)
+    USING s.oid::regclass, s.seqincrement::numeric, s.seqmin, s.seqmax;
+  END LOOP;
+END $$;
+SELECT count(*) AS result {_CHOSEN} AND c.oid IN ({_LOCKED})
+"""
+"""`pg_sequence_last_value` locks the sequence, so that no view can take its name."""
+DATABASES = "FROM pg_database WHERE datconnlimit <> -2"
+
+
+def exact_until(pgdata: Path) -> int:
+    """Return the LSN up to which the pages of stopped data are a primary's own, or 0.
+
+    Such a page is exact, because a primary logs the first use of a sequence after a checkpoint.
+    """
+    try:
+        label = (pgdata / "backup_label").read_bytes()
+    except FileNotFoundError:
+        return primary_redo(pgdata)
+    start = re.match(rb"START WAL LOCATION: ([0-9A-F]+/[0-9A-F]+)", label)
+    return parse_lsn(start[1].decode()) if start and b"\nBACKUP FROM: primary\n" in label else 0
+
+
+def find(pgdata: Path, exact: int, replayed_again: int = 0) -> dict[int, list[int]]:
+    """Return the files that may hold a sequence that is behind, by database.
+
+    Pages up to the LSN `exact` are left out. Up to `replayed_again`, a running server may have
+    replaced a primary's page by an older one in its buffers.
+    """
+    found: dict[int, list[int]] = {}
+    for directory in (pgdata / "base").glob("[0-9]*"):
+        for file, page in _single_pages(directory):
+            if may_be_behind(page, exact, replayed_again):
+                found.setdefault(int(directory.name), []).append(file)
+    return found
+
+
+def _single_pages(directory: Path) -> Iterator[tuple[int, bytes]]:
+    """Yield the number and the contents of each user's file that has exactly one page."""
+    with suppress(FileNotFoundError), os.scandir(directory) as entries:
+        for entry in entries:
+            if not entry.name.isdecimal() or int(entry.name) < _FIRST_USER_FILE:
+                continue
+            with suppress(FileNotFoundError):  # A checkpoint removes dropped relations.
+                if entry.stat(follow_symlinks=False).st_size == PAGE_BYTES:
+                    fd = os.open(entry.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+                    try:
+                        yield int(entry.name), os.read(fd, PAGE_BYTES).ljust(PAGE_BYTES, b"\0")
+                    finally:
+                        os.close(fd)
+
+
+def may_be_behind(page: bytes, exact: int, replayed_again: int) -> bool:
+    """A page that is wholly or partly blank has its contents in the server's buffers."""
+    high, low, special, pointer = _HEADER.unpack_from(page)
+    if special != PAGE_BYTES - _SPECIAL.size:
+        return not special
+    (magic,) = _SPECIAL.unpack_from(page, special)
+    if magic != _SEQUENCE_MAGIC:
+        return not magic
+    lsn = high << 32 | low
+    row = min(pointer & _ROW_OFFSET_MASK, PAGE_BYTES - _COUNT.size)
+    (count,) = _COUNT.unpack_from(page, row)
+    return bool(lsn > exact and (count > 0 or lsn <= replayed_again))
+
+
+def statements(files: list[int]) -> Iterator[str]:
+    """Yield repeatable lines of SQL that advance the sequences among a database's files.
+
+    The result of each is the number of those that a prepared transaction has locked.
+    """
+    for first in range(0, len(files), SEQUENCES_PER_TRANSACTION):
+        numbers = ",".join(map(str, files[first : first + SEQUENCES_PER_TRANSACTION]))
+        yield " ".join(_ADVANCE.format(files=numbers).split())
+
+
+def warning(databases: Iterable[str]) -> str:
+    return (
+        "some sequences could not be checked, and may repeat up to 32 values if they were copied"
+        f" from a template, in these databases: {abridged(sorted(databases))}"
+    )
