@@ -10,7 +10,7 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
 - The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock*, sequences/*.
 - Replicas: follower, replica, blockers, stalled_receiver, overruling, continuity, gtid, binlog/.
 - Acknowledgements: relay_control (for the acknowledgement relay), late_acknowledgement,
-  unacknowledged.
+  relay_watch, unacknowledged.
 - After a crash: recovery/* (its introduction lists the steps).
 - Rejoining: former_primary, diverged, errant, harmless_writes, rewinder*, rewind_checks*.
 - Repairs of a running server: upkeep, drift, headroom, table_repair, system_tables, accounts,

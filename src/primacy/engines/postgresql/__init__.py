@@ -4,9 +4,9 @@ Start at `engine`. By subject, the modules are:
 
 - Assembly: engine, settings, notices.
 - The server's process: server, backends, programs, config_file, parameters, initial_settings,
-  connection, server_log, single_user, shutdown.
+  connection, driver, text, server_log, single_user, shutdown.
 - Observation: observer, sample, activity, risks, collations, login_settings, damage, commit_log.
-- The primary: primary, handover, catalog, archive_queue.
+- The primary: primary, handover, catalog, archive_queue, sequences.
 - Standbys: standby, upstream, timelines, wal.
 - Replication slots: slots, user_slots, failover_slots.
 - Rejoining: diverged, wal_tail.
