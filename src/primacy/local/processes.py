@@ -134,8 +134,16 @@ async def stop_node(state_dir: Path, node: str, config: Path, clock: Clock) -> N
     for part in ("agent", "router", "database"):
         if part == "database":
             await shut_down_postgresql(state_dir, clock)
+            await _prepare_mysql(state_dir)
         if process := node_parts(state_dir, node).get(part):
             await terminate([process], clock, EXIT_WITHIN_S)
     await kill_all(
         lambda: [*filter(is_running, before), *node_processes(state_dir, node, config)], clock
     )
+
+
+async def _prepare_mysql(state_dir: Path) -> None:
+    if (state_dir / "run" / "db.sock.lock").exists():  # Only MySQL has this file.
+        from primacy.engines.mysql.shutdown import prepare_without_agent  # It needs an extra.
+
+        await prepare_without_agent(state_dir)

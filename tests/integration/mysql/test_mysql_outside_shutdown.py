@@ -10,6 +10,7 @@ from tests.integration.mariadb.reconfiguring import warns
 
 from primacy.clock import SystemClock
 from primacy.engines.api import ServerState
+from primacy.local.processes import stop_node
 from primacy.model import Epoch
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
@@ -40,6 +41,14 @@ async def test_the_agent_stops_a_primary_cleanly(pair):
         await guarded_primary(pair)
         await pair[A].engine.stop()
     assert ending(pair[A]) == (0, "")
+
+
+async def test_stopping_a_node_without_its_agent_is_clean(pair):
+    root = pair[A].settings.state_dir
+    async with pair:
+        await guarded_primary(pair)
+        await stop_node(root, A, root / "primacy.toml", SystemClock())
+    assert ending(pair[A])[0] == 0
 
 
 async def test_anyone_can_stop_a_demoted_primary_cleanly(pair):

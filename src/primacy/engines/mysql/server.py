@@ -20,6 +20,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
 from primacy.engines.mysql.partial_xa import is_at_partial_xa
 from primacy.engines.mysql.relay_log import close_relay_log
+from primacy.engines.mysql.shutdown import allow_shutdown, end_commits
 from primacy.errors import PrimacyError
 from primacy.replication.gtid import GtidSet
 from primacy.runtime.threads import to_its_end
@@ -167,27 +168,12 @@ class MySqlLifecycle(Lifecycle):
         """The server has done that while it started."""
 
     async def _may_shut_down(self, status: Status) -> bool:
-        if not await self._end_commits(status):
-            return False
-        if (guarded := self._process.guarded) is not None:
-            with suppress(PrimacyError):  # At worst, the shutdown becomes a kill.
-                await guarded.allow_shutdown()
-        return True
-
-    async def _end_commits(self, status: Status) -> bool:
-        """A clean shutdown reports waiting commits as successful. `super_read_only` takes effect
-        only once every commit has ended, and no account can begin another."""
-        if not status.sends_semi_sync:
-            return True
-        if status.waiting_commits:
-            return False
-        try:
-            await self._server.execute(
-                "SET SESSION lock_wait_timeout = 1", "SET GLOBAL super_read_only = ON"
-            )
-            return not (await self._server.status()).waiting_commits
-        except PrimacyError:
-            return False
+        del status
+        with suppress(PrimacyError):
+            if await self._server.run(end_commits):
+                await allow_shutdown(self._process.guarded)
+                return True
+        return False
 
     async def _take_clone_position(self) -> None:
         """Forget the donor's upstream, and record where the copy's binary log begins."""

@@ -1,0 +1,57 @@
+"""Prepares the clean shutdown of a MySQL server.
+
+Such a shutdown reports waiting commits as successful, so the guard kills a primary that begins one
+without permission. The permission is given here, once no commit can wait.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+
+from primacy.engines.guard.supervisor import GuardSupervisor, attach
+from primacy.engines.mariadb.accounts import Login, agent_user
+from primacy.engines.mariadb.connection import Connection, Session, Target, rows
+from primacy.engines.mariadb.observe import semi_sync_counters
+from primacy.engines.mariadb.settings import Layout, Timing
+from primacy.errors import PrimacyError
+
+
+def end_commits(connection: Connection) -> bool:
+    """Return whether no commit waits or can begin to. `super_read_only` takes effect only once
+    every commit has ended, and no account can begin another."""
+    if semi_sync_counters(connection).get("source_status") != "ON":
+        return True
+    if _has_waiting_commits(connection):
+        return False
+    rows(connection, "SET SESSION lock_wait_timeout = 1")
+    rows(connection, "SET GLOBAL super_read_only = ON")
+    return not _has_waiting_commits(connection)
+
+
+def _has_waiting_commits(connection: Connection) -> bool:
+    return int(semi_sync_counters(connection).get("source_wait_sessions", 0)) > 0
+
+
+async def allow_shutdown(guarded: GuardSupervisor | None) -> None:
+    if guarded is not None:
+        with suppress(PrimacyError):  # At worst, the shutdown becomes a kill.
+            await guarded.allow_shutdown()
+
+
+async def prepare_without_agent(state_dir: Path) -> None:
+    """Allow a shutdown if it is safe, after the node's agent has exited."""
+    layout, timing = Layout(state_dir), Timing()
+    target = Target(
+        login=Login(agent_user(), ""),
+        where=layout.socket,
+        connect_s=timing.command_s,
+        read_s=timing.command_s,
+    )
+    session = Session("shutdown", target)
+    with suppress(PrimacyError, OSError):
+        try:
+            is_safe = await session.run(end_commits, within_s=timing.command_s)
+        finally:
+            session.reset()
+        if is_safe and (guarded := await attach(layout.guard)) is not None:
+            async with guarded:
+                await allow_shutdown(guarded)
