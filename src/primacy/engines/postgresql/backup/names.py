@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from primacy.engines.postgresql.backup.records import Block
+from primacy.engines.postgresql.text import decoded, encoded
 
 FIRST_USER_OID = 16384
 CATALOG_QUERY = f"""
@@ -32,6 +33,7 @@ iso8859-4 iso8859-9 iso8859-10 iso8859-13 iso8859-14 iso8859-15 iso8859-16 cp125
 koi8-r cp1251 cp1252 iso8859-5 iso8859-6 iso8859-7 iso8859-8 cp1250 cp1253 cp1254 cp1255 cp1257
 koi8-u""".split()  # noqa: SIM905 - easier to read than a list.
 """Python's codec for each server encoding, by number; "ascii" where it has none."""
+_UNCONVERTED = ("ascii", "utf-8")
 
 
 class Relation(NamedTuple):
@@ -91,7 +93,9 @@ class Names:
         changed = data[5 + data[4] - _ROW_HEADER_BYTES :]
         previous = b""
         if old is not None:
-            name = old.name.encode(self._codec(block.database), "replace")
+            codec = self._codec(block.database)
+            is_converted = codec not in _UNCONVERTED
+            name = old.name.encode(codec, "replace") if is_converted else encoded(old.name)
             previous = self._columns.pack(old.oid, name, old.file, old.kind.encode())
         self._parse(block, item, previous[:prefix] + changed + previous[prefix + len(changed) :])
 
@@ -120,10 +124,10 @@ def _codec_of(encoding: int) -> str:
 
 def decoded_name(name: bytes, encoding: int) -> str:
     """The names of databases have no recorded encoding, and neither has SQL_ASCII."""
-    for codec in (_codec_of(encoding), "utf-8"):
+    if (codec := _codec_of(encoding)) not in _UNCONVERTED:
         with suppress(UnicodeDecodeError):
             return name.decode(codec)
-    return name.decode("latin-1")
+    return decoded(name)
 
 
 def image_row(block: Block, item: int) -> bytes:
