@@ -22,6 +22,7 @@ pytestmark = [
     pytest.mark.servers,
     pytest.mark.soak,
     pytest.mark.filterwarnings("ignore:.*not taken over", "ignore:without --isolate"),
+    pytest.mark.filterwarnings("ignore:a change of primary empties"),
 ]
 
 DATABASES = {
