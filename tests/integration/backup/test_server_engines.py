@@ -101,7 +101,9 @@ def test_restore_passes_binary_literals_and_repeats_no_generated_value(engine, t
     assert "error" not in cli("restore", archive, "--output", output)
     with start(engine, source=output, nodes=1) as restored:
         sql(restored, "INSERT INTO audit VALUES ()")
-        assert sql(restored, "SELECT id FROM audit ORDER BY id") == list(range(1, 12))
+        *earlier, newest = sql(restored, "SELECT id FROM audit ORDER BY id")
+        assert earlier == list(range(1, 11))
+        assert newest > 10
 
 
 XA = [

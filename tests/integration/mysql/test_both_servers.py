@@ -72,7 +72,9 @@ async def test_change_of_primary_leaves_the_definitions_of_events_alone(nodes):
             db.query("SET sql_mode = 'PIPES_AS_CONCAT'")
             db.query(f"CREATE EVENT `für 5%` {schedule} COMMENT 'süß' DO SELECT 'ä' || 'ö'")
         with client(nodes[A], "sjis") as db:
-            db.query(f"CREATE EVENT `チ表` {schedule} DISABLE DO SELECT '表'")
+            db.query(f"CREATE EVENT 表 {schedule} DISABLE DO SELECT '表'")
+            if is_mariadb(nodes[A]):  # In quotes, the server misreads this name's second byte.
+                db.query(f"CREATE EVENT チ表 {schedule} DISABLE DO SELECT 1")
         with client(nodes[A], "utf8mb4") as db:
             db.query("SET NAMES utf8mb4 COLLATE utf8mb4_bin")
             db.query(f"CREATE DEFINER = owner EVENT exact {schedule} DO SELECT 'a' = 'A'")

@@ -41,7 +41,10 @@ _CONTEXTS = (
     " DEFAULT_COLLATION_NAME AS inherited FROM information_schema.EVENTS"
     " JOIN information_schema.SCHEMATA ON BINARY SCHEMA_NAME = BINARY EVENT_SCHEMA"
 )
-_KEEP_DATABASE_COLLATION = "UPDATE mysql.event SET db_collation = %s WHERE db = %s AND name = %s"
+_RESTORE = (
+    "UPDATE mysql.event SET character_set_client = %s, db_collation = %s"
+    " WHERE db = %s AND name = %s"
+)
 
 
 class Scheduler:
@@ -142,23 +145,34 @@ def _set_state(connection: Connection, event: ScheduledEvent, context: Row, stat
     user, _, host = event.definer.rpartition("@")
     is_role = not host
     definer = quoted(user) if is_role else f"{quoted(user)}@{quoted(host)}"
-    text = f"ALTER DEFINER = {definer} EVENT {quoted(event.name)} {state}"
-    charset = str(context["client"])
-    converted = f"CONVERT(%s USING {quoted(charset)})"
-    if value(connection, f"SELECT CONVERT({converted} USING utf8mb4)", text) != text:
-        charset, converted = "utf8mb4", "%s"  # The event's character set cannot spell its definer.
-    statement = cast(bytes, value(connection, f"SELECT CAST({converted} AS BINARY)", text))
+    statement = f"ALTER DEFINER = {definer} EVENT {quoted(event.name)} {state}"
     connection.select_db(event.schema)
-    switch = "SET character_set_client = %s, collation_connection = %s"
-    rows(connection, switch, charset, context["connection"])
+    has_own_charset = _run_in(connection, statement, context["client"], context["connection"])
+    if not has_own_charset:
+        _run_in(connection, statement, "utf8mb4", context["connection"])
+    is_intact = has_own_charset and context["own"] == context["inherited"]
+    if not is_intact and is_mariadb(connection):
+        rows(connection, "SET SESSION binlog_format = STATEMENT")  # Replicas have another status.
+        rows(connection, _RESTORE, context["client"], context["own"], event.schema, event.name)
+
+
+def _run_in(connection: Connection, statement: str, charset: object, collation: object) -> bool:
+    """Return False if the character set cannot spell the statement, or the server refuses it."""
+    converted = f"CONVERT(%s USING {quoted(charset)})"
+    if value(connection, f"SELECT CONVERT({converted} USING utf8mb4)", statement) != statement:
+        return False
+    encoded = cast(bytes, value(connection, f"SELECT CAST({converted} AS BINARY)", statement))
+    rows(connection, "SET character_set_client = %s, collation_connection = %s", charset, collation)
     try:
-        connection.query(statement)
+        connection.query(encoded)
+    except pymysql.MySQLError:
+        if not connection.open:
+            raise
+        return False
     finally:
         if connection.open:
             rows(connection, "SET NAMES utf8mb4")
-    if is_mariadb(connection) and context["own"] != context["inherited"]:
-        rows(connection, "SET SESSION binlog_format = STATEMENT")  # Replicas have another status.
-        rows(connection, _KEEP_DATABASE_COLLATION, context["own"], event.schema, event.name)
+    return True
 
 
 def _switch_on(connection: Connection) -> None:
