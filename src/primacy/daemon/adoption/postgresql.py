@@ -26,7 +26,7 @@ from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.daemon.adoption.api import Finding, Replica, Source, SourceUrl, about
 from primacy.daemon.diagnostics.programs import output_of
 from primacy.engines.directory import Mark, new_incarnation
-from primacy.engines.postgresql import catalog, risks
+from primacy.engines.postgresql import catalog, driver, risks
 from primacy.engines.postgresql.config_file import (
     Role,
     conninfo,
@@ -83,11 +83,15 @@ _AT_SHUTDOWN = (  # Only a shutdown checkpoint has no active transaction id.
 
 
 def _login(url: SourceUrl, **changes: str) -> str:
+    return conninfo(_parameters(url, **changes))
+
+
+def _parameters(url: SourceUrl, **changes: str) -> dict[str, str]:
     login = {"host": url.host, "port": str(url.port), "user": url.user, "password": url.password}
     if url.ca_file:
         login |= {"sslmode": "verify-full", "sslrootcert": url.ca_file}
     login |= {"dbname": "postgres", "connect_timeout": "10"} | libpq_keepalive()
-    return conninfo(login | changes)
+    return login | changes
 
 
 def _slot(settings: PostgresSettings) -> str:
@@ -102,10 +106,11 @@ class PostgresSource(Source):
     _stop_command: tuple[str, ...] = ()
 
     @contextmanager
-    def _connected(self, database: str = "postgres") -> Iterator[psycopg.Connection]:
-        login = _login(self.url, dbname=database, client_encoding="UTF8", options=PINNED_NAMES)
+    def _connected(self, database: str = "") -> Iterator[psycopg.Connection]:
+        name = database or "postgres"
+        login = _parameters(self.url, dbname=name, client_encoding="UTF8", options=PINNED_NAMES)
         try:
-            with psycopg.connect(login, autocommit=True) as connection:
+            with driver.connect_blocking(login, is_for_shared=not database) as connection:
                 yield connection
         except psycopg.Error as error:
             raise Unavailable(
@@ -113,7 +118,7 @@ class PostgresSource(Source):
                 hint="Check that the source is running and accepts this login.",
             ) from error
 
-    def _column(self, query: str, *values: object, database: str = "postgres") -> list[str]:
+    def _column(self, query: str, *values: object, database: str = "") -> list[str]:
         with self._connected(database) as connection:
             return [str(row[0]) for row in connection.execute(query.encode(), values or None)]
 
@@ -355,7 +360,7 @@ class PostgresReplica(Replica):
         if (path := max(wal.directory.glob("*.history"), default=None)) is None:
             return None
         try:
-            history = History.parse(int(path.stem, 16), path.read_text())
+            history = History.parse(int(path.stem, 16), path.read_text(errors="replace"))
         except ValueError:
             return None  # The server's own error is reported.
         fork = history.starts[-1][1]
