@@ -9,8 +9,8 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
   inexact_logging*, base_tables.
 - The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock*, sequences/*.
 - Replicas: follower, replica, blockers, stalled_receiver, overruling, continuity, gtid, binlog/.
-- Acknowledgements: relay_control and relay_watch (for the acknowledgement relay),
-  relay_watch, unacknowledged.
+- Acknowledgements: relay_control, relay_watch (both for the acknowledgement relay),
+  late_acknowledgement, unacknowledged.
 - After a crash: recovery/* (its introduction lists the steps).
 - Rejoining: former_primary, diverged, errant, harmless_writes, rewinder*, rewind_checks*.
 - Repairs of a running server: upkeep, drift, headroom, table_repair, system_tables, accounts,
