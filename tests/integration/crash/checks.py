@@ -66,7 +66,8 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
             claimants.clear()
             elected.append(each.node)
     handovers = {it.node for it in decisions if it.action == "AskSwitchover"}
-    doubted = {it.node for it in decisions if UNSAFE_MOMENT.search(it.reason)} & causes.stopped
+    crashed = causes.stopped | causes.fenced
+    doubted = {it.node for it in decisions if UNSAFE_MOMENT.search(it.reason)} & crashed
     assert len(elected) <= causes.elections + len(handovers & doubted), (
         f"the faults explain {causes.elections} election(s), but {elected} were elected"
     )
@@ -96,7 +97,8 @@ def _explain(bed: Testbed, clone: Decision, causes: Causes) -> str:
     may_have_copied = bed.config.cluster.engine == "mariadb" and "copy" in bed.setup.work
     if has_diverged and may_have_copied and clone.code == ReasonCode.DATA_TORN:
         return "diverged CREATE TABLE ... SELECT"  # Recovery drops the table and keeps the GTID.
-    if clone.node in causes.stopped and (change := UNSAFE_MOMENT.search(clone.reason)):
+    has_crashed = clone.node in causes.stopped | causes.fenced
+    if has_crashed and (change := UNSAFE_MOMENT.search(clone.reason)):
         return f"crash at an unsafe moment ({change[0]})"
     has_short_log = bed.setup.log_file_bytes and clone.node in causes.stopped
     if has_short_log and re.search(bed.dialect.log_is_gone, clone.reason):

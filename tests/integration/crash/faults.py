@@ -35,6 +35,8 @@ class Causes:
     elections: int = 0
     stopped: set[str] = field(default_factory=set)
     """The nodes whose databases were stopped or cut off."""
+    fenced: set[str] = field(default_factory=set)
+    """The primaries that lost their majority, after which their guards kill their databases."""
     reinitialised: set[str] = field(default_factory=set)
     interrupted: set[str] = field(default_factory=set)
     """The nodes that were being rewound when a fault struck anywhere."""
@@ -164,6 +166,7 @@ class Faults:
         if fault.kind not in ("kill-router", "reinit", "stall-disks"):
             causes.stopped.update(victims)
             ends_majority = fault.kind != "kill-database" and len(causes.stopped) > 1
+            causes.fenced |= {bed.logs.primary} if ends_majority else set()
             is_electing = causes.elections > 0
             causes.elections += bed.logs.primary in victims or ends_majority or is_electing
 
