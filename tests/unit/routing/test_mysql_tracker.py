@@ -203,7 +203,10 @@ def test_the_id_of_a_kill_is_translated():
             "SELECT t.kill, ';KILL 1'; KILL SOFT 1; KILL SOFT 2",
         ),
         ("SET STATEMENT sql_mode = '' FOR KILL 1", "SET STATEMENT sql_mode = '' FOR KILL SOFT 1"),
+        ("IF @kill THEN KILL QUERY 1; END IF", "IF @kill THEN KILL SOFT QUERY 1; END IF"),
+        ("BEGIN NOT ATOMIC KILL 1; END", "BEGIN NOT ATOMIC KILL SOFT 1; END"),
         ("CREATE PROCEDURE p() BEGIN DO 1; KILL 1; END", None),
+        ("INSERT t SELECT 1 AS [it's], '; KILL 5'", None),
     ],
 )
 def test_every_kill_of_a_mariadb_client_is_soft(sent, passed_on):

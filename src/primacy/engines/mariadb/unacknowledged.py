@@ -47,8 +47,8 @@ class UnacknowledgedCommits:
         if explained.isdigit() and count > int(explained):
             self._notices.add_event(
                 "commits-unacknowledged",
-                f"{count - int(explained)} commit(s) were confirmed before any replica had them. A"
-                " failover loses them until a replica has caught up",
+                "commits were confirmed before any replica had them. A failover loses them until a"
+                " replica has caught up",
                 remedy="Cancel statements with KILL SOFT, or through a router in session mode. If"
                 " none was, a schema change has filled a log file: raise max_binlog_size.",
                 check="writers",

@@ -146,7 +146,7 @@ class Commands:
             return self._on_statement(kind, payload)
         if kind == Command.PREPARE:
             request = self._read(payload, is_whole=is_whole)
-            if is_whole and self._may_kill_hard(request):
+            if is_whole and self._may_kill_hard(request, payload):
                 payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
             statement = self.facts.statements.new(payload[1:] if is_whole else None, request)
             self._last_prepared = statement
@@ -217,13 +217,16 @@ class Commands:
                     target,
                     payload[kill.end() + 1 :],
                 )
-        if is_whole and not request.is_ordinary and self._may_kill_hard(request):
+        if is_whole and not request.is_ordinary and self._may_kill_hard(request, payload):
             payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
         return self._run(request, None, payload) or payload
 
-    def _may_kill_hard(self, request: Request) -> bool:
-        is_mariadb = self.facts.origin.engine == "mariadb"
-        return is_mariadb and any(step.kind == b"kill" for step in request.steps)
+    def _may_kill_hard(self, request: Request, payload: bytes) -> bool:
+        if self.facts.origin.engine != "mariadb":
+            return False
+        if request.is_block:
+            return b"kill" in payload.lower()
+        return any(step.kind == b"kill" for step in request.steps)
 
     def _run(self, request: Request, statement: Statement | None, payload: bytes) -> Errand | None:
         facts, previous = self.facts, self.previous

@@ -41,6 +41,7 @@ _WITH_TEXT = frozenset(b"set prepare execute kill".split())
 _WITH_FROM = frozenset(b"extract trim substring substr mid dual".split())
 """Functions that have FROM among their arguments, and the table that is none."""
 _LOG_ON = re.compile(rb"sql_log_bin\s*=\s*'?(1|on|true)'?\s*(,|for\b)", re.IGNORECASE)
+_AMBIGUOUS = re.compile(rb"[\\\[]")
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "0": "\0"}
 
 
@@ -290,12 +291,16 @@ def with_soft_kills(text: bytes, reader: Reader) -> bytes:
 
     A hard kill, which is the default, ends a commit's wait for replicas. The server then reports
     that commit as successful, together with all others of its group.
+
+    A backslash or a bracket can change where a string ends, under an SQL mode that the same request
+    sets or that the lexer lacks. What follows one is left alone, because it could be data.
     """
     tokens = _code_tokens(reader.normalised(text), reader)
+    certain = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
     for index in reversed(range(len(tokens) - 1)):
         word, following = tokens[index : index + 2]
-        begins_statement = index == 0 or tokens[index - 1].text.upper() in (";", "FOR")
-        if word.keyword != "KILL" or not begins_statement:
+        is_name = following.text == "." or (index and tokens[index - 1].text in (".", "@"))
+        if word.keyword != "KILL" or is_name or word.start > certain:
             continue
         if following.keyword == "HARD":
             text = b"%bSOFT%b" % (text[: following.start], text[following.end :])
