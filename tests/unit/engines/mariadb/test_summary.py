@@ -35,3 +35,9 @@ def test_compressed_transaction_of_mysql_lists_its_statements(padding):
 def test_compressed_statement_of_mariadb_is_shown():
     body = bytes(14) + b"\x81\x0c" + zlib.compress(b"DROP TABLE t")
     assert statements(event(events.COMPRESSED_QUERY, body, b"CRC!")) == ["DROP TABLE t"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+def test_statement_of_a_latin1_client_can_be_found(encoding):
+    body = bytes(14) + "DROP TABLE café_€".encode(encoding)
+    assert statements(event(events.QUERY, body, b"CRC!")) == ["DROP TABLE café_€"]
