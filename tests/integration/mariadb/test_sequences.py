@@ -75,21 +75,31 @@ async def test_columns_are_passed_without_any_record(pair):
 
 
 async def test_default_that_a_trigger_draws_is_not_given_out_again(pair):
-    """The server never logs this sequence. Markers far ahead of it do not exhaust it."""
+    """The server never logs these sequences. Markers far ahead of them do not exhaust them."""
+    kinds = {
+        "plain": ("", "INT PRIMARY KEY DEFAULT NEXTVAL(plain)", "(999999999)", 4),
+        "small": ("", "SMALLINT DEFAULT NEXTVAL(small)", "(32767), (32000)", 4),
+        "short": ("MAXVALUE 9999", "INT DEFAULT NEXTVAL(short)", "(9998), (9999)", 4),
+        "word": ("", "VARCHAR(9) PRIMARY KEY DEFAULT NEXTVAL(word)", "('50 a'), ('x')", 4),
+        "inexact": ("", "DOUBLE PRIMARY KEY DEFAULT NEXTVAL(inexact)", "(1e18)", 4),
+        "round": ("CYCLE", "BIGINT DEFAULT NEXTVAL(round)", "(-1)", 4),
+        "label": ("", "TEXT DEFAULT CONCAT('N', NEXTVAL(label))", "('N')", 101),
+    }
     async with pair:
         await pair.up()
-        await run_all(
-            pair[A],
-            "CREATE SEQUENCE numbers NOCACHE",
-            "CREATE TABLE audit (id INT PRIMARY KEY DEFAULT NEXTVAL(numbers))",
-            "CREATE TABLE small (id SMALLINT DEFAULT NEXTVAL(numbers))",
-            "CREATE TRIGGER noted AFTER INSERT ON t FOR EACH ROW INSERT audit VALUES ()",
-            "INSERT t VALUES (1, 0), (2, 0), (3, 0)",
-            "INSERT audit VALUES (999999999)",
-            "INSERT small VALUES (32767)",
-        )
+        for name, (options, column, markers, _) in kinds.items():
+            await run_all(
+                pair[A],
+                f"CREATE SEQUENCE {name} NOCACHE {options}",
+                f"CREATE TABLE t_{name} (id {column})",
+                f"INSERT t_{name} VALUES {markers}",
+                f"CREATE TRIGGER {name} AFTER INSERT ON t FOR EACH ROW INSERT t_{name} VALUES ()",
+            )
+        await pair[A].engine.beat()
+        await run_all(pair[A], "INSERT t VALUES (1, 0), (2, 0), (3, 0)")
         await fail_over(pair)
-        assert await next_value(pair[B], "numbers") == 4
+        given = {name: await next_value(pair[B], name) for name in kinds}
+        assert given == {name: expected for name, (*_, expected) in kinds.items()}
 
 
 async def test_record_covers_explicit_values_up_to_the_next_heartbeat(pair):
@@ -188,6 +198,6 @@ async def test_only_cached_sequences_without_an_indexed_column_are_named(pair):
             "CREATE TABLE d (id INT PRIMARY KEY DEFAULT NEXTVAL(c))",
             "CREATE SEQUENCE `é``/#%s`",
         )
-        await pair[A].until(warns("an indexed column: shop.é`/#%s. "))
+        await pair[A].until(warns("as its default: shop.é`/#%s. "))
         await pair[A].sql("ALTER SEQUENCE shop.`é``/#%s` NOCACHE")
         await pair[A].until(lambda seen: not seen.findings)

@@ -39,13 +39,13 @@ def of_versioning(connection: Connection) -> list[Finding]:
 def of_sequences(connection: Connection, catalog: Catalog) -> list[Finding]:
     """Name the sequences for which a promotion has only its margin. See `sequences/`."""
     rows(connection, "SET SESSION lock_wait_timeout = 1")
-    indexed = {each.sequence for each in catalog.columns(connection) if each.is_indexed}
+    indexed = {each.sequence for each in catalog.columns(connection) if each.is_quick_to_search}
     others = sorted(set(catalog.sequences(connection)) - indexed)
     states = read_states(connection, others)
     if not (names := _first_names(name for name, it in states.items() if it.cache > 1)):
         return []
     message = (
-        f"these sequences have a cache, and are not the default of an indexed column: {names}."
+        f"these sequences have a cache, and no indexed number has them as its default: {names}."
         " If one is used much faster than ever before just as the primary fails, values can repeat"
     )
     return [Finding("writers", "warning", message, "Run `ALTER SEQUENCE name NOCACHE` for each.")]

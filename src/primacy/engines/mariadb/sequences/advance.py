@@ -22,8 +22,14 @@ MARGIN_RECORDS = 4
 """The margin covers the reservations of so many heartbeats, or so many caches."""
 MARGIN_SHARE_MAX = 100
 """The margin takes at most one in so many of the values that are left."""
+EXPRESSION_STEPS = 25
+"""Stands in for the cache of a sequence in an expression, whose values cannot be searched for."""
 REACH_STEPS = 100_000_000
 """A row that is further ahead of its sequence did not get its value from there."""
+MARKER_SHARE = 10
+"""Applications use values such as 9999 as markers, so the last tenth of a range is not searched."""
+NEAR_STEPS = 100
+"""The next values of a sequence are searched even in that part."""
 
 
 def advance_sequences(
@@ -49,7 +55,7 @@ def advance_sequences(
     with _unless_refused(connection), suppress(ValueError):  # The user can alter the table.
         record = read_record(connection)
     exact = {name for name, it in record.items() if it.final_at and it.final_at == log_end}
-    searched = {name for name, state in states.items() if not state.is_cycling} - exact
+    searched = {name for name, state in states.items() if not state.cycles} - exact
     columns: dict[TableName, list[Column]] = {name: [] for name in states}
     unproven = set(searched)
     with _unless_refused(connection):
@@ -68,8 +74,8 @@ def advance_sequences(
             with _unless_refused(connection):
                 _store(connection, name, states[name])
     used = {name for name, recorded in record.items() if recorded.steps}
-    due = (column for name in searched for column in columns[name])
-    for column in sorted(due, key=lambda each: (not each.is_indexed, each.sequence not in used)):
+    due = (column for name in searched for column in columns[name] if column.is_exact)
+    for column in sorted(due, key=lambda it: (not it.is_quick_to_search, it.sequence not in used)):
         name, left_s = column.sequence, deadline_s - clock.now_s()
         if left_s <= 0 or not _pass_rows(connection, column, states[name], left_s):
             unproven.add(name)
@@ -78,10 +84,13 @@ def advance_sequences(
 
 def margin_of(state: State, recorded: Reservation, columns: Sequence[Column]) -> int:
     """Return how many values the previous primary may have reserved after its last record."""
-    if state.cache <= 1 and state.steps_to(recorded.reserved) <= 0:
+    least = state.cache if state.cache > 1 else 0
+    if not all(each.is_exact for each in columns):
+        least = max(least, EXPRESSION_STEPS)
+    if not least and state.steps_to(recorded.reserved) <= 0:
         return 0  # Without a cache, the log has every value unless the record shows otherwise.
     left = (_last_value(state, columns) - recorded.reserved) // state.stride
-    margin = MARGIN_RECORDS * max(recorded.steps, state.cache)
+    margin = MARGIN_RECORDS * max(recorded.steps, least)
     return max(0, min(margin, left // MARGIN_SHARE_MAX))
 
 
@@ -92,20 +101,20 @@ def _last_value(state: State, columns: Sequence[Column]) -> int:
 
 
 def _pass_rows(connection: Connection, column: Column, state: State, within_s: float) -> bool:
-    """Move the sequence past the column's values, and return whether that has succeeded.
-
-    The last possible value is left out, because applications use it as a marker.
-    """
-    steps = min(REACH_STEPS, state.steps_to(_last_value(state, [column])) - 1)
+    """Move the sequence past the column's values, and return whether that has succeeded."""
+    left = state.steps_to(_last_value(state, [column]))
+    steps = min(REACH_STEPS, max(left - left // MARKER_SHARE, NEAR_STEPS), left - 1)
     if steps < 0:
         return True
     low, high = sorted((state.reserved, state.reserved + steps * state.stride))
-    name, furthest = quoted(column.name), "MAX" if state.stride > 0 else "MIN"
+    number, furthest = quoted(column.name), "MAX" if state.stride > 0 else "MIN"
+    if not column.is_number:
+        number = f"IF({number} RLIKE '^-?[0-9]+$', CAST({number} AS DECIMAL(30)), NULL)"
     limit_s = 0 if math.isinf(within_s) else max(within_s, 0.001)
     query = (
         f"SET STATEMENT max_statement_time = {limit_s:.3f} FOR"
-        f" SELECT TRUNCATE({furthest}({name}), 0) FROM {column.table.quoted}"
-        f" WHERE {name} BETWEEN {low} AND {high}"
+        f" SELECT CAST({furthest}({number}) AS DECIMAL(30)) FROM {column.table.quoted}"
+        f" WHERE {number} BETWEEN {low} AND {high}"
     )
     with _unless_refused(connection):
         with held_table(connection, column.table.quoted) as is_table:

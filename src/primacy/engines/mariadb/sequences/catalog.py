@@ -27,13 +27,16 @@ READ_TOGETHER_MAX = 50
 _NAME = "CONVERT(CONVERT(BINARY %s USING filename) USING utf8mb4)"
 _COLUMNS = (
     "SELECT COLUMN_NAME, COLUMN_DEFAULT, COLUMN_TYPE, COLUMN_KEY, DATA_TYPE, NUMERIC_PRECISION,"
-    " NUMERIC_SCALE FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
-    " AND COLUMN_DEFAULT LIKE 'nextval(%%' AND NUMERIC_SCALE IS NOT NULL"
+    " NUMERIC_SCALE, CHARACTER_MAXIMUM_LENGTH FROM information_schema.COLUMNS"
+    " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND COLUMN_DEFAULT LIKE '%%nextval(%%'"
 )
 _INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64}
+_DIGITS_MAX = 20
+_CALL_TOKENS = 6
+"""The length of nextval(`schema`.`name`)."""
 _STATE = (
     "SELECT {index} AS at, next_not_cached_value, minimum_value, maximum_value, increment,"
-    " cache_size, cycle_option, cycle_count, LASTVAL({name}) IS NULL FROM {name}"
+    " cache_size, cycle_count, LASTVAL({name}) IS NULL FROM {name}"
 )
 """LASTVAL refuses a view that has taken the name, before any of the view's functions runs."""
 
@@ -45,7 +48,6 @@ class State(NamedTuple):
     maximum: int
     increment: int
     cache: int
-    is_cycling: int
     cycles: int
 
     @property
@@ -59,14 +61,21 @@ class State(NamedTuple):
 
 
 class Column(NamedTuple):
-    """A numeric column whose default is exactly the next value of a sequence."""
+    """A column whose default draws from a sequence."""
 
     table: TableName
     name: str
     sequence: TableName
-    is_indexed: bool
+    is_exact: bool
+    """Whether the default is the sequence's value itself, and not an expression with it."""
+    is_number: bool
+    has_index: bool
     minimum: int
     maximum: int
+
+    @property
+    def is_quick_to_search(self) -> bool:
+        return self.is_exact and self.is_number and self.has_index
 
 
 @dataclass(slots=True)
@@ -187,14 +196,23 @@ def _read_together(connection: Connection, names: Sequence[TableName]) -> dict[T
 def _read_columns(connection: Connection, table: TableName) -> list[Column]:
     with held_table(connection, table.quoted) as is_table:
         found = rows(connection, _COLUMNS, *table) if is_table else []
-    columns = []
-    for row in found:
-        code = list(lexer.tokens(str(row["COLUMN_DEFAULT"]), "mariadb"))
-        if [each.text for each in code[3::2]] == [".", ")"] and len(code) == 6:
-            sequence, is_indexed = leading_name(code[2:]), bool(row["COLUMN_KEY"])
-            name = str(row["COLUMN_NAME"])
-            columns.append(Column(table, name, sequence, is_indexed, *_range_of(row)))
-    return columns
+    return [column for row in found for column in _columns_of(table, row)]
+
+
+def _columns_of(table: TableName, row: Row) -> Iterator[Column]:
+    """Yield the column once for each sequence in its default. The server qualifies their names."""
+    code = list(lexer.tokens(str(row["COLUMN_DEFAULT"]), "mariadb"))
+    for index, token in enumerate(code):
+        if token.keyword == "NEXTVAL":
+            yield Column(
+                table,
+                str(row["COLUMN_NAME"]),
+                leading_name(code[index + 2 :]),
+                index == 0 and len(code) == _CALL_TOKENS,
+                row["NUMERIC_PRECISION"] is not None,
+                bool(row["COLUMN_KEY"]),
+                *_range_of(row),
+            )
 
 
 def _range_of(column: Row) -> tuple[int, int]:
@@ -202,5 +220,6 @@ def _range_of(column: Row) -> tuple[int, int]:
     if bits := _INTEGER_BITS.get(str(column["DATA_TYPE"])):
         half = 1 << (bits - 1)
         return (0, 2 * half - 1) if is_unsigned else (-half, half - 1)
-    digits = int(str(column["NUMERIC_PRECISION"])) - int(str(column["NUMERIC_SCALE"]))
+    width = column["NUMERIC_PRECISION"] or column["CHARACTER_MAXIMUM_LENGTH"] or _DIGITS_MAX
+    digits = min(int(str(width)) - int(str(column["NUMERIC_SCALE"] or 0)), _DIGITS_MAX)
     return 0 if is_unsigned else 1 - 10**digits, 10**digits - 1

@@ -77,7 +77,7 @@ class Recorder:
         steps = last.steps_to(state.reserved) if last.cycles == state.cycles else 0
         if steps < 0 or stored is None:  # It was restarted or created.
             return 0
-        return max(stored.steps, min(steps, STEPS_MAX))
+        return max(stored.steps, steps if steps <= STEPS_MAX else 0)
 
 
 def _has_table(connection: Connection) -> bool:
