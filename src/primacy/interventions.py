@@ -363,8 +363,8 @@ SECTIONS = (
             ),
             Row(
                 "database-exited",
-                "The agent cannot sync the relay log of a MariaDB or MySQL server, and kills it.",
-                "engines.mariadb.binlog.files:_sync_file",
+                "A MariaDB or MySQL server or its agent cannot sync the relay log. It is killed.",
+                "engines.mariadb.binlog.files:_stop",
             ),
             Row(
                 "database-exited",

@@ -13,7 +13,7 @@ FILES = ("agent.log", "guard/guard.log", "guard/server.out", "server.log")
 DECISION = re.compile(r" decided action=(\w+) reason=(.*?)(?: code=([a-z-]+))?$")
 ALARM = re.compile(
     r"PANIC|Traceback \(most|got signal (6|11)\b|by signal (6|11)\b|Assertion.*fail|\[FATAL\]"
-    r"|decided action=Report(Damage|Mismatch)|router-session-failed"
+    r"|decided action=Report(Damage|Mismatch)|router-session-failed|or sync its relay log"
 )
 UNSAFE_MOMENT = re.compile(r"just after (a TRUNCATE|a change of partitions)|\.par is lost")
 """The crashes of MariaDB after which the guarantees have the node copied anew."""

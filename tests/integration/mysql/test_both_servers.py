@@ -1,7 +1,10 @@
 """Behaviour of the code that MariaDB and MySQL share, on each of them."""
 
 import asyncio
+import errno
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest.mock import patch
 
 import pymysql
 import pytest
@@ -13,13 +16,19 @@ from tests.integration.mariadb.conftest import (
     Trio,
     folder_for_all,
     patient_with_guards,
+    run,
     template,  # noqa: F401 - a fixture.
 )
 from tests.integration.mariadb.reconfiguring import warns
+from tests.integration.partial.syncs import SyncFault, Syncs
 
+from primacy.engines.api import ServerState
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
+from primacy.engines.mariadb.binlog.files import relay_logs
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import rows
+from primacy.engines.mariadb.relay_control import RelayControl
+from primacy.model import Epoch
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
@@ -157,3 +166,26 @@ async def test_only_commits_that_a_hard_kill_confirms_are_reported(nodes):
         await a.engine.attach()
         assert await has_warning() == commit.done() == is_mariadb(a)
         commit.cancel()
+
+
+def test_sync_that_fails_in_the_server_itself_stops_it(nodes):
+    syncs, b = Syncs(), nodes[B]
+
+    async def scenario():
+        async with nodes:
+            await nodes.up()
+            with patch.object(RelayControl, "address", None):  # The receiver connects directly.
+                await b.engine.seal(Epoch(1))
+                await b.engine.follow(A, Epoch(1), acknowledge=True)
+            await nodes[A].app("INSERT INTO shop.t VALUES (1, 0)")
+            await nodes.caught_up(A, B)
+            syncs.fault = SyncFault(relay_logs(b.settings.layout.data)[-1], errno=errno.EIO)
+            await nodes[A].app("INSERT INTO shop.t VALUES (2, 0)")
+            while not (await b.sql("SHOW REPLICA STATUS"))[0]["Last_IO_Errno"]:
+                await asyncio.sleep(0.05)
+            syncs.fault = None  # The kernel reports an error only once.
+            seen = await b.until(lambda seen: seen.state is ServerState.STOPPED, within_s=20)
+            assert "could not write or sync its relay log" in seen.detail
+
+    with ThreadPoolExecutor(1, initializer=syncs.intercept) as thread:
+        thread.submit(run, scenario()).result()

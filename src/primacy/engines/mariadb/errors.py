@@ -47,6 +47,9 @@ retries.
 LOG_REFUSED = frozenset({1236, 13114})
 """The upstream cannot send its log from the requested position."""
 
+RELAY_LOG_FAILED = frozenset({1595, 13122})
+"""The receiver could not write or sync its relay log."""
+
 ROWS_DIFFER = frozenset({1062, 1032})
 """A replicated row is already there, or the row that it changes is not."""
 

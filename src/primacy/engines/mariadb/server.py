@@ -13,6 +13,7 @@ from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
 from primacy.engines.mariadb.binlog.files import RelayLogSyncer
 from primacy.engines.mariadb.connection import Connection, Query, Session, T, Target, integer, rows
 from primacy.engines.mariadb.epoch_history import EpochHistory
+from primacy.engines.mariadb.errors import RELAY_LOG_FAILED
 from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.observe import (
     Status,
@@ -166,6 +167,8 @@ class LocalServer:
         """A replica that does not acknowledge skips most syncs of its relay log. Its reported
         position still decides when it joins the sync set, so that position is made durable here."""
         status = self._read_status(connection, waits=waits)
+        if status.upstream and status.upstream.io_error_code in RELAY_LOG_FAILED:
+            self.relay_logs.note_server_failure(status.received_sequence)
         if status.received_sequence > status.applied_sequence:
             self.relay_logs.sync()
         return status

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 from primacy.engines.mariadb.binlog.events import FILE_IN_USE, FLAGS_OFFSET, HEADER, MAGIC
 from primacy.errors import Unavailable
@@ -32,6 +33,7 @@ class RelayLogSyncer:
         self._data = data
         self._lock = threading.Lock()
         self._synced: dict[Path, tuple[int, int, int]] = {}
+        self._failed_at: int | None = None
         self.stop_server: Callable[[str], None] = lambda _reason: None
         """Is called at once if a sync fails."""
 
@@ -52,14 +54,26 @@ class RelayLogSyncer:
                         self._sync_file(path)
                         self._synced[path] = version
 
+    def note_server_failure(self, received: int) -> None:
+        """Stop the server likewise if it has met the error itself.
+
+        A second failure at the same position is left to the planner, which copies the node.
+        """
+        if self._failed_at != received:
+            self._failed_at = received
+            self._stop("it could not write or sync its relay log")
+
+    def _stop(self, cause: str) -> NoReturn:
+        reason = f"the server was killed, because {cause}"
+        self.stop_server(reason)
+        raise Unavailable(reason, hint="Check the disk.")
+
     def _sync_file(self, path: Path) -> None:
         with path.open("rb") as file:
             try:
                 os.fdatasync(file.fileno())
             except OSError as error:
-                reason = f"the server was killed, because {path} cannot be synced: {error.strerror}"
-                self.stop_server(reason)
-                raise Unavailable(reason, hint="Check the disk.") from error
+                self._stop(f"{path} cannot be synced: {error.strerror}")
 
 
 def has_crashed(data: Path) -> bool:
