@@ -175,8 +175,9 @@ def test_sync_that_fails_in_the_server_itself_stops_it(nodes):
         async with nodes:
             await nodes.up()
             with patch.object(RelayControl, "address", None):  # The receiver connects directly.
-                await b.engine.seal(Epoch(1))
+                await b.sql("STOP REPLICA IO_THREAD")
                 await b.engine.follow(A, Epoch(1), acknowledge=True)
+            assert await b.number("SELECT @@sync_relay_log") == 1
             await nodes[A].app("INSERT INTO shop.t VALUES (1, 0)")
             await nodes.caught_up(A, B)
             syncs.fault = SyncFault(relay_logs(b.settings.layout.data)[-1], errno=errno.EIO)
