@@ -154,6 +154,19 @@ async def test_a_cut_that_reaches_a_schema_change_is_noticed_by_the_next_agent(p
 
 
 @pytest.mark.soak
+async def test_a_server_that_refuses_the_cut_starts_with_its_whole_log(pair, monkeypatch):
+    a = pair[A]
+    async with pair:
+        end = await crash_behind_a_commit(pair, LASTING["drop_table"], 1 << 20)
+        monkeypatch.setattr(checks, "plan_truncation", lambda _: Truncation(is_allowed=True))
+        await a.engine.start(as_primary=False)
+        assert b"Cannot truncate" in a.settings.layout.server_log.read_bytes()
+        seen = await a.engine.observe()
+        assert (seen.applied.sequence, seen.is_torn) == (end.sequence + 2, False)
+        assert await a.number("SELECT COUNT(*) FROM shop.t") == 2000
+
+
+@pytest.mark.soak
 async def test_a_commit_after_a_schema_change_is_still_truncated(pair):
     a = pair[A]
     async with pair:

@@ -53,6 +53,7 @@ from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event
 
 _NO_NETWORK = "--skip-networking"
+_REFUSES_CUT = "Cannot truncate the binary log"
 _LACKS_GRANT_TABLES = re.compile(r"privilege (system|tables)|Table 'mysql\.\w+' doesn't exist")
 _NOT_IN_THE_DATA = re.compile(
     r"Address already in use|Bind on|Cannot assign requested address|unknown (variable|option)"
@@ -251,14 +252,17 @@ class Lifecycle:
             *settings.installed.server_options,
             f"--server-id={settings.server_id_of_start(starts)}",
             *([_NO_NETWORK] if self._is_private else []),
-            *self._recovery_options(is_to_be_cut=is_to_be_cut),
             *(f"--{name}={each}" for name, each in (site.variables if site else {}).items()),
         ]
+        uncut = [*argv, *self._recovery_options(is_to_be_cut=False)]
+        argv += self._recovery_options(is_to_be_cut=is_to_be_cut)
         await self._process.start(argv)
         try:
             await self._ready()
         except (Rejected, Conflict) as error:
-            if have_prevented_start(error) and self._directory.is_clone_pending:
+            if is_to_be_cut and _REFUSES_CUT in error.what:
+                argv = uncut  # It has changed nothing. The data then matches the whole log.
+            elif have_prevented_start(error) and self._directory.is_clone_pending:
                 await self._roll_back_orphans(argv)
             elif _LACKS_GRANT_TABLES.search(error.what) or is_about_the_account(error):
                 await self._recreate_grant_tables(argv)
