@@ -168,7 +168,8 @@ async def test_only_commits_that_a_hard_kill_confirms_are_reported(nodes):
         commit.cancel()
 
 
-def test_sync_that_fails_in_the_server_itself_stops_it(nodes):
+def test_sync_that_fails_in_a_mysql_server_itself_stops_it(trio):
+    nodes = trio
     syncs, b = Syncs(), nodes[B]
 
     async def scenario():
