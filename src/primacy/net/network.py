@@ -146,13 +146,38 @@ async def connect(
     """
     address = routed(address)
     session = None if tls is None else TlsSession(tls, is_server=False)
-    first = protocol if session is None else asyncio.Protocol()
+    first = _Attempt(protocol if session is None else asyncio.Protocol())
     async with asyncio.timeout(tcp_s):
         loop = asyncio.get_running_loop()
-        raw, _ = await loop.create_connection(lambda: first, address.host, address.port)
+        try:
+            raw, _ = await loop.create_connection(lambda: first, address.host, address.port)
+        except asyncio.CancelledError:
+            first.report_loss()
+            raise
     if session is not None:
         await start_tls(raw, session, protocol)
     return protocol
+
+
+class _Attempt(asyncio.Protocol):
+    """Hands a new connection to its protocol.
+
+    If the attempt is cancelled just after that, uvloop closes the socket without telling the
+    protocol, and the transport does not even say that it is closing.
+    """
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        self._protocol = protocol
+        self._transport: asyncio.BaseTransport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+        transport.set_protocol(self._protocol)
+        self._protocol.connection_made(transport)
+
+    def report_loss(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._protocol.connection_lost(ConnectionAbortedError("the attempt was given up"))
 
 
 def peer_address(transport: asyncio.BaseTransport) -> str:

@@ -120,7 +120,7 @@ class Link(Side):
 
     def write(self, data: bytes | bytearray) -> None:
         transport = self._transport
-        if data and transport is not None and not transport.is_closing():
+        if data and transport is not None and not (self.is_gone or transport.is_closing()):
             self.sent_bytes += len(data)
             transport.write(data if self.tls is None else self.tls.encrypt(data))
             if self._silence is not None:

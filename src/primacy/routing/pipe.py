@@ -69,7 +69,7 @@ class Side(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
-        return self._transport is not None and not self._transport.is_closing()
+        return not (self._transport is None or self.is_gone or self._transport.is_closing())
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from primacy.model import Address
 from primacy.net.network import PLAIN, Network
 from primacy.net.tls import Identity, Kind, Tls
 from primacy.routing import session
+from primacy.routing.link import Link
 from primacy.routing.listeners import PortKind
 from primacy.routing.moving.postgresql.session import PostgresMode
 from primacy.routing.pgwire import messages
@@ -123,3 +125,18 @@ async def test_client_is_parted_from_a_socket_before_its_attempt_is_cancelled(wo
         async with asyncio.timeout(WITHIN_S):
             assert await client.reader.readexactly(len(GREETING)) == GREETING
     assert was_joined == [False]
+
+
+def test_an_attempt_that_is_cancelled_as_it_succeeds_ends_as_a_lost_connection(each_loop):
+    async def attempt(address):
+        link = Link(lambda: link.is_gone or connecting.cancel(), None)
+        connecting = asyncio.create_task(PLAIN.connect(address, link))
+        await asyncio.wait([connecting])
+        await asyncio.sleep(0)
+        assert connecting.cancelled()
+        assert link.is_gone
+        link.write(b"too late")
+        link.abort()
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        each_loop.run(attempt(Address(*server.getsockname())))
