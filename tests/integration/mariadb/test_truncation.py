@@ -36,6 +36,18 @@ def lower_first_position(path, sequence):
     path.write_bytes(content[:start] + event + checksum + content[end:])
 
 
+def tear_next_transaction(data):
+    """Append the first half of the last transaction, under the next sequence."""
+    last, path = last_logged(data), binary_logs(data)[-1]
+    content = last.read()
+    size = HEADER.unpack_from(content)[3]
+    sequence = (last.gtid.sequence + 1).to_bytes(8, "little")
+    gtid = content[: HEADER.size] + sequence + content[HEADER.size + 8 : size - 4]
+    with path.open("ab") as file:
+        file.write(gtid + zlib.crc32(gtid).to_bytes(4, "little"))
+        file.write(content[size : len(content) // 2])
+
+
 async def crash_while_waiting(node, statement, behind=None):
     """The statement `behind` is logged after the first, and then waits for its turn."""
     running = [asyncio.create_task(in_one_session(node, statement))]
@@ -210,3 +222,25 @@ async def test_what_recovery_has_committed_survives_a_second_crash(pair, monkeyp
         await crash_after_recovery(pair[A], monkeypatch, as_primary=True)
         await pair[A].engine.start(as_primary=True)
         assert await pair[A].number("SELECT COUNT(*) FROM shop.keyless") == 2000
+
+
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("as_primary", [True, False])
+async def test_a_torn_transaction_does_not_lower_the_position(pair, as_primary):
+    """The waiting commit ends a file, so recovery reads that file after the torn one."""
+    a, b = pair[A], pair[B]
+    async with pair:
+        await pair.up()
+        await in_one_session(a, "CREATE TABLE keyless (n INT)", "SET GLOBAL max_binlog_size = 4096")
+        await in_one_session(a, "FLUSH BINARY LOGS", "INSERT INTO keyless VALUES (0)")
+        end = (await b.engine.seal(Epoch(2))).received
+        await crash_while_waiting(a, "INSERT INTO keyless SELECT seq FROM seq_1_to_2000")
+        tear_next_transaction(a.settings.layout.data)
+        await a.engine.start(as_primary=as_primary)
+        assert "log-corrected" not in [each.name for each in a.events]
+        assert (await a.engine.observe()).applied.sequence == end.sequence + as_primary
+        assert await a.number("SELECT COUNT(*) FROM shop.keyless") == (2001 if as_primary else 1)
+        await pair.lead(A, 2, B, acks=0)
+        await pair.caught_up(A, B)
+        assert await contents(a) == await contents(b)

@@ -30,6 +30,7 @@ from primacy.engines.mariadb.recovery.ddl_log import close_entries, has_open_ent
 from primacy.engines.mariadb.recovery.log_correction import (
     Correction,
     correct_log,
+    cut_torn_transaction,
     find_correction,
     find_false_position,
     flag_recovered_changes,
@@ -239,6 +240,8 @@ class Lifecycle:
         await to_its_end(lambda: self._directory.begin_start_file_with(position_sql(settings)))
         await to_its_end(forget_salvage, settings)
         await self.correct_log()
+        if settings.dialect.engine == "mariadb":
+            await to_its_end(cut_torn_transaction, settings.layout.data)
         creations = await asyncio.to_thread(logged_entries, settings.layout.data)
         is_to_be_cut = may_cut and not creations  # It would drop their tables, but keep the GTIDs.
         if creations:

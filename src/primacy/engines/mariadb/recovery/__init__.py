@@ -5,7 +5,7 @@ Before each launch, while the server is stopped (`Lifecycle._launch`):
 1. `checks` writes the `crash_record`. For a former primary, `truncation` decides whether the server
    may cut its log.
 2. `position_table` prepares the position for the start, and an interrupted `salvage` is forgotten.
-3. `log_correction` removes false entries from the binary log.
+3. `log_correction` removes false entries and a torn transaction from the binary log.
 4. `ddl_log` keeps the server from dropping a table whose creation is in the log.
 
 The server then recovers, without its port if it has a schema change to finish, and is launched

@@ -11,7 +11,8 @@ Nothing can be applied after such entries, so they end the log. They are cut off
 is stopped. The primary's transaction takes their place if recovery has completed it, and is
 otherwise applied again.
 
-What a primary's recovery logs is true, but lacks a flag. All functions block.
+A torn transaction at the end is cut off too. What a primary's recovery logs is true, but lacks a
+flag. All functions block.
 """
 
 import os
@@ -20,6 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
+from typing import IO
 
 from primacy.engines.mariadb.binlog import events
 from primacy.engines.mariadb.binlog.events import HEADER
@@ -75,6 +77,31 @@ def find_false_position(data: Path) -> Correction | None:
         if (events.listed_sequence(BinlogFile(file).previous, DOMAIN) or 0) < last.gtid.sequence:
             return Correction(Place(last.place.path, last.place.path.stat().st_size))
     return None
+
+
+def cut_torn_transaction(data: Path) -> None:
+    """Remove the transaction that a crash has left unfinished. The server must be stopped.
+
+    If recovery must also read an earlier file, it takes the first commit there for the end of the
+    torn transaction, and sets its position back to that commit while it keeps the later rows.
+    """
+    if not has_crashed(data):
+        return
+    for last in deque(transactions(binary_logs(data)[-1:]), maxlen=1):
+        if not last.is_complete:
+            with os.fdopen(os.open(last.place.path, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
+                if not _has_transaction_from(file, last.pieces[-1].end):  # That would be damage.
+                    file.truncate(last.place.offset)
+                    os.fsync(file.fileno())
+
+
+def _has_transaction_from(file: IO[bytes], offset: int) -> bool:
+    while len(header := os.pread(file.fileno(), HEADER.size, offset)) == HEADER.size:
+        _, kind, _, size, _, _ = HEADER.unpack(header)
+        if size < HEADER.size or kind == events.MARIADB_GTID:
+            return size >= HEADER.size
+        offset += size
+    return False
 
 
 def dropped_by_recovery(data: Path) -> str:
