@@ -150,7 +150,8 @@ SECTIONS = (
                 "On MariaDB or MySQL, commits wait for a replica whose clone waits for those"
                 " commits.",
                 f"{_STEP_DOWN}:_clone_deadlock",
-                delay=_T,
+                delay="1 s if all replicas have stopped and the policy is `block`. Otherwise two"
+                " leases, and at least 5 s",
                 suspended_by=PAUSE,
                 is_sent=True,
             ),
@@ -437,7 +438,7 @@ SECTIONS = (
                 f"{_REJOIN}:plan_repair_by_copy",
                 delay=f"{plan_replica.ERROR_CONFIRMED_AFTER_S:g} s, and"
                 f" {plan_rejoin.CUT_NAMED_AFTER_TTLS:g} leases more if a new primary has no"
-                " sync set yet",
+                " sync set yet and can form one from other replicas",
                 suspended_by="A pause, or futile copies",
                 is_sent=True,
             ),

@@ -8,7 +8,7 @@ acknowledging.
 from collections.abc import Collection
 
 from primacy.cluster.policy import Policy
-from primacy.cluster.upstreams import follows
+from primacy.cluster.upstreams import ack_nodes, follows
 from primacy.cluster.view import LinkView, StoreView, View, is_silent
 from primacy.engines.api import Sending
 from primacy.model import Epoch, Incarnation, Member, NodeId
@@ -42,6 +42,23 @@ def is_donor(view: View, policy: Policy, node: NodeId) -> bool:
         status.donor == node and not is_silent(view, policy, each)
         for each, status in view.store.nodes.items()
     )
+
+
+def writes_need_a_copy(view: View, policy: Policy, primary: NodeId, acks: int) -> bool:
+    """Whether so many replicas have stopped that only a new copy lets writes be acknowledged.
+
+    A replica that is merely down may be back soon, unless the sync set has already given it up.
+    """
+    record = view.store.durability
+    members = {each.node for each in record.members} if record else set()
+
+    def may_return(node: NodeId) -> bool:
+        status = view.store.nodes.get(node)
+        if status is None or is_silent(view, policy, node):
+            return node in members
+        return status.error is None and status.donor is None and status.state != "absent"
+
+    return sum(may_return(node) for node in ack_nodes(view, policy) if node != primary) < acks
 
 
 def is_inherited_member(view: View) -> bool:

@@ -26,7 +26,7 @@ from primacy.cluster.actions import (
     kill,
     wait,
 )
-from primacy.cluster.members import is_inherited_member, may_acknowledge_early
+from primacy.cluster.members import is_inherited_member, may_acknowledge_early, writes_need_a_copy
 from primacy.cluster.planner.plan_damage import (
     has_dropped_records,
     is_mismatch_open,
@@ -167,11 +167,13 @@ def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
 
     Without a durability record for this epoch the wait is longer. It is still bounded, because the
     primary may need this node in order to store that record. A node that is merely too far behind
-    has nothing that the primary lacks, so it does not keep the primary waiting.
+    has nothing that the primary lacks, so it does not keep the primary waiting. Nor does a node
+    without whose new copy the primary can never store that record.
     """
     timeout_s = ERROR_CONFIRMED_AFTER_S
-    is_only_behind = view.engine.replication.is_purged and may_be_replaced(view, policy, record)
-    if not (is_settled(view, record) or is_only_behind):
+    is_awaited = writes_need_a_copy(view, policy, record.node, policy.acks)
+    is_urgent = view.engine.replication.is_purged or is_awaited
+    if not (is_settled(view, record) or (is_urgent and may_be_replaced(view, policy, record))):
         timeout_s += CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s
     return view.error_for_s >= timeout_s
 

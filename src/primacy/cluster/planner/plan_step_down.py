@@ -5,7 +5,7 @@ from collections.abc import Collection
 
 from primacy.cluster.actions import Start
 from primacy.cluster.fault_findings import DISK_FAILED, WRITES_FAIL, finding_of
-from primacy.cluster.members import acknowledges, is_starved
+from primacy.cluster.members import acknowledges, is_starved, writes_need_a_copy
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import ack_nodes
 from primacy.cluster.view import DISK_FULL, View, is_silent
@@ -201,13 +201,19 @@ def _unreachable(view: View, policy: Policy, record: DurabilityRecord) -> Reason
 def _clone_deadlock(view: View, policy: Policy, record: DurabilityRecord) -> Reason | None:
     """Detect a deadlock between waiting commits and the clone that would acknowledge them.
 
-    A MariaDB backup finishes only when no commit is in flight. After stepping down, this node is
-    re-elected and keeps writes disabled until the cloned replica has caught up.
+    A copy of MariaDB or MySQL finishes only when no commit is in flight, and only the server's end
+    stops the wait without showing those commits to clients. After stepping down, this node is
+    re-elected and keeps writes disabled until the cloned replica has caught up. It first waits only
+    if another replica may return, or if the policy will release the commits.
     """
     if view.engine.sending.repeats_acks or not view.engine.sending.waiting_commits:
         return None
     available = [each for each in record.members if acknowledges(view, record, each)]
-    if view.blocked_for_s < policy.unreached_after_s or len(available) >= record.acks:
+    is_certain = policy.on_timeout == "block" and writes_need_a_copy(
+        view, policy, view.node, record.acks
+    )
+    timeout_s = BROKEN_AFTER_S if is_certain else policy.unreached_after_s
+    if view.blocked_for_s < timeout_s or len(available) >= record.acks:
         return None
     cloning = [
         node

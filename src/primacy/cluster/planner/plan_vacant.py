@@ -160,7 +160,15 @@ def _who_may_go_first(
         needed = 1
         timeout_s = timeout_s + policy.lossy_wait_s
     candidates = [node for node in others if not is_silent(view, policy, node, unheard_s=math.inf)]
-    return (candidates if len(candidates) >= needed else []), timeout_s
+    can_elect = len(candidates) >= needed and not all(_is_unfit(view, it) for it in candidates)
+    return (candidates if can_elect else []), timeout_s
+
+
+def _is_unfit(view: View, node: NodeId) -> bool:
+    """Whether another node has said that it has no data, or that it cannot apply its log."""
+    status, seal = view.store.nodes.get(node), plan_former.current_seal(view, node)
+    is_empty = status is not None and status.state == "absent"
+    return is_empty or (seal is not None and seal.is_broken)
 
 
 # ---- rules 5(b), 6 and 7

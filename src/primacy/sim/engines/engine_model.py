@@ -100,6 +100,8 @@ class ModelEngine(ModelServer):
         del progress
         source = self.fleet[donor]
         await self._pass(self._copying.uniform(CLONE_MIN_S, CLONE_MAX_S))
+        while source.holds_up_copies():
+            await self._pass(CLONE_MIN_S)
         is_reachable = not self.network.is_cut(
             self.node, source.node, "log"
         ) and not self.network.is_cut(source.node, self.node, "log")

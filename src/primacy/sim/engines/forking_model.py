@@ -50,6 +50,9 @@ class ForkingModel(StoppingModel):
         seen = super().observation()
         return replace(seen, received=self._replayable(), is_torn=self.files.is_rewinding)
 
+    def holds_up_copies(self) -> bool:
+        return False
+
     def _replayable(self) -> Position:
         files = self.files
         return files.position(min(files.synced, files.hole_after or files.synced))

@@ -197,6 +197,11 @@ class ModelServer:
     def can_be_copied(self) -> bool:
         return self.process.is_running
 
+    def holds_up_copies(self) -> bool:
+        """Whether commits wait for a missing replica. A copy of MariaDB waits for them."""
+        is_waiting = self.process.is_running and bool(self.commits)
+        return is_waiting and self.sender.acknowledging_count() < self.acks
+
     def position(self) -> Position:
         return self.files.position(len(self.files.log))
 

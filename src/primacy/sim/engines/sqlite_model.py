@@ -239,6 +239,9 @@ class SqliteModel(ModelEngine):
         super().received(records)
         self.pull_source.ship_all()
 
+    def holds_up_copies(self) -> bool:
+        return False
+
     def can_be_copied(self) -> bool:
         is_at_work = self.pipeline is not None or self.receiver.upstream is not None
         return self.process.is_running and is_at_work

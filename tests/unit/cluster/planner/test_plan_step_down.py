@@ -95,9 +95,22 @@ def test_clone_causes_no_step_down_if_another_replica_can_acknowledge() -> None:
     repeating = copying()
     sending = replace(repeating.engine.sending, repeats_acks=True)
     repeating = replace(repeating, engine=replace(repeating.engine, sending=sending))
-    for view in (copying(blocked_for_s=FOR_S - 0.1), slow, repeating):
-        step = plan(view, POLICY)
-        assert "without a copy" not in step.reason
+    for view in (slow, repeating):
+        assert "without a new copy" not in plan(view, POLICY).reason
+
+
+@pytest.mark.parametrize(
+    ("c", "on_timeout", "steps_down"),
+    [
+        (None, "block", True),
+        ({"state": "absent", "acknowledges": False}, "block", True),
+        ({"state": "stopped", "acknowledges": False}, "block", False),
+        (None, "degrade", False),
+    ],
+)
+def test_primary_waits_only_if_commits_may_end_without_a_copy(c, on_timeout, steps_down) -> None:
+    step = plan(copying(blocked_for_s=1.0, c=c), replace(POLICY, on_timeout=on_timeout))
+    assert isinstance(step.action, do.GiveUp) == steps_down
 
 
 def starving(link: LinkView, *, c_for_s: float = FOR_S) -> View:
