@@ -30,7 +30,8 @@ STUCK = (
     "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO = %s"
     " AND (STATE IN ('Commit', 'Writing to binlog') OR STATE LIKE 'Waiting for semi-sync%%'"
     " OR (INFO LIKE 'CREATE DATABASE%%' AND 'n' IN (SELECT SCHEMA_NAME FROM"
-    " information_schema.SCHEMATA)))"
+    " information_schema.SCHEMATA)) OR (INFO LIKE 'ALTER DATABASE%%' AND 'utf8mb4_bin' IN"
+    " (SELECT DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = 'm')))"
 )
 
 
@@ -85,6 +86,27 @@ async def test_data_that_differs_from_the_log_is_reported(pair, case):
 
 
 @pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("earlier", "statement"),
+    [
+        ("DO 0", "ALTER EVENT e ON SCHEDULE EVERY 2 DAY"),
+        ("DROP DATABASE other", "DROP EVENT e"),
+        ("CREATE DATABASE m", "ALTER DATABASE m COLLATE utf8mb4_bin"),
+        ("CREATE EVENT m ON SCHEDULE EVERY 1 DAY DO SELECT 1", "DROP EVENT m"),
+    ],
+)
+async def test_an_unlogged_change_is_reported_whatever_was_logged_before(pair, earlier, statement):
+    async with pair:
+        await prepare(pair)
+        await in_one_session(pair[A], earlier)
+        inserts = (f"INSERT INTO t VALUES ({key}, 0)" for key in (1, 2))
+        await crash_during(pair, *inserts, statement)
+        await lead_again(pair)
+        assert "an event" in pair[A].engine.damage.finding
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("moment", ["waiting", "acknowledged", "catalog_recorded"])
 async def test_an_altered_sequence_is_kept_or_reported(pair, moment):
     """InnoDB syncs it within a second, or with the next commit."""
@@ -111,6 +133,9 @@ async def test_changes_that_are_in_the_log_raise_no_doubt(pair):
         await in_one_session(
             pair[A],
             "CREATE DATABASE n",
+            "CREATE DATABASE IF NOT EXISTS shop COLLATE latin1_bin",
+            "ALTER DATABASE n COLLATE = utf8mb4_bin",
+            "DROP DATABASE other",
             "CREATE USER n",
             "GRANT SELECT ON n.* TO n",
             "CREATE TABLE IF NOT EXISTS n.Unused (id INT, user TEXT, FULLTEXT (user))",

@@ -55,6 +55,10 @@ _OBJECTS = {
     "db, name, body": "mysql.event",
     "Host, User, Priv": f"mysql.global_priv {_NOT_OWN}",
 }
+_EVENTS = """
+SELECT db, name, CRC32(body), definer, execute_at, interval_value, interval_field, starts, ends,
+  on_completion, sql_mode, CRC32(comment), UNIX_TIMESTAMP(modified) FROM mysql.event"""
+_DATABASES = "SELECT SCHEMA_NAME, DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA"
 _GRANTS = (
     f"SELECT * FROM mysql.db {_NOT_OWN}",
     "CHECKSUM TABLE mysql.tables_priv, mysql.columns_priv, mysql.procs_priv, mysql.proxies_priv,"
@@ -224,6 +228,12 @@ def _read_catalog(connection: Connection) -> Catalog:
         last_table_id=integer(connection, f"SELECT MAX(TABLE_ID) FROM {_TABLES}"),
         partitions=checksum(summed("NAME, TABLE_ID", f"{_TABLES} AND LOCATE('#P#', NAME)")),
         objects=checksum(*(summed(*each) for each in _OBJECTS.items()), *_GRANTS),
+        events=checksum(_EVENTS),
+        databases={
+            str(row["SCHEMA_NAME"]): str(row["DEFAULT_COLLATION_NAME"])
+            for row in rows(connection, _DATABASES)
+        },
+        default_collation=str(value(connection, "SELECT @@global.collation_server")),
     )
 
 

@@ -66,6 +66,11 @@ class Catalog(msgspec.Struct, frozen=True):
     partitions: str
     objects: str
     """These two are checksums. The objects are databases, events, accounts and routines."""
+    events: str = ""
+    """A checksum that includes their schedules."""
+    databases: dict[str, str] = {}
+    """The collation of each. Releases up to 0.6.0 recorded neither this nor `events`."""
+    default_collation: str = ""
 
 
 @dataclass
@@ -77,6 +82,9 @@ class LogTail:
     object_changes: int = 0
     may_be_waiting: bool = False
     """Whether a change of accounts or routines is so near the end that it may have been waiting."""
+    has_event_change: bool = False
+    database_changes: list[tuple[str, list[Token]]] = field(default_factory=list)
+    """The statements about databases, each with its session's default database."""
 
 
 def read_tail(log: Iterable[Transaction]) -> LogTail:
@@ -87,6 +95,11 @@ def read_tail(log: Iterable[Transaction]) -> LogTail:
         kind = kind_of(code)
         if each.statement is not None:
             _note_statement(tail.empty_tables, code, each.statement.schema, kind)
+        if each.statement is not None and kind is Kind.DATABASE_OR_EVENT:
+            if next(it.keyword for it in code if it.keyword in _KINDS) == "EVENT":
+                tail.has_event_change = True
+            else:
+                tail.database_changes.append((each.statement.schema, code))
         tail.empty_tables -= {it for it in tail.empty_tables if _lowered(it) in each.tables}
         tail.object_changes += kind in (Kind.DATABASE_OR_EVENT, Kind.ACCOUNT_OR_ROUTINE)
         if kind is Kind.ACCOUNT_OR_ROUTINE:
@@ -117,6 +130,28 @@ def _lowered(table: TableName) -> bytes:
     return f"{table.schema}.{table.name}".encode().lower()
 
 
+def _logged_databases(before: Catalog, tail: LogTail) -> dict[str, str]:
+    """Return the databases that the log leads to. A collation that is not evident is empty."""
+    databases = dict(before.databases)
+    for default, code in tail.database_changes:
+        code = [each for each in code if each.text != "="]
+        words = [each.keyword for each in code]
+        at = next(i for i, word in enumerate(words) if word in ("DATABASE", "SCHEMA"))
+        name = leading_name(code[at + 1 :]).name
+        if "COLLATE" in words[:-1]:
+            collation = code[words.index("COLLATE") + 1].text.strip("'`\"").lower()
+        else:
+            is_plain = "ALTER" not in words and {"SET", "CHARSET"}.isdisjoint(words)
+            collation = before.default_collation if is_plain else ""
+        if "DROP" in words:
+            databases.pop(name, None)
+        elif "ALTER" in words:
+            databases[name if name in databases else default] = collation
+        elif "EXISTS" not in words or name not in databases:
+            databases[name] = collation
+    return databases
+
+
 def doubts(
     before: Catalog, after: Catalog, tail: LogTail, new_and_empty: Iterable[TableName]
 ) -> Iterator[str]:
@@ -132,5 +167,8 @@ def doubts(
     has_changed = before.objects != after.objects
     is_unlogged = has_changed and not tail.object_changes
     has_taken_effect = has_changed and tail.object_changes == 1
+    if before.databases:  # A logged change may have been followed by one that is not.
+        is_unlogged |= tail.has_event_change or before.events != after.events
+        is_unlogged |= _logged_databases(before, tail) != after.databases
     if is_unlogged or (tail.may_be_waiting and not has_taken_effect):
         yield "a change of a database, an account, a routine, a sequence or an event"
