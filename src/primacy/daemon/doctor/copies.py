@@ -58,10 +58,12 @@ def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
         if not each.is_lasting:
             yield warning(f"{each.table} could not be compared: {each.reason}", _REMOVE_CAUSE)
             return
+    at = f"at {when(summary.finished_at_s)} UTC"
     for node, result in summary.nodes.items():
         is_on_its_way = every_s and result.incarnation is None
         if result.result == "incomplete" and not (is_on_its_way or config.node(node).delay_s):
-            yield warning(f"{node} has not been compared in full: {result.reason}", _VERIFY)
+            message = f"{node} was not compared in full {at}. The reason then was: {result.reason}"
+            yield warning(message, _VERIFY)
     if evidence.status.read_at_s - summary.finished_at_s > (
         2 * every_s + DAY_S if every_s else AGE_MAX_S
     ):
