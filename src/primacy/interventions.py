@@ -23,7 +23,7 @@ from primacy.daemon.agent_tasks import (
     service_supervisor,
 )
 from primacy.daemon.policy import WAN_POLICY
-from primacy.daemon.verify import schedule
+from primacy.daemon.verify import migration_schedule, schedule
 from primacy.engines.mariadb import relay_watch, stalled_receiver
 from primacy.engines.mariadb.settings import Timing
 from primacy.engines.postgresql import failover_slots, maintenance
@@ -710,6 +710,13 @@ SECTIONS = (
                 "daemon.verify.schedule:is_due",
                 delay=f"`verify.every_s`, or {schedule.CLONE_AFTER_S:g} s after a clone",
                 effect="The copies are compared, and one that is outvoted is marked as wrong.",
+            ),
+            Row(
+                "migration-compared",
+                "On MariaDB or MySQL, schema changes have stopped, or a primary has crashed.",
+                "daemon.verify.migration_schedule:MigrationSchedule",
+                delay=f"{migration_schedule.QUIET_S:g} s, if `verify.every_s` is set",
+                effect="What they named is compared, and a difference is reported.",
             ),
             Row(
                 "shard-transaction-resolved",

@@ -200,27 +200,37 @@ def _marks_of_vote(
     return with_author + [mark(each, side) for each in opponents]
 
 
-async def record_unreplicated(store: Store, clock: Clock, origin: NodeId, detail: str) -> None:
-    """Report a change on `origin` that replication does not reproduce on the other nodes."""
-    if await cluster_level(store) < Level.V5:
+async def record_unreplicated(
+    store: Store, clock: Clock, origin: NodeId, detail: str, *, equal: Collection[NodeId] = ()
+) -> None:
+    """Report a change on `origin` that replication does not reproduce on the other nodes.
+
+    The nodes in `equal` do have it. They take the origin's side, unless they are on another.
+    """
+    if (level := await cluster_level(store)) < Level.V5:
         return
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         earlier = marks.suspects.get(origin)
         details = earlier.detail.split("; ") if earlier and earlier.is_origin else []
         joined = _joined([*details, detail])
+        opposed = {node for node, each in marks.suspects.items() if not each.is_origin}
+        side = {it for it in marks.members if it.node in {origin, *(set(equal) - opposed)}}
         changes = []
         for member in sorted(marks.members, key=str):
             known = marks.suspects.get(member.node)
             is_elsewhere = known is not None and origin not in (known.node, known.seen_on)
             if known and (known.is_wrong or (known.is_origin and is_elsewhere)):
                 continue
-            others = [it for it in marks.members - {member} if origin in (it.node, member.node)]
+            others = marks.members - side if member in side else side
             is_vote = known is not None and known.is_vote
             mark = _mark(
                 member, "disputed", joined, others, clock.wall_s(), seen_on=origin, is_vote=is_vote
             )
-            changes.append(_put(mark))
+            if member in side and member.node != origin:
+                mark = msgspec.structs.replace(mark, has_seen_data=True)
+            if _is_storable(mark, level):
+                changes.append(_put(mark))
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return
     raise _contended()

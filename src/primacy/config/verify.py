@@ -15,6 +15,6 @@ class Verify(Section):
 
     every_s: Annotated[float, Field(ge=0, le=366 * 86_400)] = 0.0
     """Seconds from the start of one comparison to the start of the next, or 0 for none. `init` and
-    `up` set one day."""
+    `up` set one day. Unless it is 0, MariaDB and MySQL are also compared after schema changes."""
     mb_s: Annotated[float, Field(ge=MB_S_MIN, le=100_000)] = 8.0
     """The most MiB per second that a comparison in the background reads on each node."""

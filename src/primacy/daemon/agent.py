@@ -50,6 +50,7 @@ from primacy.daemon.store.external import announce, join
 from primacy.daemon.store.member import first_error, report_older_disk, run_member
 from primacy.daemon.upgrade.update_schedule import schedule_updates
 from primacy.daemon.upgrade.worker import serve_upgrades
+from primacy.daemon.verify.migration_schedule import MigrationSchedule
 from primacy.daemon.verify.schedule import Schedule
 from primacy.daemon.verify.store_digests import publish_digests
 from primacy.engines.layout import Layout
@@ -219,6 +220,8 @@ async def _start_store(
     Comparisons cover the store and the data, so their schedule starts here too.
     """
     tasks.create_task(Schedule(parts, store).run(), name="comparisons")
+    if parts.config.engine.capabilities.replicas_share_mistakes:
+        tasks.create_task(MigrationSchedule(parts, store).run(), name="migrations")
     if parts.config.store.url:
         await join(parts.config, parts.node, store, parts.clock, parts.events)
         tasks.create_task(announce(parts.config, parts.node, store, parts.clock), name="store")

@@ -33,7 +33,7 @@ from primacy.runtime.memory import use_one_heap
 from primacy.runtime.tasks import background
 from primacy.sharding import MAP_KEY
 from primacy.telemetry import Event
-from primacy.verification.records import ACTIVE_KEY
+from primacy.verification.records import ACTIVE_KEY, ROUND_KEY
 
 PROGRAM = "primacy.daemon.services"
 
@@ -52,8 +52,8 @@ class Service:
     then gets a `ServicePort`; otherwise it gets None and is started at once."""
     is_on_demand: bool = True
     """If false, a service with a port starts without waiting for a connection."""
-    key: str = ""
-    """If set, the process is not started until this key exists in the store."""
+    keys: tuple[str, ...] = ()
+    """If there are any, the process is not started until one of them exists in the store."""
     has_large_buffers: bool = False
 
 
@@ -83,7 +83,7 @@ SERVICES: dict[str, Service] = {
         module="primacy.daemon.links.service",
         is_enabled=lambda config, node: node in config.data_nodes,
         sections=("conflicts", "durability", "mariadb", "nodes"),
-        key=SITE_KEY,
+        keys=(SITE_KEY,),
     ),
     "notify": Service(
         module="primacy.daemon.notify.service",
@@ -94,12 +94,12 @@ SERVICES: dict[str, Service] = {
         module="primacy.daemon.sharding",
         is_enabled=lambda *_: True,
         sections=("backup",),
-        key=MAP_KEY,
+        keys=(MAP_KEY,),
     ),
     "verify": Service(
         module="primacy.daemon.verify.service",
         is_enabled=lambda config, node: node in config.data_nodes,
-        key=ACTIVE_KEY,
+        keys=(ACTIVE_KEY, ROUND_KEY),
     ),
 }
 

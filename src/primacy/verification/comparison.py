@@ -16,7 +16,7 @@ from primacy.errors import PrimacyError, Unavailable
 from primacy.model import NodeId
 from primacy.runtime.worker import Worker
 from primacy.verification.differences import Difference, difference_in, disputed_rows
-from primacy.verification.model import DEFINITIONS, Certainty, Range, RowHashes, TableName
+from primacy.verification.model import ALL_DEFINITIONS, Certainty, Range, RowHashes, TableName
 from primacy.verification.orders import Answer, Copy, Order, Outcome
 
 T = TypeVar("T")
@@ -155,7 +155,7 @@ class Comparison:
             await self._examine(batch)
 
     def _is_all_changing(self, parts: Sequence[Range], unequal: Mapping[Range, Outcomes]) -> bool:
-        is_lockable = self._certainty is Certainty.LOCK and parts[0].table != DEFINITIONS
+        is_lockable = self._certainty is Certainty.LOCK and parts[0].table not in ALL_DEFINITIONS
         if self._snapshot or not is_lockable or len(parts) < SPLIT_HELPS_BELOW:
             return False
         return all(each in unequal for each in parts)
@@ -257,7 +257,7 @@ class Comparison:
             answers = await self._ask(self._nodes, Order(kind="pause"))
             paused = [answer.text for answer in answers.values()]
         # Snapshots do not cover definitions, and MariaDB's lock on them does not cover accounts.
-        has_snapshots = self._certainty is Certainty.PAUSE or parts[0].table != DEFINITIONS
+        has_snapshots = self._certainty is Certainty.PAUSE or parts[0].table not in ALL_DEFINITIONS
         lock = ExitStack()
         try:
             pin = self._own.reader.pin(parts[0], paused)

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, runtime_checkable
 
 import msgspec
 
@@ -42,6 +42,12 @@ class TableName(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 DEFINITIONS = TableName("", "", "")
 """Stands for a table with one row for each definition. PostgreSQL has its catalogs instead."""
+
+OBJECTS = TableName("", "", "the definitions")
+"""On MySQL and MariaDB, the same rows with a hash that ignores harmless spellings. A range whose
+ends are equal has just that object. Only a node that says `knows_objects` may be asked for it."""
+
+ALL_DEFINITIONS = (DEFINITIONS, OBJECTS)
 
 
 class Table(msgspec.Struct, frozen=True):
@@ -180,6 +186,15 @@ class Reader(Protocol):
 
     def join(self, within: Range, position: str) -> None:
         """On a replica, open a snapshot that has the pinned rows as the primary's has them."""
+        ...
+
+
+@runtime_checkable
+class FindsEmptyTables(Protocol):
+    """A reader for which each table costs several queries, even if it has no rows."""
+
+    def empty_tables(self, tables: Sequence[TableName]) -> dict[TableName, Digest]:
+        """Return the digests of some or all of the tables that are empty, outside any snapshot."""
         ...
 
 

@@ -1,13 +1,14 @@
 """What the primary asks of each copy during a comparison, and how a copy carries that out."""
 
 from collections.abc import Callable
+from functools import cache
 from typing import Literal, assert_never
 
 import msgspec
 
 from primacy.errors import Corrupt, PrimacyError, Unavailable
 from primacy.verification.model import Certainty, Digest, Range, Reader, RowHashes, TableGone
-from primacy.verification.ranges import split
+from primacy.verification.ranges import empty_tables, split
 
 CATCH_UP_S = 30.0
 """How long a replica waits for the position of an order."""
@@ -50,6 +51,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     opens_views: bool = True
     """For `version`. Up to release 0.5.0, MariaDB's definitions include the columns of views."""
+    knows_objects: bool = False
+    """For `version`. Releases up to 0.6.0 cannot hash `OBJECTS`."""
 
 
 class Copy:
@@ -80,7 +83,7 @@ class Copy:
         reader = self.reader
         match order.kind:
             case "version":
-                return Answer(text=reader.version(), opens_views=False)
+                return Answer(text=reader.version(), opens_views=False, knows_objects=True)
             case "pause":
                 return Answer(text=reader.pause())
             case "join":
@@ -90,7 +93,7 @@ class Copy:
             case "release":
                 return Answer()
             case "hash":
-                return self._each(order, lambda part: Outcome(digest=reader.digest(part)))
+                return self._hashed(order)
             case "list":
                 return self._each(order, self._listed)
             case "split":
@@ -98,6 +101,13 @@ class Copy:
                 return self._each(order, lambda part: Outcome(parts=(*split(reader, part, count),)))
             case _:
                 assert_never(order.kind)
+
+    def _hashed(self, order: Order) -> Answer:
+        reader = self.reader
+        empty = cache(lambda: {} if order.snapshot else empty_tables(reader, order.ranges))
+        return self._each(
+            order, lambda part: Outcome(digest=empty().get(part) or reader.digest(part))
+        )
 
     def _each(self, order: Order, read: Callable[[Range], Outcome]) -> Answer:
         if order.snapshot != self.snapshot:

@@ -1,8 +1,8 @@
 """Cuts tables into ranges of about the same size."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
-from primacy.verification.model import RANGE_BYTES, Digest, Range, Reader
+from primacy.verification.model import RANGE_BYTES, Digest, FindsEmptyTables, Range, Reader
 
 PARTS = 16
 GROWTH_MAX = 8
@@ -27,6 +27,14 @@ def scan(reader: Reader, within: Range, units: int = 0) -> Iterator[tuple[Range,
         if is_last:
             return
         within = Range(within.table, end, within.until)
+
+
+def empty_tables(reader: Reader, parts: Iterable[Range]) -> dict[Range, Digest]:
+    """Return the digests of those whole tables that the reader can quickly tell to be empty."""
+    if not isinstance(reader, FindsEmptyTables):
+        return {}
+    found = reader.empty_tables([part.table for part in parts if part == Range(part.table)])
+    return {Range(table): digest for table, digest in found.items()}
 
 
 def split(reader: Reader, within: Range, row_count: int) -> list[Range]:

@@ -75,7 +75,11 @@ def take_sample(
     clock = clock or SystemClock()
     with closing(reader):
         version = reader.version()
-        listed = [each for each in reader.tables() if not each.obstacle]
+        listed = [
+            Table(DEFINITIONS) if each.name == DEFINITIONS else each  # They are not data.
+            for each in reader.tables()
+            if not each.obstacle
+        ]
         chosen = _choose([each for each in listed if each.is_sampled], rng)
         starts = _starts(reader, chosen, rng)
         shapes = _shapes(reader, list(starts.values()))

@@ -160,6 +160,8 @@ def headline(answer: ClusterAnswer) -> list[str]:
         if last.cause and answer.primary is not None:  # It does not explain a present outage.
             lines.append(f"cause: {last.cause}")
     lines += [*versions(answer), *comparison(answer), *map(describe, answer.objectives)]
+    if answer.migration is not None and answer.migration.is_due:
+        lines.append(printable(answer.migration.words))
     return [*lines, *placements(answer), *logical_slots(answer)]
 
 

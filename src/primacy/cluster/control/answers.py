@@ -12,7 +12,7 @@ from primacy.cluster.earlier_codes import code_of
 from primacy.model import Finding
 from primacy.replication.backup_proofs import Proof
 from primacy.replication.records import Decision, HistoryRecord, RequestOutcome, SessionCounts
-from primacy.verification.records import Summary
+from primacy.verification.records import Migration, Summary
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -274,6 +274,8 @@ class ClusterAnswer(Answer, frozen=True, kw_only=True):
     """The problems and the risks that `primacy doctor` reports, each with its remedy."""
     comparison: Summary | None = None
     """The latest comparison of the copies, or null if there has been none."""
+    migration: Migration | None = None
+    """On MariaDB and MySQL, the latest schema change and whether a comparison is due after it."""
     left_behind: list[LeftBehindAnswer] = []
     logical_slots: list[SlotAnswer] = []
 

@@ -14,6 +14,8 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from primacy.clock import Clock
 from primacy.cluster.control.roster import Roster
 from primacy.cluster.control.status_snapshot import ClusterStatus
@@ -58,6 +60,7 @@ from primacy.replication.records import (
     decoded,
     encoded,
 )
+from primacy.verification.records import MIGRATION_KEY, Migration
 
 Report = Callable[[str], None]
 """A callback that receives progress messages, without repeats."""
@@ -67,6 +70,13 @@ FAILOVER_WITHIN_S = 60.0
 """The default timeouts."""
 DEPARTURES_SHARE = 2 / 3
 """The part of a switchover's timeout in which idle sessions may leave the primary."""
+
+COMPARISON_WAIT_S = 15.0
+COMPARISON_SHARE = 1 / 4
+"""A switchover waits this long for a comparison, but only for this part of its timeout."""
+COMPARISON_POLL_S = 0.1
+NOTICED_WITHIN_S = 0.6
+"""The primary's agent looks for schema changes twice a second."""
 
 LEASE_MARGIN_S = 10.0
 """How long a request's lease outlasts the caller's timeout, leaving time to withdraw it."""
@@ -107,16 +117,43 @@ async def switchover(
     """Move the primary to `to`, or to the best replica. Returns once that is done.
 
     Without `force`, the primary may refuse because something, such as a slot, would be left behind.
+    It also waits briefly for a comparison that is due after a schema change, which may find such.
     """
+    target = None if to is None else context.roster.candidate(to)
+    due = ""
+    if context.roster.compares_migrations:
+        began_s = context.clock.now_s()
+        within_s = 0.0 if force else min(COMPARISON_WAIT_S, timeout_s * COMPARISON_SHARE)
+        due = await _wait_for_comparison(context, within_s, report)
+        timeout_s -= min(context.clock.now_s() - began_s, within_s)
     request = SwitchoverRequest(
         request_id=secrets.token_hex(8),
-        target=None if to is None else context.roster.candidate(to),
+        target=target,
         is_forced=force,
         is_unattended=is_unattended,
         departures_s=timeout_s * DEPARTURES_SHARE,
         wall_s=context.clock.wall_s(),
     )
-    return await ask(context.store, SWITCHOVER_KEY, request, timeout_s, report)
+    outcome = await ask(context.store, SWITCHOVER_KEY, request, timeout_s, report)
+    return replace(outcome, detail=f"{outcome.detail}; {due}") if due else outcome
+
+
+async def _wait_for_comparison(context: ControlContext, within_s: float, report: Report) -> str:
+    """Return a description of the comparison if it is still due."""
+    clock = context.clock
+    deadline_s = clock.now_s() + within_s
+    await clock.sleep(min(NOTICED_WITHIN_S, within_s))
+    is_reported = False
+    while True:
+        migration, _ = await read(context.store, MIGRATION_KEY, Migration)
+        if migration is None or not migration.is_due:
+            return ""
+        if migration.obstacle or not clock.now_s() < deadline_s:
+            return migration.words
+        if not is_reported:
+            is_reported = True
+            report(f"waiting, because {migration.words}")
+        await clock.sleep(COMPARISON_POLL_S)
 
 
 async def failover(

@@ -45,6 +45,7 @@ class Roster:
     ack_sites: Mapping[NodeId, str] = field(default_factory=dict)
     """As in `Policy`."""
     objectives: Objectives = field(default_factory=Objectives)
+    compares_migrations: bool = False
 
     @property
     def voting_data_nodes(self) -> tuple[NodeId, ...]:

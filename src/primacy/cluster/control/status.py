@@ -143,6 +143,7 @@ def answer_of(snapshot: ClusterStatus, findings: Sequence[Finding] | None = None
         findings=list(findings),
         objectives=objectives(snapshot),
         comparison=snapshot.comparison,
+        migration=snapshot.migration,
         left_behind=left_behind_answers(snapshot),
         logical_slots=slot_answers(snapshot),
         notes=[

@@ -95,7 +95,9 @@ class MariaDbAdapter:
         self, config: Config, node: NodeId, context: EngineContext
     ) -> AsyncIterator[Engine]:
         from primacy.cluster.suspects import record_unreplicated
+        from primacy.daemon.verify.roster import compares_migrations
         from primacy.engines.mariadb.schema_watch import watch_schema_changes
+        from primacy.verification.migrations import record_changes
 
         settings = replace(self.settings(config, node), launcher=context.launcher)
         engine = resolve_name(self.engine_class)(
@@ -104,7 +106,11 @@ class MariaDbAdapter:
         watches = []
         if context.store is not None:
             report = partial(record_unreplicated, context.store, context.clock, node)
-            watches.append(watch_schema_changes(settings, context.clock, context.events, report))
+            compares = compares_migrations(config)
+            record = partial(record_changes, context.store, context.clock, node, compares=compares)
+            watches.append(
+                watch_schema_changes(settings, context.clock, context.events, report, record)
+            )
         async with engine.serve(), background(context.events, *watches):
             yield engine
 

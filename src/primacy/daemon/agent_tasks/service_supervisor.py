@@ -37,6 +37,7 @@ from primacy.runtime.processes import (
 )
 from primacy.runtime.release import RELEASE
 from primacy.runtime.spawn import SOURCES, Launch, launch
+from primacy.runtime.tasks import watched
 from primacy.telemetry import Event
 
 RESTART_MIN_S = 0.25
@@ -53,7 +54,7 @@ BACKGROUND = HangLimits(blocked_checks=60, cpu_s=120.0)
 async def supervise_services(
     parts: Components, store: Store | None = None, kept: dict[str, int] | None = None
 ) -> None:
-    """Supervise all services of this node until cancelled. Those with a `key` need `store`.
+    """Supervise all services of this node until cancelled. Those with `keys` need `store`.
 
     `kept` is given the process ID of each service whose release is too old to hand over its port.
     """
@@ -97,7 +98,7 @@ class _Supervisor:
         node = parts.config.node(parts.node)
         self._is_enabled = service.is_enabled(config, parts.node)
         self._is_on_demand = service.is_on_demand
-        self._key = service.key
+        self._keys = service.keys
         self._address = None
         if self._is_enabled and service.port is not None:
             self._address = Address(node.listen or node.host, service.port(config, parts.node))
@@ -134,10 +135,10 @@ class _Supervisor:
         delay_s = RESTART_MIN_S
         reported = ""
         while self._is_enabled:
-            if self._key:
+            if self._keys:
                 if store is None:
                     return
-                await self._wait_for_key(store)
+                await self._wait_for_any(store, self._keys)
             began_s = clock.now_s()
             try:
                 await self._attend(await self._start())
@@ -152,13 +153,17 @@ class _Supervisor:
             await clock.sleep(delay_s)
             delay_s = min(2 * delay_s, RESTART_MAX_S)
 
-    async def _wait_for_key(self, store: Store) -> None:
+    async def _wait_for_any(self, store: Store, keys: tuple[str, ...]) -> None:
+        first = self._wait_for_key(store, keys[0])
+        await (watched(first, self._wait_for_any(store, keys[1:])) if keys[1:] else first)
+
+    async def _wait_for_key(self, store: Store, key: str) -> None:
         while True:
             try:
-                if (found := await store.range(self._key)).items:
+                if (found := await store.range(key)).items:
                     return
                 following = Revision(found.revision + 1)
-                async with store.watch(self._key, from_revision=following) as batches:
+                async with store.watch(key, from_revision=following) as batches:
                     async for batch in batches:
                         if batch.changes:
                             break

@@ -18,6 +18,7 @@ from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.url import EMBEDDED
 from primacy.daemon.store.external import AgentView, external_store, external_url
+from primacy.daemon.verify.roster import compares_migrations
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.net.tls import Tls
@@ -38,6 +39,7 @@ def roster(config: Config) -> Roster:
         durability=configured_durability(config),
         placements={name: _placement(config, name) for name in config.members},
         ack_sites=config.ack_sites,
+        compares_migrations=compares_migrations(config),
         objectives=Objectives(
             rpo_s=config.durability.rpo_s,
             rto_s=config.durability.rto_s,

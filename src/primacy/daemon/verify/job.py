@@ -9,7 +9,7 @@ from primacy.coordination.api import Compare, Delete, Put, Store, Txn
 from primacy.coordination.jobs import Job, JobRun, Step
 from primacy.daemon.components import Components
 from primacy.daemon.verify.roster import compared_nodes
-from primacy.daemon.verify.runner import Runner, saved_progress
+from primacy.daemon.verify.runner import TURN, Runner, saved_progress
 from primacy.daemon.verify.store_digests import with_members
 from primacy.daemon.verify.verdicts import record_equal
 from primacy.errors import LeaseLost, Rejected
@@ -56,7 +56,9 @@ def primary_steps(
             Delete(ORDER_KEY),
             Delete(ANSWERS_PREFIX, is_prefix=True),
         )
-        if not (await store.txn(Txn((run.fence,), changes))).is_success:
+        async with TURN:
+            result = await store.txn(Txn((run.fence,), changes))
+        if not result.is_success:
             raise LeaseLost(f"the lock of job {run.job.id} was lost", hint="See `primacy jobs`.")
         await run.save(summary=msgspec.to_builtins(summary))
         counts = {"differences": summary.difference_count, "unchecked": summary.unchecked_count}

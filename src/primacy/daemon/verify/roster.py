@@ -4,9 +4,9 @@ from collections.abc import Collection, Mapping
 
 from primacy.config import Config
 from primacy.coordination.api import Store
-from primacy.coordination.records import read_prefix
+from primacy.coordination.records import read, read_prefix
 from primacy.model import Member, NodeId
-from primacy.replication.records import NODES_PREFIX, NodeStatus, PrimaryRecord
+from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus, PrimaryRecord
 from primacy.replication.suspicion import COPIES_PREFIX, CopyRecord, has_vote
 
 
@@ -31,6 +31,12 @@ def compared_nodes(config: Config) -> list[NodeId]:
     return [node for node in config.data_nodes if not config.node(node).delay_s]
 
 
+def compares_migrations(config: Config) -> bool:
+    """Whether the copies are compared after a schema change."""
+    is_needed = config.engine.capabilities.replicas_share_mistakes
+    return is_needed and config.verify.every_s > 0 and len(compared_nodes(config)) > 1
+
+
 def obstacles(
     config: Config, primary: PrimaryRecord, statuses: Mapping[NodeId, NodeStatus]
 ) -> dict[NodeId, str]:
@@ -40,6 +46,18 @@ def obstacles(
         for node in compared_nodes(config)
         if node != primary.node
     }
+
+
+async def replicating_copies(config: Config, store: Store, node: NodeId) -> frozenset[Member]:
+    """Return the copies that can be compared, or none if `node` is not the primary."""
+    primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+    if primary is None or primary.node != node:
+        return frozenset()
+    statuses = await read_statuses(store)
+    reasons = obstacles(config, primary, statuses)
+    ready = [statuses[each] for each, reason in reasons.items() if not reason]
+    replicas = (Member(each.node, each.incarnation) for each in ready if each.incarnation)
+    return frozenset({Member(primary.node, primary.incarnation), *replicas})
 
 
 def _obstacle(status: NodeStatus | None, primary: PrimaryRecord) -> str:

@@ -1,5 +1,6 @@
 """Leads a comparison on the primary: batch after batch, at a limited rate, saving its progress."""
 
+import asyncio
 import os
 from collections import Counter
 from collections.abc import Sequence
@@ -7,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from primacy.cluster.suspects import mark_suspect
 from primacy.coordination.api import Compare, Store
@@ -22,8 +24,8 @@ from primacy.model import Member, NodeId
 from primacy.replication.records import PrimaryRecord
 from primacy.runtime.worker import Worker
 from primacy.verification.comparison import Comparison, Findings, NodeFailed
-from primacy.verification.model import DEFINITIONS, Range, Table, TableName
-from primacy.verification.orders import Copy, Order
+from primacy.verification.model import DEFINITIONS, OBJECTS, Range, Table, TableName
+from primacy.verification.orders import Answer, Copy, Order
 from primacy.verification.progress import Progress
 from primacy.verification.records import Unchecked
 
@@ -45,10 +47,16 @@ EARLIER_RELEASE = "a node runs an earlier release, which hashes views differentl
 
 COMPARING = Worker("compare")
 """One thread for all attempts, so that a read which cannot be cancelled is not run twice."""
+TURN = asyncio.Lock()
+"""The job and the comparison after a migration take turns, since one order replaces another."""
 
 
 def saved_progress(run: JobRun, now_s: float) -> Progress:
     return msgspec.convert(run.job.data.get("progress", {"started_at_s": now_s}), Progress)
+
+
+def _renamed(cursor: Range, old: TableName, new: TableName) -> Range:
+    return replace(cursor, table=new) if cursor.table == old else cursor
 
 
 class Runner:
@@ -66,10 +74,11 @@ class Runner:
         self._replicas = StoreReplicas(store, (run.fence, fence))
         self._own = Copy(reader_for(parts.config, parts.node))
         self._thread = COMPARING
+        self._has_objects = parts.config.engine.capabilities.replicas_share_mistakes
         self._progress = saved_progress(run, parts.clock.wall_s())
         self._counts: Counter[tuple[NodeId, TableName]] = Counter()
         self._versions: dict[NodeId, str] = {}
-        self._opens_views: dict[NodeId, bool] = {}
+        self._answers: dict[NodeId, Answer] = {}
         self._failures: Counter[NodeId] = Counter()
         self._left_out: dict[NodeId, tuple[float, str]] = {}
         self._saved_s = self._judged_s = parts.clock.now_s()
@@ -81,7 +90,9 @@ class Runner:
             own = await self._thread.run(partial(self._own.carry_out, Order(kind="version")))
             self._versions[self._primary.node] = own.text
             while not self._progress.is_scanned:
-                await self._step(tables)
+                async with TURN:
+                    pause_s = await self._step(tables)
+                await self._clock.sleep(pause_s)
             await self._save(is_final=True)
         finally:
             _ = self._thread.run(self._own.release)  # A cancelled read may still be running.
@@ -99,17 +110,19 @@ class Runner:
             await mark_suspect(self._store, member, "damaged", detail, wall_s=self._clock.wall_s())
             raise
 
-    async def _step(self, tables: Sequence[Table]) -> None:
+    async def _step(self, listed: Sequence[Table]) -> float:
+        """Compare one batch, and return how long to pause."""
         nodes = await self._participants()
         progress = self._progress
         if not nodes:
             progress.missed.setdefault(self._primary.node, "no replica could be compared with it")
             progress.is_scanned = True
-            return
-        if self._config.cluster.engine == "mariadb" and any(map(self._opens_views.get, nodes)):
-            tables = [Table(DEFINITIONS, obstacle=EARLIER_RELEASE), *tables[1:]]
+            return 0
+        tables = [self._definitions_for(nodes, listed[0]), *listed[1:]]
         began_s = self._clock.now_s()
         cursor = progress.cursor or Range(DEFINITIONS)
+        if tables[0].name != listed[0].name:
+            cursor = _renamed(cursor, DEFINITIONS, OBJECTS)
         scan = partial(next_batch, self._own.reader, tables, cursor, progress.units, self._clock)
         counts = self._counts.copy()
         try:
@@ -122,23 +135,35 @@ class Runner:
             if failure.node == self._primary.node:
                 raise
             self._note_failure(failure)
-            return
+            return 0
         finally:
             _ = self._thread.run(self._own.release)
         if findings.differences and not await self._are_unchanged(nodes):
-            return
+            return 0
         self._counts = counts
         self._failures.clear()
         self._add(batch, findings)
-        await self._report(tables)
-        if not progress.is_scanned:
-            await self._clock.sleep(await self._pause_s(batch, self._clock.now_s() - began_s))
+        await self._report(listed)
+        if progress.is_scanned:
+            return 0
+        return await self._pause_s(batch, self._clock.now_s() - began_s)
+
+    def _definitions_for(self, nodes: Sequence[NodeId], first: Table) -> Table:
+        """On MySQL and MariaDB, choose a hash of the definitions that all the nodes know."""
+        answers = [self._answers[node] for node in nodes]
+        if self._config.cluster.engine == "mariadb" and any(each.opens_views for each in answers):
+            return Table(DEFINITIONS, obstacle=EARLIER_RELEASE)
+        if self._has_objects and all(each.knows_objects for each in answers):
+            return replace(first, name=OBJECTS)
+        return first
 
     def _add(self, batch: Batch, findings: Findings) -> None:
         progress = self._progress
         if progress.cursor is None:
             progress.first_epoch = self._primary.epoch
         progress.cursor = batch.cursor
+        if batch.cursor is not None and self._has_objects:  # An earlier release may continue.
+            progress.cursor = _renamed(batch.cursor, OBJECTS, DEFINITIONS)
         progress.units = batch.units
         progress.is_scanned = batch.cursor is None
         progress.table_count += batch.table_count
@@ -197,7 +222,7 @@ class Runner:
                     self._left_out[node] = (self._clock.now_s() + LEFT_OUT_FOR_S, answer.error)
                 else:
                     self._versions[node] = answer.text
-                    self._opens_views[node] = answer.opens_views
+                    self._answers[node] = answer
         own = self._versions[self._primary.node]
         for node, version in self._versions.items():
             if version != own and node in reasons:
@@ -215,12 +240,14 @@ class Runner:
         An order succeeds only while this node is the primary.
         """
         self._versions = {self._primary.node: self._versions[self._primary.node]}
+        answers = dict(self._answers)
         statuses = await read_statuses(self._store)
         reasons = obstacles(self._config, self._primary, statuses)
         await self._check_versions(reasons)
         return all(
             not reasons.get(node, "it was removed")
             and statuses[node].incarnation == self._progress.incarnations[node]
+            and self._answers[node] == answers[node]
             for node in nodes
         )
 
@@ -231,12 +258,14 @@ class Runner:
         if progress.cursor is not None:
             total_bytes = sum(each.size_bytes for each in tables if not each.obstacle)
             table = progress.cursor.table
-            # Rows are measured as they are hashed, which can be more than their files hold.
-            later = (each for each in tables if each.name > table and not each.obstacle)
-            left_bytes = sum(each.size_bytes for each in later)
-            total_bytes = max(total_bytes, progress.compared_bytes + left_bytes)
-            fraction = min(progress.compared_bytes / max(total_bytes, 1), 0.99)
-            text = f"{progress.compared_bytes >> 20} of about {total_bytes >> 20} MiB compared"
+            # Rows are measured as they are hashed, which can be more or less than their files hold.
+            sizes = {each.name: each.size_bytes for each in tables if not each.obstacle}
+            left_bytes = sum(size for name, size in sizes.items() if name > table)
+            passed_bytes = sum(size for name, size in sizes.items() if name < table)
+            done_bytes = max(progress.compared_bytes, passed_bytes)
+            total_bytes = max(total_bytes, done_bytes + left_bytes)
+            fraction = min(done_bytes / max(total_bytes, 1), 0.99)
+            text = f"{done_bytes >> 20} of about {total_bytes >> 20} MiB compared"
             await self._run.progress(f"{text}, now at {table}", fraction)
 
     async def _save(self, *, is_final: bool) -> None:

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from primacy.clock import Clock
 from primacy.errors import Corrupt, PrimacyError, Unavailable
 from primacy.verification.comparison import ATTEMPTS, HASHED_AT_ONCE
-from primacy.verification.model import Range, Reader, Table, TableGone
+from primacy.verification.model import OBJECTS, Digest, Range, Reader, Table, TableGone
 from primacy.verification.orders import Outcome, failed
-from primacy.verification.ranges import scan
+from primacy.verification.ranges import empty_tables, scan
 from primacy.verification.records import Unchecked
 
 BATCH_BYTES = 16 << 20
@@ -19,6 +19,9 @@ BATCH_S = 0.5
 WHOLE_TABLES_PER_RANGE = 16
 """A whole table takes less room in an order than a range with its keys. This matters with many
 tables, because SQLite reads all their definitions for each order."""
+LOOK_AHEAD = 50
+TINY_BYTES_MAX = 256 << 10
+"""Among so many tables, those up to this size are checked for rows together."""
 SHORT_NAME_MAX = 256
 """A table with a name this long counts as a range with keys."""
 
@@ -47,42 +50,57 @@ def next_batch(
     """Hash from `cursor` on, blocking. Raises `Unavailable` if the server cannot be reached."""
     batch = Batch(cursor=cursor, units=units)
     at = bisect_left(tables, cursor.table, key=lambda each: each.name)
-    for table in tables[at:]:
+    empty: dict[Range, Digest] = {}
+    for count, table in enumerate(tables[at:]):
+        if count % LOOK_AHEAD == 0:
+            ahead = tables[at + count :][:LOOK_AHEAD]
+            empty = empty_tables(reader, (Range(each.name) for each in ahead if _is_tiny(each)))
         if batch.cursor is None or batch.cursor.table != table.name:
             batch.cursor = Range(table.name)
             batch.units = 0
         if table.obstacle:
             entry = Unchecked(table=str(table.name), reason=table.obstacle, is_lasting=True)
             batch.unchecked.append(entry)
-        elif not _add_table(reader, batch, batch.cursor, clock):
+        elif not add_range(reader, batch, batch.cursor, clock, empty.get(batch.cursor)):
             return batch
-        elif table.name.name and not table.is_system:
+        elif table.name.name and table.name != OBJECTS and not table.is_system:
             batch.table_count += 1
     batch.cursor = None
     return batch
 
 
-def _add_table(reader: Reader, batch: Batch, rest: Range, clock: Clock) -> bool:
-    """Add ranges of one table, and return whether it has ended before the batch was full."""
+def _is_tiny(table: Table) -> bool:
+    return table.size_bytes <= TINY_BYTES_MAX and not table.obstacle
+
+
+def add_range(
+    reader: Reader, batch: Batch, rest: Range, clock: Clock, known: Digest | None = None
+) -> bool:
+    """Add the parts of `rest`, and return whether it has ended before the batch was full.
+
+    `known` is its digest, if that has just been read.
+    """
 
     def is_full() -> bool:
         """After a failure there is no time limit, or a table that fails slowly would never end."""
-        is_late = failure is None and clock.now_s() >= batch.until_s
+        is_late = failure is None and known is None and clock.now_s() >= batch.until_s
         return is_late or batch.room_used >= HASHED_AT_ONCE or batch.size_bytes >= BATCH_BYTES
 
+    end = rest.until
     failure: PrimacyError | None = None
     for _ in range(ATTEMPTS):
         if is_full():
             return False
         try:
-            for part, digest, batch.units in scan(reader, rest, batch.units):  # noqa: B020 - it is read once.
+            parts = [(rest, known, 0)] if known else scan(reader, rest, batch.units)
+            for part, digest, batch.units in parts:
                 batch.hashed.append((part, Outcome(digest=digest)))
                 batch.until_s = min(batch.until_s, clock.now_s() + BATCH_S)
                 batch.size_bytes += digest.size_bytes
                 is_short = part == Range(part.table) and len(str(part.table)) < SHORT_NAME_MAX
                 batch.room_used += 1 / WHOLE_TABLES_PER_RANGE if is_short else 1
-                batch.cursor = rest = Range(part.table, part.until)
-                if part.until is not None and is_full():
+                batch.cursor = rest = Range(part.table, part.until, end)
+                if part.until != end and is_full():
                     return False
         except TableGone:
             pass  # It has been dropped since the tables were listed.

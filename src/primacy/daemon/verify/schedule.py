@@ -9,10 +9,10 @@ from primacy.coordination.jobs import Jobs
 from primacy.coordination.records import read, read_prefix
 from primacy.daemon.components import Components
 from primacy.daemon.verify.request import request_comparison
-from primacy.daemon.verify.roster import obstacles, read_statuses
+from primacy.daemon.verify.roster import replicating_copies
 from primacy.errors import PrimacyError
 from primacy.model import Member, NodeId
-from primacy.replication.records import PRIMARY_KEY, PrimaryRecord, decoded
+from primacy.replication.records import decoded
 from primacy.replication.suspicion import (
     COPIES_PREFIX,
     SUSPECTS_PREFIX,
@@ -89,7 +89,7 @@ class Schedule:
         """Return None if this node cannot start a comparison now."""
         store = self._store
         clock = self._parts.clock
-        members = await self._replicating()
+        members = await replicating_copies(self._parts.config, store, self._parts.node)
         if members != self._members:
             self._members = members
             self._steady_since_s = clock.now_s()
@@ -114,14 +114,3 @@ class Schedule:
                 for each in marks
             ),
         )
-
-    async def _replicating(self) -> frozenset[Member]:
-        """Return the copies that can be compared, or none if this node is not the primary."""
-        primary, _ = await read(self._store, PRIMARY_KEY, PrimaryRecord)
-        if primary is None or primary.node != self._parts.node:
-            return frozenset()
-        statuses = await read_statuses(self._store)
-        reasons = obstacles(self._parts.config, primary, statuses)
-        ready = [statuses[node] for node, reason in reasons.items() if not reason]
-        replicas = (Member(each.node, each.incarnation) for each in ready if each.incarnation)
-        return frozenset({Member(primary.node, primary.incarnation), *replicas})

@@ -1,6 +1,7 @@
 """The side process that compares copies. It runs only while there is a comparison.
 
-On a replica it carries out orders, and on the primary it also leads the job.
+On a replica it carries out orders, and on the primary it also leads the job and the rounds that
+follow schema changes.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from primacy.errors import Conflict, PrimacyError
 from primacy.replication.records import PRIMARY_KEY, PrimaryRecord, decoded
 from primacy.telemetry import Event
 from primacy.verification.orders import Copy
-from primacy.verification.records import ACTIVE_KEY
+from primacy.verification.records import ACTIVE_KEY, ROUND_KEY
 
 POLL_S = 0.5
 RETRY_S = 2.0
@@ -40,6 +41,7 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
             duties = [
                 tasks.create_task(service.repeat(answering)),
                 tasks.create_task(service.repeat(service.lead)),
+                tasks.create_task(service.repeat(service.lead_round)),
             ]
             await service.until_idle()
             for duty in duties:
@@ -69,8 +71,19 @@ class _Service:
         while self._clock.now_s() - active_s < LINGER_S:
             await self._clock.sleep(2 * POLL_S)
             with suppress(PrimacyError):
-                if (await self._store.range(ACTIVE_KEY)).items:
-                    active_s = self._clock.now_s()
+                for key in (ACTIVE_KEY, ROUND_KEY):
+                    if (await self._store.range(key)).items:
+                        active_s = self._clock.now_s()
+
+    async def lead_round(self) -> None:
+        """A round ends by itself when this node is no longer the primary, as its orders fail."""
+        if (await self._store.range(ROUND_KEY)).items and (election := await self._election()):
+            primary = decoded(PrimaryRecord, election.value)
+            if primary.node == self._parts.node:
+                from primacy.daemon.verify.migration import MigrationRound
+
+                fence = unchanged(PRIMARY_KEY, election.mod)
+                await MigrationRound(self._parts, self._store, primary, fence).run()
 
     async def lead(self) -> None:
         """Run the job if this node is the primary, and stop when it no longer is."""

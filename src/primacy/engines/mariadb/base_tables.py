@@ -35,19 +35,27 @@ def held_table(connection: Connection, quoted_name: str) -> Iterator[bool]:
                 rows(connection, "ROLLBACK")
 
 
-def _hold(connection: Connection, quoted_name: str) -> bool:
-    """HANDLER refuses a view, but gives its lock up as soon as somebody waits for it.
+def lock_names(connection: Connection, *quoted_names: str) -> bool:
+    """Keep DDL away until the end of the transaction. Return False if a name does not exist.
 
-    The lock therefore comes from a query that fails after the server has opened its tables, and
-    before it has looked into any view. That lock lasts until the end of the transaction.
+    The lock comes from a query that fails after the server has opened its tables, and before it has
+    looked into any view.
     """
+    listed = ", ".join(quoted_names)
     try:
-        rows(connection, f"SELECT 1 FROM (SELECT no_such_column) AS `primacy lock`, {quoted_name}")
+        rows(connection, f"SELECT 1 FROM (SELECT no_such_column) AS `primacy lock`, {listed}")
     except pymysql.MySQLError as error:
         if error.args[0] in (_NO_DATABASE, _NO_TABLE):
             return False
         if error.args[0] != _NO_COLUMN:
             raise
+    return True
+
+
+def _hold(connection: Connection, quoted_name: str) -> bool:
+    """HANDLER refuses a view, but gives its lock up as soon as somebody waits for it."""
+    if not lock_names(connection, quoted_name):
+        return False
     try:
         rows(connection, f"HANDLER {quoted_name} OPEN AS held")
         rows(connection, "HANDLER held CLOSE")

@@ -1,13 +1,15 @@
-"""Follows the binary log for schema changes that have given each node different values.
+"""Follows the binary log for schema changes, after which the copies may differ.
 
 The log shows them however they reached the server: directly, through a router or in stored code.
-Each node reports only the statements that began on it, since clients have seen its values.
+A volatile default is reported at once, by the node on which clients have seen its values. The
+objects of every schema change are recorded for a comparison, and so is the crash of a primary.
 """
 
 import asyncio
 import os
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
@@ -21,9 +23,11 @@ from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
 from primacy.engines.mariadb.binlog.files import binary_logs
 from primacy.engines.mariadb.binlog.spans import BinlogFile
 from primacy.engines.mariadb.binlog.statements import (
+    CHANGE_BYTES_MAX,
     EVENT_BYTES_MAX,
     QUERIES,
     LoggedStatement,
+    SchemaChange,
     logged_statement,
 )
 from primacy.engines.mariadb.connection import Connection, rows
@@ -32,6 +36,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
 from primacy.errors import PrimacyError
 from primacy.sqlwire.lexer import tokens
+from primacy.sqlwire.schema_changes import Named
 from primacy.sqlwire.volatile_defaults import TableName, leading_name
 from primacy.telemetry import Event, Sink
 
@@ -39,10 +44,16 @@ EVERY_S = 0.5
 SAVE_EVERY_S = 60.0
 ROUND_BYTES_MAX = 256 << 20
 NEW_TABLES_MAX = 1000
+INHERITED_S = 15.0
+INHERITED_MAX = 1000
+"""A new primary records the last schema changes of the former one, which may have died first."""
 NOTE_NAME = "schema-watch.json"
 
 _HIDE_ROWS = (events.LOAD_DATA, events.COMPRESSED_TRANSACTION)
 """The events that can add rows without a table map."""
+_GTIDS = (events.MARIADB_GTID, events.MYSQL_GTID, events.MYSQL_TAGGED_GTID)
+_MAY_CHANGE_SCHEMA = re.compile(rb"(CREATE|ALTER|DROP|RENAME)\b", re.IGNORECASE)
+_CRASH = SchemaChange(None, "a crash of the primary")
 _DEFINITION = re.compile(rb"\s*(CREATE|ALTER)\b", re.IGNORECASE)
 _MAY_BRING_ROWS = re.compile(rb"\b(SELECT|VALUES|RENAME|PARTITION|IMPORT)\b", re.IGNORECASE)
 
@@ -54,6 +65,10 @@ class Cursor(msgspec.Struct, frozen=True):
     identity: bytes = b""
     """The header of the file's first event, because a clone or a reset reuses the names."""
     offset: int = 0
+    is_primary: bool = False
+    """Whether the last transaction began on this node."""
+    is_closed: bool = False
+    """Whether the last event is one with which the server closes a file."""
 
 
 class LogScanner:
@@ -68,9 +83,14 @@ class LogScanner:
         self.unreported: set[TableName] = set()
         self._new_tables: set[TableName] = set()
         """Tables that have had no rows since their creation, as in a series of migrations."""
+        self.unrecorded: dict[Named | None, SchemaChange] = {}
+        self.inherited: deque[tuple[float, LoggedStatement]] = deque(maxlen=INHERITED_MAX)
+        """Recent statements of another primary, each with the time at which it was read."""
+        self._now_s = 0.0
 
-    def scan(self) -> None:
-        """Add to `unreported` what this node has logged since the last call."""
+    def scan(self, now_s: float = 0.0) -> None:
+        """Add to `unreported` and `unrecorded` what has been logged since the last call."""
+        self._now_s = now_s
         paths = binary_logs(self._data)
         for path in paths[-1:] if self._is_catching_up else self._unread(paths):
             with suppress(EOFError, FileNotFoundError), path.open("rb") as file:
@@ -91,28 +111,54 @@ class LogScanner:
         checksum_bytes = events.checksum_bytes(description)
         _, _, own_id, *_ = HEADER.unpack_from(description)
         start = end = self.cursor.offset if path.name == self.cursor.file else len(MAGIC)
+        is_primary, is_closed = self.cursor.is_primary, self.cursor.is_closed
+        if path.name != self.cursor.file and is_primary and not is_closed:
+            self.unrecorded[None], is_primary = _CRASH, False
         for kind, server_id, size in _headers(file, start):
             end += size
-            is_wanted = kind in QUERIES or (kind == events.TABLE_MAP and self._new_tables)
-            is_own = server_id == own_id and not self._is_catching_up
-            if not is_own or size > EVENT_BYTES_MAX or kind in _HIDE_ROWS:
+            is_own, is_closed = server_id == own_id, kind in (events.STOP, events.ROTATE)
+            if kind in _GTIDS:
+                is_primary = is_own
+                self._on_transaction(is_own=is_own)
+            is_read = size <= EVENT_BYTES_MAX and not self._is_catching_up
+            if not (is_own and is_read) or kind in _HIDE_ROWS:
                 self._new_tables.clear()
-            elif is_wanted:
-                self._on_event(kind, file.read(size - HEADER.size - checksum_bytes))
+            if is_read and (kind in QUERIES or (kind == events.TABLE_MAP and self._new_tables)):
+                self._on_event(kind, file.read(size - HEADER.size - checksum_bytes), is_own=is_own)
             if end - start >= ROUND_BYTES_MAX:
                 break
-        self.cursor = Cursor(path.name, _identity(path), end)
+        self.cursor = Cursor(path.name, _identity(path), end, is_primary, is_closed)
         return end - start < ROUND_BYTES_MAX
 
-    def _on_event(self, kind: int, body: bytes) -> None:
+    def _on_transaction(self, *, is_own: bool) -> None:
+        while self.inherited and (is_own or self._now_s - self.inherited[0][0] > INHERITED_S):
+            _, statement = self.inherited.popleft()
+            for change in statement.schema_changes() if is_own else ():
+                self.unrecorded[change.named] = change._replace(is_own=False)
+
+    def _on_event(self, kind: int, body: bytes, *, is_own: bool) -> None:
         if kind == events.TABLE_MAP:
             schema, table, _ = body[8:].decode(errors="replace").split("\0", 2)
             self._new_tables.discard(TableName(schema[1:], table[1:]))
         elif events.query_text(body) not in (b"BEGIN", b"COMMIT"):
-            self._on_statement(logged_statement(kind, body, self._engine))
+            statement = logged_statement(kind, body, self._engine)
+            if is_own:
+                self._on_statement(statement)
+            elif len(body) <= CHANGE_BYTES_MAX and _MAY_CHANGE_SCHEMA.search(statement.text):
+                self.inherited.append((self._now_s, statement))
 
     def _on_statement(self, statement: LoggedStatement) -> None:
         self.unreported.update(set(statement.volatile_tables()) - self._new_tables)
+        self._follow_new_tables(statement)
+        if _MAY_CHANGE_SCHEMA.search(statement.text):
+            for change in statement.schema_changes():
+                named = change.named
+                if named and TableName(named.schema, named.name) in self._new_tables:
+                    named = named._replace(may_change_rows=False)
+                self.unrecorded.pop(named, None)  # The order decides which statement is named.
+                self.unrecorded[named] = change._replace(named=named)
+
+    def _follow_new_tables(self, statement: LoggedStatement) -> None:
         if not _DEFINITION.match(statement.text) or _MAY_BRING_ROWS.search(statement.text):
             self._new_tables.clear()
             return
@@ -145,22 +191,31 @@ def _headers(file: IO[bytes], offset: int) -> Iterator[tuple[int, int, int]]:
 
 
 async def watch_schema_changes(
-    settings: MariaDbSettings, clock: Clock, sink: Sink, report: Callable[[str], Awaitable[None]]
+    settings: MariaDbSettings,
+    clock: Clock,
+    sink: Sink,
+    report: Callable[[str], Awaitable[None]],
+    record: Callable[[Sequence[SchemaChange]], Awaitable[None]],
 ) -> None:
-    """Run until cancelled. The cursor is saved only after `report` has succeeded."""
+    """Run until cancelled. The cursor is saved only after `report` and `record` have succeeded."""
     path = settings.layout.notes / NOTE_NAME
     saved = await asyncio.to_thread(_read_cursor, path)
     scanner = LogScanner(settings.layout.data, settings.dialect.engine, saved)
     save_at_s, failure = clock.now_s(), ""
     while True:
         try:
-            await asyncio.to_thread(scanner.scan)
+            await asyncio.to_thread(scanner.scan, clock.now_s())
+            if scanner.unrecorded:
+                await record(list(scanner.unrecorded.values()))
+                scanner.unrecorded.clear()
+                save_at_s = clock.now_s()
             for table in sorted(scanner.unreported):
                 if await _may_have_rows(settings, table):
                     await report(f"a column with a non-deterministic default was added to {table}")
                 scanner.unreported.remove(table)
                 save_at_s = clock.now_s()
-            if clock.now_s() >= save_at_s and scanner.cursor.file and scanner.cursor != saved:
+            is_savable = scanner.cursor.file and scanner.cursor != saved and not scanner.inherited
+            if is_savable and clock.now_s() >= save_at_s:
                 await asyncio.to_thread(replace_durably, path, msgspec.json.encode(scanner.cursor))
                 saved, save_at_s = scanner.cursor, clock.now_s() + SAVE_EVERY_S
         except (PrimacyError, OSError) as error:

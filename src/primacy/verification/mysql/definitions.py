@@ -6,14 +6,25 @@ table was created, which differs on a replica after `CREATE TABLE ... SELECT`.
 On MariaDB, a view is hashed without its columns, because describing those can call its functions.
 """
 
-from contextlib import ExitStack
+import re
+from collections.abc import Sequence
+from contextlib import suppress
 from hashlib import sha256
+from itertools import groupby
+from typing import Any
 
-from primacy.verification.model import Key, Range, TableName, key_of, values_of
-from primacy.verification.mysql.session import Session
+from primacy.errors import Corrupt, Unavailable
+from primacy.verification.model import OBJECTS, Key, Range, TableGone, TableName, key_of, values_of
+from primacy.verification.mysql.session import Session, qualified
 
 Name = tuple[str, str, str]
 """The kind of an object, its schema or host, and its name."""
+Source = tuple[str, str, str]
+Rows = list[list[object]]
+Parts = list[list[Any]]
+"""The rows of each source that describe one object."""
+
+DESCRIBED_AT_ONCE = 256
 
 LOCAL_SCHEMAS = (
     *("information_schema", "performance_schema", "mysql", "sys"),
@@ -34,12 +45,11 @@ _ACCOUNTS = """
 SELECT 'account', Host, User FROM mysql.user
 WHERE LEFT(User, 8) <> 'primacy_' AND LEFT(User, 6) <> 'mysql.' AND User <> 'mariadb.sys'"""
 
-_TABLE = "TABLE_SCHEMA = %s AND TABLE_NAME = %s"
-_IS_TABLE = f"SELECT 1 FROM information_schema.TABLES WHERE {_TABLE} AND TABLE_TYPE <> 'VIEW'"
-_CONSTRAINT = "CONSTRAINT_SCHEMA = %s AND TABLE_NAME = %s"
+_TABLE = "TABLE_SCHEMA TABLE_NAME"
+_CONSTRAINT = "CONSTRAINT_SCHEMA TABLE_NAME"
 _PROGRAM = "DEFINER SQL_MODE"
-_SOURCES: dict[str, tuple[tuple[str, str, str], ...]] = {
-    "schema": (("SCHEMATA", "SCHEMA_NAME = %s AND '' = %s", "DEFAULT_COLLATION_NAME"),),
+_SOURCES: dict[str, tuple[Source, ...]] = {
+    "schema": (("SCHEMATA", "SCHEMA_NAME ''", "DEFAULT_COLLATION_NAME"),),
     "table": (
         ("TABLES", _TABLE, "TABLE_TYPE ENGINE TABLE_COLLATION TABLE_COMMENT"),
         (
@@ -71,7 +81,7 @@ _SOURCES: dict[str, tuple[tuple[str, str, str], ...]] = {
         ("VIEWS", _TABLE, "VIEW_DEFINITION CHECK_OPTION DEFINER SECURITY_TYPE"),
         (
             "TRIGGERS",
-            "EVENT_OBJECT_SCHEMA = %s AND EVENT_OBJECT_TABLE = %s",
+            "EVENT_OBJECT_SCHEMA EVENT_OBJECT_TABLE",
             "TRIGGER_NAME EVENT_MANIPULATION ACTION_ORDER ACTION_STATEMENT ACTION_TIMING"
             f" {_PROGRAM}",
         ),
@@ -79,35 +89,45 @@ _SOURCES: dict[str, tuple[tuple[str, str, str], ...]] = {
     "routine": (
         (
             "ROUTINES",
-            "ROUTINE_SCHEMA = %s AND ROUTINE_NAME = %s",
+            "ROUTINE_SCHEMA ROUTINE_NAME",
             "ROUTINE_TYPE DTD_IDENTIFIER ROUTINE_DEFINITION IS_DETERMINISTIC SQL_DATA_ACCESS"
             f" SECURITY_TYPE ROUTINE_COMMENT {_PROGRAM}",
         ),
         (
             "PARAMETERS",
-            "SPECIFIC_SCHEMA = %s AND SPECIFIC_NAME = %s",
+            "SPECIFIC_SCHEMA SPECIFIC_NAME",
             "ROUTINE_TYPE ORDINAL_POSITION PARAMETER_MODE PARAMETER_NAME DTD_IDENTIFIER",
+        ),
+    ),
+    "trigger": (  # It is named only by a schema change. Otherwise its table covers it.
+        (
+            "TRIGGERS",
+            "TRIGGER_SCHEMA TRIGGER_NAME",
+            f"EVENT_OBJECT_TABLE EVENT_MANIPULATION ACTION_STATEMENT ACTION_TIMING {_PROGRAM}",
         ),
     ),
     "event": (  # A replica has every event disabled.
         (
             "EVENTS",
-            "EVENT_SCHEMA = %s AND EVENT_NAME = %s",
+            "EVENT_SCHEMA EVENT_NAME",
             f"EVENT_DEFINITION EVENT_TYPE INTERVAL_VALUE INTERVAL_FIELD ON_COMPLETION {_PROGRAM}",
         ),
     ),
 }
-"""For each kind: a view, the condition for one object, and the columns that replication keeps."""
+"""For each kind: a view, its columns that name an object, and those that replication keeps."""
 
-_MARIADB_CHECKS = (
-    f"SELECT CONSTRAINT_NAME, CHECK_CLAUSE FROM information_schema.CHECK_CONSTRAINTS"
-    f" WHERE {_CONSTRAINT}"
-)
+_CHECK = "CONSTRAINT_NAME CHECK_CLAUSE"
+_MARIADB_CHECKS = ("CHECK_CONSTRAINTS", _CONSTRAINT, _CHECK)
 _MYSQL_CHECKS = (
-    "SELECT CONSTRAINT_NAME, CHECK_CLAUSE FROM information_schema.TABLE_CONSTRAINTS"
-    " JOIN information_schema.CHECK_CONSTRAINTS USING (CONSTRAINT_SCHEMA, CONSTRAINT_NAME)"
-    f" WHERE {_TABLE} AND CONSTRAINT_TYPE = 'CHECK'"
+    "TABLE_CONSTRAINTS JOIN information_schema.CHECK_CONSTRAINTS"
+    " USING (CONSTRAINT_SCHEMA, CONSTRAINT_NAME)",
+    _TABLE,
+    _CHECK,
 )
+_EXPRESSIONS = ("COLUMN_DEFAULT", "GENERATION_EXPRESSION", "CHECK_CLAUSE", "EXPRESSION")
+_CONVERSIONS = re.compile(r"convert(?=\()| using \w+(?=\))|\b_[a-z0-9]+(?=\\?')|[()]")
+"""A server adds these to an expression, depending on the session in which it was parsed."""
+_SEQUENCE = "minimum_value, maximum_value, start_value, increment, cache_size, cycle_option"
 _GRANT_TABLES = ("user", "db", "tables_priv", "columns_priv", "procs_priv", "proxies_priv")
 _LOCAL_GRANT_COLUMNS = ("TIMESTAMP", "GRANTOR", "PASSWORD_LAST_CHANGED", "ACCOUNT_LOCKED")
 """The agent locks an account on the primary alone if it acknowledges without being a node."""
@@ -115,6 +135,9 @@ _LOCAL_GRANT_COLUMNS = ("TIMESTAMP", "GRANTOR", "PASSWORD_LAST_CHANGED", "ACCOUN
 
 def names_in(session: Session, within: Range) -> list[Name]:
     """List the objects of a range in order."""
+    if within.until is not None and within.after == within.until:
+        kind, outer, inner = map(str, values_of(within.until))
+        return [(kind, outer, inner)]
     listed = [row for query in _OBJECTS for row in session.rows(query, LOCAL_SCHEMAS)]
     names = {(kind, _text(a), _text(b)) for kind, a, b in (*listed, *session.rows(_ACCOUNTS))}
     after, until = (key and values_of(key) for key in (within.after, within.until))
@@ -128,37 +151,108 @@ def boundary(session: Session, within: Range, units: int) -> Key | None:
     return key_of(names[units - 1]) if len(names) > units else None
 
 
-def shown(name: Name) -> str:
+def shown(name: Sequence[object]) -> str:
     kind, outer, inner = name
     if kind == "account":
         return f"account {inner!r}@{outer!r}"
     return f"{kind} {outer}.{inner}" if inner else f"{kind} {outer}"
 
 
-def hash_of(session: Session, name: Name) -> str:
-    kind, *where = name
-    parts: list[list[object]] = []
+def hashes(session: Session, within: Range) -> list[tuple[str, str]]:
+    """Return the displayed name and the hash of each object in the range."""
+    hashed = []
+    for (kind, outer), group in groupby(names_in(session, within), key=lambda name: name[:2]):
+        names = [name for _, _, name in group]
+        step = DESCRIBED_AT_ONCE if kind == "table" else 1
+        for start in range(0, len(names), step):
+            some = names[start : start + step]
+            described = _described(session, kind, outer, some, is_exact=within.table != OBJECTS)
+            for name, parts in zip(some, described, strict=True):
+                text = ascii([sorted(map(ascii, rows)) for rows in parts])
+                hashed.append((shown((kind, outer, name)), sha256(text.encode()).hexdigest()[:16]))
+    return hashed
+
+
+def _described(
+    session: Session, kind: str, outer: str, names: Sequence[str], *, is_exact: bool
+) -> list[Parts]:
+    """With `is_exact`, the result is what releases up to 0.6.0 hash, and must not change."""
     if kind == "account":
-        parts += _account(session, *where)
-    for view, condition, columns in _SOURCES.get(kind, ()):
-        # Some other columns of these two would open a view. Elsewhere, a server may lack a column.
-        outputs = ", ".join(columns.split()) if view in ("TABLES", "VIEWS") else "*"
-        with ExitStack() as stack:
-            if view == "COLUMNS" and session.is_mariadb:
-                stack.enter_context(session.freezing(TableName("", *where)))
-                if not session.rows(_IS_TABLE, *where):
-                    continue
-            rows = session.named_rows(
-                f"SELECT {outputs} FROM information_schema.{view} WHERE {condition}", *where
-            )
-        parts.append([[row.get(column) for column in columns.split()] for row in rows])
-    if kind == "table":
-        checks = _MARIADB_CHECKS if session.is_mariadb else _MYSQL_CHECKS
-        parts.append(list(session.rows(checks, *where)))
-    return sha256(ascii([sorted(map(ascii, rows)) for rows in parts]).encode()).hexdigest()[:16]
+        return [_account(session, outer, name) for name in names]
+    if kind == "table" and session.ignores_case:
+        outer, names = outer.lower(), [name.lower() for name in names]
+    checks = _MARIADB_CHECKS if session.is_mariadb else _MYSQL_CHECKS
+    parts: dict[str, Parts] = {name: [] for name in names}
+    for source in (*_SOURCES[kind], *([checks] if kind == "table" else [])):
+        is_opening = source[0] == "COLUMNS" and session.is_mariadb
+        read = _columns_of_tables if is_opening else _read
+        for name, rows in read(session, source, outer, names).items():
+            if not is_exact:
+                parts[name].append([_respelled(session, source, row) for row in rows])
+            else:
+                parts[name].append([tuple(row) if source is checks else row for row in rows])
+    if kind == "table" and not is_exact:
+        for name in names:
+            if ["SEQUENCE"] in (row[:1] for row in parts[name][0]):
+                parts[name].append(_sequence(session, TableName("", outer, name)))
+    return list(parts.values())
 
 
-def _account(session: Session, host: str, user: str) -> list[list[object]]:
+def _read(session: Session, source: Source, outer: str, names: Sequence[str]) -> dict[str, Rows]:
+    """Ask only for the columns that are hashed. Others are slow, or would open a view."""
+    view, key, columns = source
+    outer_column, name_column = key.split()
+    known = session.columns_of(f"information_schema.{view}")
+    outputs = ", ".join(each if each in known else "NULL" for each in columns.split())
+    # MariaDB tests this before it opens a table, but by default ignores case and accents.
+    exactly = "BINARY " if session.is_mariadb and len(names) > 1 else ""
+    rows = session.rows(
+        f"SELECT {name_column}, {outputs} FROM information_schema.{view}"
+        f" WHERE {outer_column} = %s AND {exactly}{name_column} IN %s",
+        outer,
+        tuple(names),
+    )
+    found: dict[str, Rows] = {name: [] for name in names}
+    for name, *values in rows:
+        found[names[0] if len(names) == 1 else _text(name)].append(values)
+    return found
+
+
+def _columns_of_tables(
+    session: Session, source: Source, schema: str, names: Sequence[str]
+) -> dict[str, Rows]:
+    """On MariaDB, leave the views out, and let none take a table's name meanwhile."""
+    tables = session.base_tables(schema, names)
+    if len(tables) > 1:
+        with suppress(Corrupt, Unavailable), session.holding_all(schema, tables):
+            return _read(session, source, schema, tables)
+    found: dict[str, Rows] = {}
+    for name in tables:
+        with session.freezing(TableName("", schema, name)):
+            if session.base_tables(schema, [name]):
+                found |= _read(session, source, schema, [name])
+    return found
+
+
+def _respelled(session: Session, source: Source, row: list[object]) -> list[object]:
+    """After `CREATE TABLE ... SELECT`, a replica has parsed the primary's text of the table."""
+    values = dict(zip(source[2].split(), row, strict=True))
+    if session.is_mariadb and values.get("COLUMN_DEFAULT") == "NULL":
+        values["COLUMN_DEFAULT"] = None
+    for column in _EXPRESSIONS:
+        if isinstance(value := values.get(column), str | bytes):
+            values[column] = _CONVERSIONS.sub("", _text(value))
+    return list(values.values())
+
+
+def _sequence(session: Session, sequence: TableName) -> list[object]:
+    """Return its settings. Its next value may be behind on a replica, because of the cache."""
+    with suppress(TableGone), session.holding(sequence):
+        return list(session.rows(f"SELECT {_SEQUENCE} FROM {qualified(sequence)}"))
+    return []
+
+
+def _account(session: Session, host: str, user: str) -> Parts:
     by_owner = "WHERE Host = %s AND User = %s"
     sources = [f"{table} {by_owner}" for table in _GRANT_TABLES]
     if session.is_mariadb:

@@ -5,14 +5,17 @@ rows do not cancel out. A table without a usable key is a single range.
 """
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from hashlib import sha256
+from itertools import groupby
 
 from primacy.errors import Corrupt, Unavailable
 from primacy.verification.model import (
+    ALL_DEFINITIONS,
     DEFINITIONS,
     LISTED_ROWS_MAX,
+    OBJECTS,
     Certainty,
     Digest,
     Key,
@@ -26,11 +29,11 @@ from primacy.verification.model import (
 )
 from primacy.verification.mysql import definitions
 from primacy.verification.mysql.layout import INTEGERS, Layout, held_layout
-from primacy.verification.mysql.session import Connect, Session, qualified
+from primacy.verification.mysql.session import TABLES_AT_ONCE, Connect, Session, qualified
 from primacy.verification.waiting import attempts
 
-DEFINITION_BYTES = 32 << 10
-"""Reading one definition costs about as much as hashing this many bytes of rows."""
+DEFINITION_BYTES = {DEFINITIONS: 32 << 10, OBJECTS: 4 << 10}
+"""What one definition counts as. It is a part of the digest, so all releases must agree on it."""
 IDLE_WITHIN_S = 5.0
 """How long to wait for a moment in which MySQL is not committing."""
 LEAF_ROWS = 32
@@ -54,11 +57,12 @@ _CREATED = """
 SELECT CREATE_TIME FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"""
 _ENGINE = """
 SELECT MAX(ENGINE) FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"""
+_EMPTY = Digest(0, 0, f"{0:016x}")
 _BEGIN = "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY"
 
 
 class MySqlReader:
-    """Implements `Reader` for MySQL and MariaDB."""
+    """Implements `Reader` and `FindsEmptyTables` for MySQL and MariaDB."""
 
     certainty = Certainty.LOCK
 
@@ -70,7 +74,8 @@ class MySqlReader:
         return ".".join(self._session.value("SELECT @@version").split(".")[:2])
 
     def tables(self) -> list[Table]:
-        tables = [Table(DEFINITIONS)]
+        count = len(definitions.names_in(self._session, Range(DEFINITIONS)))
+        tables = [Table(DEFINITIONS, count * DEFINITION_BYTES[OBJECTS])]
         sizes = {}
         if is_mariadb := self._session.is_mariadb:
             with suppress(Corrupt, Unavailable):
@@ -89,7 +94,7 @@ class MySqlReader:
         return "" if engine in (None, "InnoDB") else f"the storage engine {engine} has no snapshots"
 
     def boundary(self, within: Range, units: int) -> Key | None:
-        if within.table == DEFINITIONS:
+        if within.table in ALL_DEFINITIONS:
             return definitions.boundary(self._session, within, units)
         with held_layout(self._session, within.table) as layout:
             return self._boundary(layout, within, units)
@@ -104,14 +109,14 @@ class MySqlReader:
         return key_of(rows[0]) if len(rows) == 2 else None
 
     def leaf_units(self, table: TableName) -> int:
-        return 1 if table == DEFINITIONS else LEAF_ROWS
+        return 1 if table in ALL_DEFINITIONS else LEAF_ROWS
 
     def units(self, within: Range, row_count: int) -> int:
         del within
         return row_count
 
     def seek(self, table: TableName, fraction: float) -> Key | None:
-        if table == DEFINITIONS:
+        if table in ALL_DEFINITIONS:
             count = len(definitions.names_in(self._session, Range(table)))
             return self.boundary(Range(table), 1 + int(fraction * count))
         with held_layout(self._session, table) as layout:
@@ -122,10 +127,10 @@ class MySqlReader:
         return None if low is None else key_of([low + int(fraction * (high - low))])
 
     def digest(self, within: Range) -> Digest:
-        if within.table == DEFINITIONS:
-            hashes = self._definitions(within)
+        if within.table in ALL_DEFINITIONS:
+            hashes = definitions.hashes(self._session, within)
             hashed = sha256(ascii(hashes).encode()).hexdigest()[:32]
-            return Digest(len(hashes), len(hashes) * DEFINITION_BYTES, hashed)
+            return Digest(len(hashes), len(hashes) * DEFINITION_BYTES[within.table], hashed)
         with held_layout(self._session, within.table) as layout:
             count, size_bytes, total = self._session.rows(
                 f"SELECT COUNT(*), SUM({layout.row_bytes}),"
@@ -134,8 +139,8 @@ class MySqlReader:
         return Digest(count, int(size_bytes or 0), f"{int(total or 0) % (1 << 64):016x}")
 
     def rows(self, within: Range) -> RowHashes | None:
-        if within.table == DEFINITIONS:
-            listed = self._definitions(within)
+        if within.table in ALL_DEFINITIONS:
+            listed = definitions.hashes(self._session, within)
         else:
             with held_layout(self._session, within.table) as layout:
                 if not layout.key:
@@ -147,18 +152,25 @@ class MySqlReader:
             listed = [(show_key(row[:-1]), row[-1]) for row in rows]
         return frozenset(listed) if len(listed) <= LISTED_ROWS_MAX else None
 
-    def _definitions(self, within: Range) -> list[tuple[str, str]]:
-        return [
-            (definitions.shown(name), definitions.hash_of(self._session, name))
-            for name in definitions.names_in(self._session, within)
-        ]
+    def empty_tables(self, tables: Sequence[TableName]) -> dict[TableName, Digest]:
+        empty: dict[TableName, Digest] = {}
+        for schema, group in groupby(tables, key=lambda each: each.schema):
+            listed = [each for each in group if each not in ALL_DEFINITIONS]
+            for start in range(0, len(listed) - 1, TABLES_AT_ONCE):
+                some = listed[start : start + TABLES_AT_ONCE]
+                tests = ", ".join(f"EXISTS (SELECT 1 FROM {qualified(each)})" for each in some)
+                holding = self._session.holding_all(schema, [each.name for each in some])
+                with suppress(Corrupt, Unavailable), holding as holder:
+                    found = zip(some, holder.rows(f"SELECT {tests}")[0], strict=True)
+                    empty |= {table: _EMPTY for table, has_rows in found if not has_rows}
+        return empty
 
     def describe(self, within: Range) -> str:
         return describe_keys(within)
 
     def shape(self, within: Range) -> str:
         table = within.table
-        if table == DEFINITIONS:
+        if table in ALL_DEFINITIONS:
             return self.digest(within).hash
         with held_layout(self._session, table) as layout:
             created = self._session.rows(_CREATED, table.schema, table.name)
@@ -210,7 +222,7 @@ class MySqlReader:
     def pin(self, within: Range, paused: Collection[str]) -> Iterator[str]:
         del paused
         with closing(Session(self._connect)) as holder:
-            idle_s = DDL_LOCK_IDLE_S if within.table == DEFINITIONS else LOCK_IDLE_S
+            idle_s = DDL_LOCK_IDLE_S if within.table in ALL_DEFINITIONS else LOCK_IDLE_S
             holder.rows(f"SET SESSION wait_timeout = {idle_s}, autocommit = 0")
             self._lock(holder, within)
             position = self.position(is_strict=True)
@@ -219,7 +231,7 @@ class MySqlReader:
             holder.rows("DO 0")  # This fails if the server has taken the lock away.
 
     def _lock(self, holder: Session, within: Range) -> None:
-        if within.table == DEFINITIONS:
+        if within.table in ALL_DEFINITIONS:
             if holder.is_mariadb:
                 holder.rows("BACKUP STAGE START")
                 holder.rows("BACKUP STAGE BLOCK_DDL")
@@ -251,6 +263,6 @@ class MySqlReader:
     def _begin_with(self, table: TableName) -> None:
         """Also keep DDL off the table, since a snapshot would show its effect."""
         self.begin()
-        if table != DEFINITIONS:
+        if table not in ALL_DEFINITIONS:
             with self._session.holding(table):
                 self._session.rows(f"SELECT 1 FROM {qualified(table)} LIMIT 1")

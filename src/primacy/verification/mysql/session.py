@@ -1,14 +1,15 @@
 """A connection whose results do not depend on the server's defaults."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Any
 
 import pymysql
 import pymysql.cursors
 
-from primacy.engines.mariadb.base_tables import frozen_name, held_table
+from primacy.engines.mariadb.base_tables import frozen_name, held_table, lock_names
 from primacy.errors import Corrupt, Unavailable
 from primacy.verification.model import TableGone, TableName
 
@@ -16,6 +17,8 @@ Connect = Callable[[], "pymysql.connections.Connection[Any]"]
 """Connects with all privileges."""
 
 LOCK_WAIT_S = 1
+TABLES_AT_ONCE = 50
+"""A query can name at most 61."""
 
 _SETTINGS = (
     "SET NAMES utf8mb4, SESSION time_zone = '+00:00', sql_mode = '', autocommit = 1,"
@@ -35,6 +38,7 @@ class Session:
         self._connect = connect
         self._connection: pymysql.connections.Connection[Any] | None = None
         self._freezer: Session | None = None
+        self._columns: dict[str, list[str]] = {}
 
     def rows(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         """Run one statement. `%s` is substituted only if there are values."""
@@ -54,6 +58,48 @@ class Session:
             self.rows("DO 0")
         return "MariaDB" in vars(self._connection)["server_version"]
 
+    @cached_property
+    def ignores_case(self) -> bool:
+        """Whether the server stores the names of tables in lower case."""
+        return bool(self.value("SELECT @@lower_case_table_names") == 1)
+
+    def columns_of(self, source: str) -> list[str]:
+        """Return the names of a system view's columns, in upper case."""
+        if source not in self._columns:
+            self._columns[source] = self._run(f"SELECT * FROM {source} WHERE FALSE", ())[0]
+        return self._columns[source]
+
+    def base_tables(self, schema: str, names: Sequence[str]) -> list[str]:
+        """Return those of `names` that exist and are not views."""
+        rows = self.rows(
+            "SELECT TABLE_NAME FROM information_schema.TABLES"
+            " WHERE TABLE_SCHEMA = %s AND TABLE_NAME IN %s AND TABLE_TYPE <> 'VIEW'",
+            schema,
+            tuple(names),
+        )
+        return [name for name in names if (name,) in rows]
+
+    @contextmanager
+    def holding_all(self, schema: str, names: Sequence[str]) -> Iterator["Session"]:
+        """Keep DDL away from tables, and yield a session that holds them, outside any snapshot.
+
+        Raises `TableGone` if one is missing or is a view.
+        """
+        holder = self._freezer = self._freezer or Session(self._connect)
+        full_names = [qualified(TableName("", schema, name)) for name in names]
+        holder.rows("START TRANSACTION READ ONLY")
+        try:
+            with holder._connected() as connection:  # noqa: SLF001 - of this class.
+                exist = all(
+                    lock_names(connection, *full_names[start : start + TABLES_AT_ONCE])
+                    for start in range(0, len(names), TABLES_AT_ONCE)
+                )
+            if not exist or len(holder.base_tables(schema, names)) < len(names):
+                raise TableGone(f"among some of {schema}")
+            yield holder
+        finally:
+            holder.rows("ROLLBACK")
+
     @contextmanager
     def holding(self, table: TableName) -> Iterator[None]:
         """Every statement on a table needs this. Raises `TableGone` if the name is a view's."""
@@ -72,6 +118,7 @@ class Session:
     def close(self) -> None:
         if self._freezer is not None:
             self._freezer.close()
+        self._columns.clear()  # The server may be upgraded.
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(pymysql.MySQLError, OSError):

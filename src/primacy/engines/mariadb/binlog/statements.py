@@ -3,16 +3,23 @@
 import re
 import struct
 import zlib
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
+
+from pymysql.charset import charset_by_id
 
 from primacy.engines.mariadb.binlog import events
 from primacy.sqlwire.lexer import Syntax, Token, first_word, syntax, tokens
+from primacy.sqlwire.schema_changes import Named, is_schema_change, named_objects, shown_statement
 from primacy.sqlwire.volatile_defaults import TableName, tables_with_volatile_defaults
 
 QUERIES = (events.QUERY, events.COMPRESSED_QUERY)
 EVENT_BYTES_MAX = 16 << 20
 """A longer event is not examined."""
 HEAD_BYTES = 16 << 10
+CHANGE_BYTES_MAX = 256 << 10
+"""How much of a schema change is searched for names."""
 
 _STATUS = re.compile(rb".{13}\x00.{4}\x01(.{8})(?:\x06\x03std)?(?:\x03.{4})?(?:\x04(..))?", re.S)
 """The start of a query event, with the SQL mode and the collation of the client."""
@@ -24,6 +31,17 @@ _DOUBLE_BYTE = {
     **dict.fromkeys((1, 28, 84, 87, 248, 249, 250), re.compile(rb"[\x81-\xfe][\x40-\xfe]")),
 }
 """The characters of Shift JIS, Big5 and GBK, whose second byte can be a backslash or a quote."""
+_CODECS = {"ujis": "euc_jp", "eucjpms": "euc_jp", "latin7": "iso8859_13", "macce": "mac_latin2"}
+
+
+class SchemaChange(NamedTuple):
+    """A reason to compare the copies."""
+
+    named: Named | None
+    """None stands for all definitions and accounts."""
+    cause: str
+    is_own: bool = True
+    """Whether it happened on this node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +54,36 @@ class LoggedStatement:
     syntax: Syntax
     schema: str
     """The session's default database."""
+    collation: int = 0
+    """The number of a collation of the client's character set."""
 
     def head(self) -> list[Token]:
         """Return the first tokens without comments, read as UTF-8."""
         sql = self.text[:HEAD_BYTES].decode(errors="replace")
         return [each for each in tokens(sql, self.syntax) if not each.is_blank]
+
+    def schema_changes(self) -> list[SchemaChange]:
+        """Return the objects that the statement names, or all if its names cannot be read.
+
+        The server writes some statements itself, in UTF-8 whatever the client's character set is.
+        """
+        text = self.text[:CHANGE_BYTES_MAX]
+        readings = [text.decode(errors="replace")]
+        is_readable = text.isascii()
+        with suppress(LookupError):
+            codec = charset_by_id(self.collation % _NO_PAD).encoding
+            readings.insert(0, text.decode(_CODECS.get(codec, codec), errors="replace"))
+            is_readable = True
+        is_readable = (is_readable or "\ufffd" not in readings[-1]) and text == self.text
+        changes = []
+        for sql in dict.fromkeys(readings):
+            code = [each for each in tokens(sql, self.syntax) if not each.is_blank]
+            names: list[Named | None] = [*named_objects(code, self.schema)]
+            if not is_readable and is_schema_change(code):
+                names.append(None)
+            cause = f'"{shown_statement(code)}"' if names else ""
+            changes += [SchemaChange(each, cause) for each in names]
+        return changes[::-1]  # The later of two with the same name is kept.
 
     def volatile_tables(self) -> list[TableName]:
         """Return the tables in which each server that runs the statement gets different values."""
@@ -68,4 +111,5 @@ def logged_statement(kind: int, body: bytes, engine: str) -> LoggedStatement:
     pairs = _DOUBLE_BYTE.get(collation % _NO_PAD)
     (schema_size,) = struct.unpack_from("<8xB", body)
     schema = prefix[-1 - schema_size : -1].decode(errors="replace")
-    return LoggedStatement(prefix, text, pairs.sub(b"__", text) if pairs else text, rules, schema)
+    plain = pairs.sub(b"__", text) if pairs else text
+    return LoggedStatement(prefix, text, plain, rules, schema, collation)

@@ -1,0 +1,212 @@
+"""The comparison that follows schema changes on MariaDB and MySQL."""
+
+import getpass
+import json
+import threading
+
+import pymysql
+import pytest
+from tests.integration.postgresql.conftest import command
+from tests.integration.sessions.mysql_support import as_root, mysql_cluster, root_of, rows
+from tests.integration.sessions.support import succeed
+from tests.polling import until
+
+from primacy.errors import Conflict
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+
+ADD_KEY = "ALTER TABLE app.names ADD id int AUTO_INCREMENT PRIMARY KEY"
+
+
+def status(cluster):
+    return json.loads(command(cluster, "status", "--json").stdout)
+
+
+def settled(cluster, *statements):
+    """Run the statements, and return the problems once all that is due has been compared."""
+    before = status(cluster)["migration"]
+    with root_of(cluster, database="app") as connection:
+        for each in statements:
+            rows(connection, each)
+
+    def result():
+        answer = status(cluster)
+        migration = answer["migration"]
+        is_new = migration and (not before or migration["changed_at_s"] > before["changed_at_s"])
+        return is_new and (not migration["is_due"] or migration["obstacle"]) and answer
+
+    answer = until(result, "the comparison has ended")
+    return "\n".join([*answer["problems"], answer["migration"]["obstacle"]]).strip()
+
+
+def fill_out_of_order(cluster):
+    """The replicas store the rows of a table without a key in the order of their commits."""
+    with root_of(cluster, database="app") as first:
+        for each in ("CREATE TABLE names (name char(3))", "BEGIN", "INSERT names VALUES ('ann')"):
+            rows(first, each)
+        as_root(cluster, "INSERT app.names VALUES ('bob')")
+        rows(first, "COMMIT")
+
+
+def on_node(cluster, node, *statements):
+    """Change one server behind the back of replication."""
+    socket = str(cluster.config.state_dir(node) / "run" / "db.sock")
+    login = {"user": getpass.getuser(), "database": "app", "ssl_disabled": True}
+    with pymysql.connect(unix_socket=socket, autocommit=True, **login) as connection:
+        for each in ("SET sql_log_bin = 0", *statements):
+            rows(connection, each)
+
+
+@pytest.fixture(scope="module", params=["mariadb", "mysql"])
+def cluster(request):
+    with mysql_cluster(request.param) as made:
+        yield made
+
+
+@pytest.fixture
+def clean(cluster):
+    yield cluster
+    settled(cluster, "DROP DATABASE app", "CREATE DATABASE app")
+    if status(cluster)["problems"]:
+        succeed(cluster, "verify")
+
+
+def test_ordinary_migrations_of_tables_in_use_raise_no_alarm(clean):
+    numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n WHERE i < 900)"
+    as_root(
+        clean,
+        "CREATE TABLE app.busy (id int PRIMARY KEY, n int)",
+        f"INSERT app.busy {numbers} SELECT i, 0 FROM n",
+    )
+    stop = threading.Event()
+
+    def write():
+        with root_of(clean) as connection:
+            while not stop.wait(0.01):
+                rows(connection, "UPDATE app.busy SET n = 1 - n WHERE id IN (1, 450, 900)")
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        problems = settled(
+            clean,
+            "ALTER TABLE busy MODIFY n bigint, ADD twice bigint AS (2 * n) STORED",
+            "CREATE TABLE listed SELECT * FROM information_schema.TABLES",
+            "CREATE TABLE `größe` (a text CHARSET latin1, b text AS (concat(a, 'é')),"
+            " CHECK (a > ''))",
+            "CREATE TABLE copied SELECT * FROM `größe`",
+            "RENAME TABLE copied TO renamed",
+            "CREATE VIEW seen AS SELECT id FROM busy",
+            "CREATE TRIGGER kept BEFORE INSERT ON busy FOR EACH ROW SET NEW.n = 0",
+            "CREATE PROCEDURE nothing() DO 0",
+            "CREATE EVENT daily ON SCHEDULE EVERY 1 DAY DO DO 0",
+            "CREATE TABLE gone (id int)",
+            "DROP TABLE gone",
+            "CREATE DATABASE other",
+            "DROP DATABASE other",
+        )
+    finally:
+        stop.set()
+        writer.join()
+    assert problems == ""
+    succeed(clean, "verify")
+
+
+def test_an_added_key_is_reported_and_holds_up_a_switchover_at_once(clean):
+    fill_out_of_order(clean)
+    as_root(clean, ADD_KEY)
+    with pytest.raises(Conflict, match=r"the rows of app\.names differ"):
+        clean.switchover()
+    (finding,) = [each for each in status(clean)["findings"] if each["is_problem"]]
+    assert finding["code"] == "unreplicated-change"
+    assert f'app.names differ after "{ADD_KEY}"' in finding["message"]
+    for node in (clean.primary, *clean.replicas):
+        assert f"`primacy reinit {node} --yes`" in finding["remedy"]
+
+
+def test_a_value_from_a_setting_of_the_session_is_reported_after_a_rename(clean):
+    problems = settled(
+        clean,
+        "SET NAMES latin1",
+        b"CREATE TABLE d\xeda (day date PRIMARY KEY)",
+        b"INSERT d\xeda VALUES ('2021-01-01')",
+        "SET default_week_format = 3",
+        b"ALTER TABLE d\xeda ADD week int DEFAULT (WEEK(day))",
+        b"RENAME TABLE d\xeda TO d\xedas",
+    )
+    is_mariadb = (
+        clean.config.cluster.engine == "mariadb"
+    )  # MySQL stores the setting in the default.
+    assert f"the {'rows of' if is_mariadb else 'definition of table'} app.días differ" in problems
+
+
+def test_a_table_like_a_temporary_one_is_reported(clean):
+    problems = settled(
+        clean,
+        "CREATE TEMPORARY TABLE staging (code char(3)) COLLATE utf8mb4_bin",
+        "CREATE TABLE codes LIKE staging",
+    )
+    assert "the definition of table app.codes differs" in problems
+
+
+@pytest.mark.only_on("mariadb")
+def test_a_table_that_only_the_replicas_have_renamed_is_reported(clean):
+    problems = settled(
+        clean,
+        "CREATE TABLE orders (id int PRIMARY KEY)",
+        "CREATE TEMPORARY TABLE orders (id int)",
+        "RENAME TABLE orders TO old",
+    )
+    assert "table app.orders differs" in problems
+    assert "table app.old differs" in problems
+
+
+def test_objects_that_only_one_replica_has_are_reported_for_that_replica(clean):
+    differing, equal = clean.replicas
+    assert settled(clean, "CREATE TABLE t (id int)") == ""
+    on_node(clean, differing, "CREATE VIEW v AS SELECT 1", "CREATE PROCEDURE p() DO 1")
+    on_node(clean, differing, "CREATE EVENT e ON SCHEDULE EVERY 1 DAY DO DO 1")
+    problems = settled(
+        clean,
+        "CREATE PROCEDURE IF NOT EXISTS p() DO 2",
+        "CREATE EVENT IF NOT EXISTS e ON SCHEDULE EVERY 1 DAY DO DO 2",
+        "DROP FUNCTION IF EXISTS v",
+    )
+    assert f"from which {differing} may differ" in problems
+    assert f"also replaces the data of {equal}" in str(status(clean)["findings"])
+    assert "routine app.p differs" in problems
+    assert "event app.e differs" in problems
+    assert "app.v" not in problems  # No statement has named the view.
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_what_is_due_outlasts_the_primary_and_the_remedy_keeps_its_rows(server):
+    with mysql_cluster(server) as cluster:
+        origin = cluster.primary
+        fill_out_of_order(cluster)
+        seen = as_root(cluster, ADD_KEY, "SELECT * FROM app.names")
+        cluster.kill(origin)
+        until(lambda: (status(cluster)["migration"] or {}).get("obstacle"), "b and c are compared")
+        assert "after a schema change is due" in command(cluster, "switchover").stdout
+        cluster.start(origin)
+        until(lambda: "app.names" in str(status(cluster)["problems"]), "the rows are compared")
+        assert f"clients have seen the data of {origin}" in str(status(cluster)["problems"])
+        cluster.switchover(origin)
+        for node in cluster.replicas:
+            succeed(cluster, "reinit", node, "--yes")
+        until(lambda: not status(cluster)["problems"], "the status is healthy")
+        cluster.switchover()
+        assert as_root(cluster, "SELECT * FROM app.names") == seen
+
+
+def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness():
+    with mysql_cluster("mariadb", witness="c") as cluster:
+        assert settled(cluster, "CREATE TABLE t (id int)") == ""
+        origin = cluster.primary
+        on_node(cluster, origin, "CREATE USER unlogged")
+        cluster.kill(origin)
+        cluster.start(origin)
+        problems = until(lambda: str(status(cluster)["problems"]).partition("clients have")[2])
+        assert problems.startswith(f" seen the data of {origin}")
+        assert "'unlogged'@'%' differs after a crash of the primary" in problems
