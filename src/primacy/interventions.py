@@ -550,6 +550,14 @@ SECTIONS = (
                 effect="The clients are disconnected.",
             ),
             Row(
+                "xa-wait-ended",
+                "A MariaDB or MySQL replica waits for the lock of a prepared XA transaction whose"
+                " end comes later in the log.",
+                "engines.mariadb.blockers:end_wait_for_prepared",
+                delay="10 s without progress",
+                effect="The applier is stopped, and the replica is then copied.",
+            ),
+            Row(
                 ReasonCode.ACTION_FAILED,
                 "An action of the agent has failed.",
                 "cluster.agent:_with_backoff",

@@ -227,3 +227,17 @@ def test_other_conflicts_among_sites_that_were_added_later():
         command(four, "link", "resolve", "--keep", "site4")
         insert(one, "z")
         wait_for(lambda: values(four), ["b", "changed", "later", "z"])
+
+
+@pytest.mark.soak
+def test_a_site_accepts_a_table_that_only_strict_mode_refuses():
+    columns = ", ".join(f"c{n} VARCHAR(10)" for n in range(220))
+    wide = f"CREATE TABLE t (id INT PRIMARY KEY, v VARCHAR(20), {columns})"
+    with local_group("sites", 2, engine="mariadb", settings=LONG_LEASE) as group:
+        one, two = group.members.values()
+        with pytest.raises(pymysql.MySQLError, match="Row size too large"):
+            run(two, wide)
+        run(one, f"SET STATEMENT innodb_strict_mode = OFF FOR {wide}")
+        run(one, "INSERT INTO t (id, v) VALUES (1, 'wide')")
+        verify(one)
+        assert values(two) == ["wide"]

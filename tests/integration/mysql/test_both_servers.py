@@ -191,3 +191,24 @@ def test_sync_that_fails_in_a_mysql_server_itself_stops_it(trio):
 
     with ThreadPoolExecutor(1, initializer=syncs.intercept) as thread:
         thread.submit(run, scenario()).result()
+
+
+async def test_replicas_accept_a_table_that_only_strict_mode_refuses(nodes):
+    columns = ", ".join(f"c{n} VARCHAR(10)" for n in range(220))
+
+    def create_wide_table(node, name):
+        with client(node, "utf8mb4") as db:
+            with pytest.raises(pymysql.MySQLError, match="Row size too large"):
+                db.query(f"CREATE TABLE {name} ({columns})")
+            db.query("SET innodb_strict_mode = OFF")
+            db.query(f"CREATE TABLE {name} ({columns})")
+
+    async with nodes:
+        await nodes.up()
+        create_wide_table(nodes[A], "first")
+        await nodes.caught_up(A, B, C)
+        await nodes[A].engine.disable_writes()
+        await nodes.caught_up(A, B, C)
+        await nodes.lead(B, 2, A, C)
+        create_wide_table(nodes[B], "second")
+        await nodes.caught_up(B, A, C)

@@ -71,6 +71,11 @@ class Audit:
         self._of_sequences = []
         self._first_values = {}
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the applier has had work, and made no progress, for `BLOCKED_AFTER_S`."""
+        return self._clock.now_s() - self._applied[1] >= BLOCKED_AFTER_S
+
     def findings(self, status: Status) -> list[Finding]:
         """Return the last results, and begin another round if one is due."""
         now_s = self._clock.now_s()
@@ -87,7 +92,7 @@ class Audit:
     async def _examine(self, status: Status) -> None:
         settings = self._settings
         now_s = self._clock.now_s()
-        is_stalled = now_s - self._applied[1] >= BLOCKED_AFTER_S
+        is_stalled = self.is_stalled
         with suppress(PrimacyError):
             self._of_server = await self._session.run(
                 lambda connection: list(self._read(connection, is_stalled=is_stalled)),

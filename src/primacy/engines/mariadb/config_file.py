@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping
 
-from primacy.engines.mariadb.settings import EVENT_SCHEDULER, MariaDbSettings
+from primacy.engines.mariadb.settings import EVENT_SCHEDULER, STRICT_MODE, MariaDbSettings
 from primacy.engines.mariadb.tls import tls_options
 
 NEVER_MS = 18446744073709551615
@@ -16,6 +16,8 @@ APPLIED_BY_AGENT = frozenset({EVENT_SCHEDULER, "init_file"})
 """The scheduler runs only on a primary, and a configured script follows the agent's own."""
 SQL_MODE = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER"
 """The server's default mode without NO_ENGINE_SUBSTITUTION."""
+LENIENT_APPLIER = f"SET@@{STRICT_MODE}=0"
+"""Only a serial applier runs `init_slave`, such as that of a link on a site's primary."""
 PLAIN = re.compile(r"[\w.,:/+*%@=-]*")
 ESCAPES = {"\\": "\\\\", '"': '\\"', "\r": "\\r", "\t": "\\t"}
 OWN_CONNECTIONS = 10
@@ -40,8 +42,9 @@ def operator_options(variables: Mapping[str, str]) -> list[Option]:
 
 
 def final_options(settings: MariaDbSettings) -> list[Option]:
-    """Return the configured variables, and the option that overrides them while logs are held."""
+    """Return the configured variables, and the options that override them."""
     options = operator_options(settings.further)
+    options.append((STRICT_MODE, "OFF", "appliers accept what the primary did; a primary sets it"))
     if settings.layout.log_hold.exists():
         options.append(("binlog_expire_logs_seconds", "0", "logs are purged once archived"))
     elif settings.layout.copy_hold.exists():
@@ -124,6 +127,7 @@ def _mariadb_only(settings: MariaDbSettings) -> list[Option]:
         ("slave_net_timeout", "2", "a silent primary is noticed"),
         ("slave_parallel_threads", "8", "shorter catch-up; commits stay in order"),
         ("slave_parallel_mode", "optimistic", ""),
+        ("init_slave", LENIENT_APPLIER, "for an applier that runs on a primary"),
         ("slave_run_triggers_for_rbr", "NO", "the log already has the effects of triggers"),
         ("slave_transaction_retries", "1000000", "a reader's row lock never stops the applier"),
         ("slave_exec_mode", "STRICT", "a conflict stops the applier, never skips a row"),

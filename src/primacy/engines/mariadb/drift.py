@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 
 import pymysql
 
+from primacy.engines.mariadb.config_file import LENIENT_APPLIER
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.settings import SERVER_IDS_PER_NODE, MariaDbSettings
 from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SERVER_ID_BASE
@@ -51,6 +52,8 @@ def required_variables(connection: Connection, settings: MariaDbSettings) -> dic
     required |= {name: value for name, value in options.items() if WATCHED.fullmatch(name)}
     if options.get("enforce_storage_engine") == "InnoDB":
         required["enforce_storage_engine"] = "InnoDB"
+    if options.get("init_slave") == LENIENT_APPLIER:
+        required["init_slave"] = LENIENT_APPLIER
     if required.get("binlog_format") != settings.binlog_format:  # MySQL switches it with the role.
         required.pop("binlog_format", None)
     if settings.network.client_tls and not settings.network.requires_tls:

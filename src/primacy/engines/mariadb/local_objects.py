@@ -48,7 +48,7 @@ _QUERIES = {
 """Each query returns a name and a definition."""
 _SET_BY_AGENT = re.compile(
     r"""read_only | server_id | (binlog_)?expire_logs_\w+ | auto_increment_\w+ | offline_mode
-    | innodb_(fast_shutdown|log_checkpoint_now) | max_binlog_size
+    | innodb_(fast_shutdown|log_checkpoint_now|strict_mode) | max_binlog_size
     | (rpl_semi_sync|gtid|slave|replica|replicate|clone)_\w+""",
     re.VERBOSE,
 )

@@ -22,7 +22,7 @@ from primacy.engines.mariadb.observe import (
     read_status,
     read_upstream,
 )
-from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.settings import STRICT_MODE, MariaDbSettings
 from primacy.engines.mariadb.table_repair import find_damage, restore_tables
 from primacy.errors import Unavailable
 from primacy.model import NodeId
@@ -201,8 +201,13 @@ class LocalServer:
         await self.run(query)
 
     async def start_receiver(self, statement: str) -> None:
-        """Run a statement that starts the receiver, under the lock of `wait_for_receiver_start`."""
-        await self.run(lambda connection: self._under_start_lock(connection, statement))
+        """Run a statement that starts the receiver, under the lock of `wait_for_receiver_start`.
+
+        Appliers keep the global variables with which they start. The log does not say if a client
+        turned strict mode off, and that mode only refuses what the primary has already accepted.
+        """
+        lenient = f"SET GLOBAL {STRICT_MODE} = OFF"
+        await self.run(lambda connection: self._under_start_lock(connection, lenient, statement))
 
     async def wait_for_receiver_start(self) -> None:
         """Wait until the server has finished any `start_receiver` whose caller has given up.

@@ -14,7 +14,7 @@ from typing import ClassVar
 from primacy.engines import layout as engine_layout
 from primacy.engines.installations import read_installations
 from primacy.engines.mariadb.dialect import MARIADB_DIALECT, Dialect
-from primacy.engines.mariadb.option_names import switch_value
+from primacy.engines.mariadb.option_names import is_one_of, switch_value
 from primacy.engines.programs import Owner, server_owner
 from primacy.errors import Rejected
 from primacy.model import Address, NodeId
@@ -28,6 +28,7 @@ PROXY_NETWORKS = ("127.0.0.1/32", "::1/128")
 """Loopback. A server that is bound elsewhere adds its own host's addresses."""
 
 EVENT_SCHEDULER = "event_scheduler"
+STRICT_MODE = "innodb_strict_mode"
 
 SOCKET_PATH_BYTES_MAX = 107
 """The kernel's limit for the path of a unix socket."""
@@ -241,6 +242,16 @@ class MariaDbSettings:
     def runs_events(self) -> bool:
         """Whether the configuration enables the event scheduler."""
         return bool(switch_value(self.further.get(EVENT_SCHEDULER)))
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether a primary has `innodb_strict_mode` on. The last option counts, as in a file."""
+        is_on = True
+        for name, text in self.further.items():
+            if is_one_of(name, [STRICT_MODE]):
+                is_negated = name.removeprefix("loose_").startswith(("skip_", "disable_"))
+                is_on = (switch_value(text) is not False) != is_negated
+        return is_on
 
     @property
     def log_expiry_s(self) -> int:

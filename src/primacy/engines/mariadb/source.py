@@ -19,7 +19,7 @@ from primacy.engines.mariadb.observe import EpochRow, Status, semi_sync_counters
 from primacy.engines.mariadb.sequences.advance import PROMOTION_S, advance_sequences
 from primacy.engines.mariadb.sequences.catalog import catalog_of
 from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
-from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.settings import STRICT_MODE, MariaDbSettings
 from primacy.engines.mariadb.sites.identity import begin_own_writes
 from primacy.engines.mariadb.unacknowledged import UnacknowledgedCommits
 from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, Unavailable
@@ -164,7 +164,8 @@ class Source:
         self._closed_at = None
         self._is_disabling_writes = False
         await self._scheduler.start()
-        await self._server.execute("SET GLOBAL read_only = 0")
+        strict = f"SET GLOBAL {STRICT_MODE} = {self._settings.is_strict:d}"
+        await self._server.execute(strict, "SET GLOBAL read_only = 0")
 
     async def _has_acknowledger(self) -> None:
         probe = partial(self._server.run, _is_acknowledged)

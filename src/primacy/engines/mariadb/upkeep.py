@@ -11,7 +11,11 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from primacy.engines.mariadb.account_repair import AccountRepair
 from primacy.engines.mariadb.accounts import is_own_account
 from primacy.engines.mariadb.audit import Audit
-from primacy.engines.mariadb.blockers import end_blocking_clients, end_position_deadlock
+from primacy.engines.mariadb.blockers import (
+    end_blocking_clients,
+    end_position_deadlock,
+    end_wait_for_prepared,
+)
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.drift import repair_drift, required_variables
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
@@ -131,6 +135,18 @@ class Upkeep:
             with suppress(PrimacyError):
                 async with self._server.changing:
                     await self._repair_replica(upstream, has_other_delay=has_other_delay)
+                    if self.audit.is_stalled:
+                        await self._end_wait_for_prepared()
+
+    async def _end_wait_for_prepared(self) -> None:
+        if await self._session.run(end_wait_for_prepared, within_s=self._settings.timing.health_s):
+            self._notices.add_event(
+                "xa-wait-ended",
+                "replication waited for a prepared XA transaction that ends only later in the log,"
+                " so the applier was stopped and this node needs a new copy",
+                remedy="Give each table that XA transactions change a primary key, and then run"
+                " `primacy backup create`: a restore cannot pass that point either.",
+            )
 
     def _repair_drift(self, connection: Connection) -> list[str]:
         self._required = self._required or required_variables(connection, self._settings)
