@@ -101,7 +101,7 @@ def rendered(options: InitOptions) -> str:
         "tls": {"mode": "require" if options.has_tls else None},
         "router": {
             "mode": "session" if engine and engine.router_mode == "session" else None,
-            **dict.fromkeys(engine.router_refusals if engine else (), "refuse"),
+            **dict(engine.router_refusals if engine else ()),
         },
         "api": {"token_file": TOKEN_FILE if options.has_token else None},
         "sqlite": {

@@ -85,8 +85,8 @@ class EngineKeys:
     """Its `SessionMode` class, for `router.mode = "session"`."""
     router_mode: str = "tcp"
     """The `router.mode` that `init` and `up` choose."""
-    router_refusals: tuple[str, ...] = ()
-    """The keys of `[router]` that they set to `refuse`."""
+    router_refusals: tuple[tuple[str, str], ...] = ()
+    """The keys of `[router]` that they set to refuse statements, each with its value."""
     adoption_source: str = ""
     """Its `Source` class, for `primacy adopt`."""
     adoption_replica: str = ""
@@ -144,7 +144,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         router_session="primacy.routing.mysql:MySqlSession",
         session_mode="primacy.routing.moving.mysql.session:MySqlMode",
         router_mode="session",
-        router_refusals=("unreplicated_writes", "replace_table_select"),
+        router_refusals=(("unreplicated_writes", "strict"), ("replace_table_select", "refuse")),
         local="primacy.local.engines.mariadb",
         deployed="primacy.deploy.servers:MariaDb",
         drill_connect="primacy.daemon.drill.connections:connect_mysql",
@@ -176,7 +176,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         router_session="primacy.routing.mysql:MySqlSession",
         session_mode="primacy.routing.moving.mysql.session:MySqlMode",
         router_mode="session",
-        router_refusals=("unreplicated_writes",),
+        router_refusals=(("unreplicated_writes", "strict"),),
         local="primacy.local.engines.mysql",
         deployed="primacy.deploy.servers:MySql",
         drill_connect="primacy.daemon.drill.connections:connect_mysql",

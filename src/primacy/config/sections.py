@@ -128,9 +128,10 @@ class Router(Section):
     custom_settings: Annotated[list[SettingName], Field(max_length=1000)] | None = None
     """In session mode on PostgreSQL, all custom settings that applications set under a computed
     name, such as `app.tenant`. Without this list, a session that may have set one cannot move."""
-    unreplicated_writes: Literal["allow", "refuse"] = "allow"
-    """In session mode on MariaDB and MySQL, what to do with writes under `sql_log_bin = 0` and with
-    schema changes that give each node different values. `primacy init` writes `refuse`."""
+    unreplicated_writes: Literal["allow", "refuse", "strict"] = "allow"
+    """In session mode on MariaDB and MySQL, what to do with statements that replicas would not
+    reproduce. `refuse` covers writes under `sql_log_bin = 0` and added columns with volatile
+    defaults, and `strict` all kinds that the router knows. `primacy init` writes `strict`."""
     replace_table_select: Literal["allow", "refuse"] = "allow"
     """In session mode on MariaDB, what to do with `CREATE OR REPLACE TABLE ... SELECT`, which can
     destroy the old table if the primary fails meanwhile. `primacy init` writes `refuse`."""

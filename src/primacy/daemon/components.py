@@ -89,7 +89,8 @@ def route_policy(config: Config) -> RoutePolicy:
         purposes=NodeMap(config, lambda each: each.purpose),
         are_sites_distant=config.cluster.profile == "wan",
         drain_s=config.router.effective_drain_s,
-        refuses_unreplicated=config.router.unreplicated_writes == "refuse",
+        refuses_unreplicated=config.router.unreplicated_writes != "allow",
+        refuses_hazards=config.router.unreplicated_writes == "strict",
         refuses_replacement=config.router.replace_table_select == "refuse",
     )
 

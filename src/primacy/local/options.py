@@ -98,8 +98,8 @@ class ClusterOptions:
         }
         if engine_named(engine).router_mode == "session":
             defaults["router"] = {"mode": "session"}
-        for key in engine_named(engine).router_refusals:
-            defaults["router"][key] = "refuse"
+        for key, choice in engine_named(engine).router_refusals:
+            defaults["router"][key] = choice
         if not engine_named(engine).is_builtin:
             defaults["cluster"] |= {"on_left_behind": "refuse", "minor_updates": "automatic"}
         if self.requested().get("backup", {}).get("url"):

@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from primacy.sqlwire.lexer import Token
-from primacy.sqlwire.volatile_defaults import _split as split_at_commas
-from primacy.sqlwire.volatile_defaults import leading_name
+from primacy.sqlwire.volatile_defaults import leading_name, split_at_commas
 
 NAME_CHARS_MAX = 64
 SHOWN_CHARS_MAX = 110

@@ -75,13 +75,13 @@ def _unquoted(token: Token) -> str:
 def _adds_volatile_column(code: Sequence[Token]) -> bool:
     """A later clause of the same statement can give an added column its default."""
     added, volatile = set(), set()
-    for clause in _split(code):
+    for clause in split_at_commas(code):
         start = next((i for i, each in enumerate(clause) if each.keyword in _ACTIONS), None)
         if start is None:
             continue
         rest = [each for each in clause[start + 1 :] if each.keyword not in _MODIFIERS]
         is_list = bool(rest) and rest[0].text == "("
-        for column in _split(rest[1:-1]) if is_list else [rest]:
+        for column in split_at_commas(rest[1:-1]) if is_list else [rest]:
             name = leading_name(column).name.lower()
             if clause[start].keyword == "ADD":
                 added.add(name)
@@ -90,7 +90,7 @@ def _adds_volatile_column(code: Sequence[Token]) -> bool:
     return bool(added & volatile)
 
 
-def _split(code: Sequence[Token]) -> Iterator[Sequence[Token]]:
+def split_at_commas(code: Sequence[Token]) -> Iterator[Sequence[Token]]:
     """Split at the commas outside parentheses."""
     depth = start = 0
     for index, token in enumerate(code):
@@ -103,10 +103,12 @@ def _split(code: Sequence[Token]) -> Iterator[Sequence[Token]]:
 
 def _has_volatile_default(column: Sequence[Token]) -> bool:
     words = [each.text.upper() for each in column]
-    if "DEFAULT" not in words:
-        return False
-    default = words[words.index("DEFAULT") + 1 :]
-    for word, following in zip(default, [*default[1:], ""], strict=False):
+    return "DEFAULT" in words and is_volatile(words[words.index("DEFAULT") + 1 :])
+
+
+def is_volatile(words: Sequence[str]) -> bool:
+    """Take the tokens of a column's definition from its expression on, in upper case."""
+    for word, following in zip(words, [*words[1:], ""], strict=False):
         if word in ("REFERENCES", "CHECK", "AFTER"):
             break
         is_call = following == "(" and word.strip("`") in _VOLATILE_FUNCTIONS

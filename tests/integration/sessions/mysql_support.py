@@ -54,8 +54,8 @@ def opened_with_collation(cluster, url, number, **options):
         return opened(cluster, url, **options)
 
 
-def root_of(cluster, **options):
-    socket = cluster.config.state_dir(cluster.primary) / "run" / "db.sock"
+def root_of(cluster, node=None, **options):
+    socket = cluster.config.state_dir(node or cluster.primary) / "run" / "db.sock"
     login = {"user": getpass.getuser(), "autocommit": True, "ssl_disabled": True}
     return pymysql.connect(unix_socket=str(socket), **login | options)
 

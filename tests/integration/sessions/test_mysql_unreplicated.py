@@ -5,7 +5,15 @@ import json
 import pymysql
 import pytest
 from tests.integration.postgresql.conftest import command
-from tests.integration.sessions.mysql_support import APP, as_root, mysql_cluster, opened, rows
+from tests.integration.sessions.mysql_hazards import CASES, HARMLESS, KEYLESS
+from tests.integration.sessions.mysql_support import (
+    APP,
+    as_root,
+    mysql_cluster,
+    opened,
+    root_of,
+    rows,
+)
 from tests.integration.sessions.mysql_wire import Wire, error_of
 from tests.integration.sessions.support import succeed, url_at
 from tests.polling import until
@@ -102,6 +110,159 @@ def test_a_new_cluster_refuses_them_and_the_session_goes_on(single):
         rows(client, "ALTER TABLE users ALTER public_id SET DEFAULT (UUID())")
         rows(client, "UPDATE users SET public_id = UUID() WHERE public_id IS NULL")
         assert rows(client, "SELECT count(DISTINCT public_id) FROM users") == ((2,),)
+
+
+def in_empty_database(cluster, **options):
+    as_root(
+        cluster,
+        "DROP DATABASE IF EXISTS hazards",
+        "CREATE DATABASE hazards",
+        f"GRANT ALL ON hazards.* TO {APP}",
+        f"GRANT CREATE USER ON *.* TO {APP}",
+    )
+    return opened(cluster, cluster.url, database="hazards", **options)
+
+
+def cases_for(cluster):
+    return [it for it in CASES.values() if it.only_on in ("", cluster.config.cluster.engine)]
+
+
+def refuse_and_follow_advice(cluster, case):
+    with in_empty_database(cluster) as client:
+        for statement in case.before:
+            rows(client, statement)
+        with pytest.raises(pymysql.MySQLError, match=f"1674, .primacy: .*{case.says}"):
+            rows(client, case.refused)
+        for statement in case.advised:
+            rows(client, statement)
+
+
+def test_each_hazard_is_refused_and_its_advice_is_accepted(single):
+    for case in cases_for(single):
+        refuse_and_follow_advice(single, case)
+
+
+def test_statements_that_only_resemble_a_hazard_are_accepted(single):
+    with in_empty_database(single) as client:
+        for statement in HARMLESS:
+            rows(client, statement)
+        assert rows(client, "SELECT COUNT(*) FROM few") == ((2,),)
+
+
+def test_a_hazard_is_judged_when_it_runs_however_it_is_sent(single):
+    numbering = CASES["added-numbers"].refused
+    with in_empty_database(single, autocommit=False) as client:
+        wire = Wire(client)
+        rows(client, KEYLESS[0])
+        wire.prepare("p", numbering)
+        rows(client, f"PREPARE later FROM '{numbering}'")
+        rows(client, KEYLESS[1])
+        client.commit()
+        assert error_of(wire.execute("p")) is not None
+        for statement in (
+            "EXECUTE later",
+            f"USE app; USE hazards; {numbering}",
+            "SET default_week_format = 3; ALTER TABLE t ADD w int DEFAULT (WEEK(n))",
+            "CREATE TEMPORARY TABLE model (n int); CREATE TABLE copy LIKE model",
+            "XA START 'x'; DELETE FROM t; XA END 'x'; XA PREPARE 'x'",
+        ):
+            with pytest.raises(pymysql.MySQLError, match="1674"):
+                rows(client, statement)
+        as_root(single, "SET lock_wait_timeout = 5", "TRUNCATE hazards.t")  # No lock was kept.
+        assert error_of(wire.execute("p")) is None
+
+
+def test_a_question_that_cannot_get_its_lock_fails_the_statement(single):
+    with in_empty_database(single) as client, root_of(single) as holder:
+        for statement in (*KEYLESS, "SET lock_wait_timeout = 1"):
+            rows(client, statement)
+        rows(holder, "LOCK TABLES hazards.t WRITE")
+        with pytest.raises(pymysql.MySQLError, match="1205"):
+            rows(client, CASES["added-numbers"].refused)
+        assert rows(client, "SELECT 1") == ((1,),)
+
+
+def fail_in_bulk_insert(client):
+    rows(client, "CREATE TABLE t (id int PRIMARY KEY)")
+    rows(client, "/*!40014 SET @old = @@UNIQUE_CHECKS, UNIQUE_CHECKS=0, foreign_key_checks=0 */")
+    rows(client, "BEGIN")
+    rows(client, "INSERT INTO t VALUES (1), (2)")
+    with pytest.raises(pymysql.IntegrityError):
+        rows(client, "INSERT INTO t VALUES (3), (2)")
+    rows(client, "INSERT INTO t VALUES (4)")
+    rows(client, "COMMIT")
+
+
+def test_a_failed_insert_of_a_load_undoes_only_itself(single):
+    with in_empty_database(single) as client:
+        fail_in_bulk_insert(client)
+        assert rows(client, "SELECT * FROM t") == ((1,), (2,), (4,))
+
+
+def answer_on_all_nodes(cluster, question):
+    """Return the primary's answer, once every replica has applied its log and gives the same."""
+    token = as_root(
+        cluster,
+        "CREATE TABLE IF NOT EXISTS app.marks (n serial)",
+        "INSERT INTO app.marks VALUES ()",
+        "SELECT MAX(n) FROM app.marks",
+    )
+    answers = []
+    for node in (cluster.primary, *cluster.replicas):
+        socket = str(cluster.config.state_dir(node) / "run" / "db.sock")
+        with root_of(cluster, unix_socket=socket) as server:
+            until(lambda at=server: rows(at, "SHOW TABLES FROM app LIKE 'marks'"), "it has marks")
+            until(lambda at=server: rows(at, "SELECT MAX(n) FROM app.marks") == token, "it applies")
+            rows(server, "USE hazards")
+            answers.append(rows(server, question))
+    assert answers == answers[:1] * len(answers)
+    return answers[0]
+
+
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_the_advice_for_each_hazard_gives_all_nodes_the_same_data(server):
+    with mysql_cluster(server) as cluster:
+        for case in cases_for(cluster):
+            refuse_and_follow_advice(cluster, case)
+            answer_on_all_nodes(cluster, case.question)
+        with in_empty_database(cluster) as client:
+            for statement in HARMLESS:
+                rows(client, statement)
+            fail_in_bulk_insert(client)
+        question = "SELECT * FROM t, few, named, numbered, rekeyed ORDER BY 1, 2, 3, 5, 7, 9"
+        seen = answer_on_all_nodes(cluster, question)
+        cluster.switchover()
+        assert answer_on_all_nodes(cluster, question) == seen
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_a_replica_that_would_wait_for_a_prepared_transaction_for_ever_goes_on(server):
+    with mysql_cluster(server, router={"unreplicated_writes": "refuse"}) as cluster:
+        with in_empty_database(cluster) as first, opened(cluster, cluster.url) as second:
+            for client in (first, second):
+                rows(client, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            for statement in (*KEYLESS, "XA START 'x'", "UPDATE t SET n = 1 WHERE name = 'a'"):
+                rows(first, statement)
+            rows(first, "XA END 'x'")
+            rows(first, "XA PREPARE 'x'")
+            rows(second, "UPDATE hazards.t SET n = 2 WHERE name = 'b'")
+            rows(first, "XA COMMIT 'x'")
+
+        def have_both_applied():
+            try:
+                for node in cluster.replicas:
+                    socket = str(cluster.config.state_dir(node) / "run" / "db.sock")
+                    with root_of(cluster, unix_socket=socket) as replica:
+                        if rows(replica, "SELECT SUM(n) FROM hazards.t") != ((3,),):
+                            return False
+            except pymysql.MySQLError:
+                return False
+            return True
+
+        until(have_both_applied, "both replicas have the two changes", within_s=300)
 
 
 @pytest.mark.soak

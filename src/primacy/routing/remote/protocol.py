@@ -67,6 +67,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     custom_settings: list[str] | None
     refuses_unreplicated: bool = False
     refuses_replacement: bool = False
+    refuses_hazards: bool = False
 
 
 class Value(msgspec.Struct, frozen=True, tag=True):

@@ -146,6 +146,9 @@ class Commands:
             return self._on_statement(kind, payload)
         if kind == Command.PREPARE:
             request = self._read(payload, is_whole=is_whole)
+            if request.may_bypass_log and self._may_skip_unique_checks(request):
+                payload = payload[:1] + sql_text.with_unique_checks(payload[1:], self._reader())
+                request = self._read(payload, is_whole=is_whole)
             if is_whole and self._may_kill_hard(request, payload):
                 payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
             statement = self.facts.statements.new(payload[1:] if is_whole else None, request)
@@ -206,6 +209,9 @@ class Commands:
 
     def _on_query(self, payload: bytes, *, is_whole: bool) -> bytes | Errand:
         request = self._read(payload, is_whole=is_whole)
+        if request.may_bypass_log and self._may_skip_unique_checks(request):
+            payload = payload[:1] + sql_text.with_unique_checks(payload[1:], self._reader())
+            request = self._read(payload, is_whole=is_whole)
         if (kill := request.steps[0].number) and len(request.steps) == 1:
             if (wanted := int(kill[0])) not in self.kill_targets:
                 return TranslateKill(wanted)
@@ -220,6 +226,10 @@ class Commands:
         if is_whole and not request.is_ordinary and self._may_kill_hard(request, payload):
             payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
         return self._run(request, None, payload) or payload
+
+    def _may_skip_unique_checks(self, request: Request) -> bool:
+        is_mariadb = self.facts.origin.engine == "mariadb"
+        return is_mariadb and any(step.may_skip_unique_checks for step in request.steps)
 
     def _may_kill_hard(self, request: Request, payload: bytes) -> bool:
         if self.facts.origin.engine != "mariadb":
@@ -316,6 +326,8 @@ class Commands:
             self.facts.statements.with_cursor.discard(awaited.statement)
         if awaited.request is not None and not awaited.request.is_ordinary:
             self.facts.on_failure(awaited.request, code)
+            if self.guard is not None and self.guard.watch is not None:
+                self.guard.watch.on_failure(self.facts.resolved(awaited.request))
 
     def on_result(self, awaited: Awaited, head: bytes) -> int:
         """Take the end of one result, and return the server's status."""

@@ -28,6 +28,8 @@ from primacy.routing.moving.mysql import (
 from primacy.routing.moving.mysql.channel import Result, ServerError, query
 from primacy.routing.moving.mysql.connection import Connection, ConnectionMode
 from primacy.routing.moving.mysql.effects import Name, Trait, Value
+from primacy.routing.moving.mysql.hazard_checks import HazardChecks
+from primacy.routing.moving.mysql.hazard_watch import HazardWatch
 from primacy.routing.moving.mysql.packets import Command
 from primacy.routing.moving.mysql.previous import Expected, left_behind
 from primacy.routing.moving.mysql.reading import Reading, check_reach
@@ -81,7 +83,8 @@ class MySqlMovableSession(Connection):
         self._state: state.State | None = None
         """The state with which the journal begins. None stands for that of a new session."""
         self._is_recalled = False
-        self._guard = self._commands.guard = unreplicated.ReplicationGuard()
+        watch = HazardWatch() if context.policy.refuses_hazards else None
+        self._guard = self._commands.guard = unreplicated.ReplicationGuard(watch)
         self._recorded_s: dict[str, float] = {}
         """When each of the latest unlogged writes was recorded, by its description."""
         self._activity = (0, 0.0)
@@ -384,11 +387,25 @@ class MySqlMovableSession(Connection):
                 refusal = unreplicated.NOT_RECORDED
         elif refuses and unreplicated.has_volatile_default(review.request):
             refusal = unreplicated.VOLATILE_DEFAULT
+        try:
+            refusal = refusal or await self._hazard_in(review)
+        except ServerError as error:
+            return await self._refuse_request(review, str(error), error.payload)
         guard.is_reviewed = not refusal
         if refusal:
-            await self._refuse_request(review, refusal)
+            await self._refuse_request(review, refusal, _PREVENTED + refusal.encode())
+        return None
 
-    async def _refuse_request(self, review: unreplicated.Review, message: str) -> None:
+    async def _hazard_in(self, review: unreplicated.Review) -> str:
+        watch, found = self._guard.watch, self._destination
+        if watch is None or found is None or not watch.needs_review(review.request):
+            return ""
+        checks = HazardChecks(self._channel, self._commands, watch, partial(self._inventory, found))
+        return await checks.refusal(review.request)
+
+    async def _refuse_request(
+        self, review: unreplicated.Review, message: str, error: bytes
+    ) -> None:
         statement = review.statement
         if statement is not None and review.payload[0] == Command.EXECUTE:
             statement.with_types(review.payload)  # The client will not send them again.
@@ -396,7 +413,7 @@ class MySqlMovableSession(Connection):
         if statement in self._commands.facts.statements.with_long_data:
             raise Unmovable(Ended.STATEMENT, message)  # The server would keep those parameters.
         await self._drop_request(message)
-        self._client.write(packets.packet(1, _PREVENTED + message.encode()))
+        self._client.write(packets.packet(1, error))
 
     async def _record_unlogged(self, review: unreplicated.Review) -> bool:
         """Record a write beforehand, so that no crash hides it. Return whether it may be made."""

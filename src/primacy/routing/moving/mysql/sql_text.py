@@ -4,7 +4,7 @@ Requests that differ only in their strings, numbers and comments share one resul
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from msgspec import structs
@@ -14,12 +14,21 @@ from primacy.routing.moving.mysql.code import REPLACEMENT, Reader, Term
 from primacy.routing.moving.mysql.effects import (
     CALLED,
     Effects,
+    Name,
     Trait,
     Value,
     effects_of,
     merged,
+    name_at,
     term_at,
     values_read,
+)
+from primacy.routing.moving.mysql.hazards import (
+    UNLOGGED_SETTINGS,
+    VERBS,
+    Hazard,
+    code_of,
+    hazards_in,
 )
 from primacy.sqlwire import lexer
 from primacy.sqlwire.volatile_defaults import tables_with_volatile_defaults
@@ -41,6 +50,11 @@ _WITH_TEXT = frozenset(b"set prepare execute kill".split())
 _WITH_FROM = frozenset(b"extract trim substring substr mid dual".split())
 """Functions that have FROM among their arguments, and the table that is none."""
 _LOG_ON = re.compile(rb"sql_log_bin\s*=\s*'?(1|on|true)'?\s*(,|for\b)", re.IGNORECASE)
+_CHECKS_OFF = re.compile(rb"""(?i)unique_checks`?\s*:?=\s*((?:0+|off|false)\b|'off'|"off")""")
+_BEFORE_TARGET = _WRITES | frozenset(
+    b"low_priority high_priority delayed quick ignore into from table data xml concurrent local"
+    b" infile".split()
+)
 _AMBIGUOUS = re.compile(rb"[\\\[]")
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "0": "\0"}
 
@@ -72,6 +86,11 @@ class Step:
     """Its request adds a column whose default gives each server different values."""
     replaces_table: bool = False
     """Its request has a CREATE OR REPLACE TABLE that takes its rows from a query."""
+    hazards: tuple[Hazard, ...] = ()
+    """The first step has those of its whole request."""
+    target: Name | None = None
+    """The first table that a write names."""
+    may_skip_unique_checks: bool = False
 
     @property
     def exact_text(self) -> bytes | None:
@@ -96,7 +115,7 @@ class Request:
     lock_names: tuple[bytes | None, ...] = ()
     """The argument of each GET_LOCK, or None if that is not a literal."""
     may_bypass_log: bool = False
-    """It assigns `sql_log_bin`, or has a step that `unreplicated.py` may refuse."""
+    """It assigns a variable that matters to replicas, or has a step that may be refused."""
 
 
 class _Cache:
@@ -130,7 +149,11 @@ def read(text: bytes, reader: Reader) -> Request:
     if is_replacing and _replaces_table_from_query(normalised.decode("latin-1"), reader.syntax):
         steps = tuple(replace(step, replaces_table=True) for step in request.steps)
         request = replace(request, steps=steps, may_bypass_log=True)
-    if request.lock_names or any(step.text or step.is_literal for step in request.steps):
+    may_have_hazards = not request.is_ordinary and not VERBS.isdisjoint(request.effects.names)
+    if may_have_hazards and (hazards := hazards_in(normalised, reader)):
+        first = replace(request.steps[0], hazards=request.steps[0].hazards + hazards)
+        request = replace(request, steps=(first, *request.steps[1:]), may_bypass_log=True)
+    if request.lock_names or any(it.text or it.is_literal or it.hazards for it in request.steps):
         _by_text.keep(reader, text, request)
     else:
         _by_code.keep(reader, code, request)
@@ -185,9 +208,12 @@ def of_steps(steps: list[Step]) -> Request:
     asks = frozenset(value for step in steps for value in step.asks)
     is_ordinary = all(step.kind in _ORDINARY for step in steps) and not effects.leaves_state
     has_such_step = any(
-        it.skips_log or it.has_volatile_default or it.replaces_table for it in steps
+        it.skips_log or it.has_volatile_default or it.replaces_table or it.may_skip_unique_checks
+        for it in steps
     )
-    may_bypass_log = has_such_step or LOG_SWITCH in effects.settings
+    has_hazards = any(step.hazards or step.kind == b"xa" for step in steps)
+    has_setting = LOG_SWITCH in effects.settings or effects.settings & UNLOGGED_SETTINGS.keys()
+    may_bypass_log = has_such_step or has_hazards or bool(has_setting)
     return Request(tuple(steps), effects, asks, is_ordinary, may_bypass_log=may_bypass_log)
 
 
@@ -219,7 +245,12 @@ def _step(terms: list[Term]) -> Step:
     words = [term.keyword for term in terms]
     has_table = words.count(b"from") > sum(word in _WITH_FROM for word in words)
     uses_table = kind in _WRITES or (kind in _QUERIES and has_table)
-    return Step(kind, effects, values_read(terms), uses_table, () if kind in _ORDINARY else terms)
+    kept, target = () if kind in _ORDINARY else terms, None
+    if kind in _WRITES:
+        target = name_at(
+            terms, next((i for i, w in enumerate(words) if w not in _BEFORE_TARGET), 0)
+        )
+    return Step(kind, effects, values_read(terms), uses_table, kept, target=target)
 
 
 def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
@@ -230,10 +261,12 @@ def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
         step = _step(terms[inner:]) if inner else step
         if any(term.name.lower() == LOG_SWITCH for term in terms[:inner]):
             step = replace(step, skips_log=not _LOG_ON.search(text))
+        step = replace(step, may_skip_unique_checks=bool(_CHECKS_OFF.search(text)))
         return [
             replace(step, text=text) if step.kind != b"set" else _block([terms[inner:]]).steps[0]
         ]
     if step.kind == b"set":
+        step = replace(step, may_skip_unique_checks=bool(_CHECKS_OFF.search(text)))
         return [replace(step, text=text, assignments=assignments_of(text, reader.syntax))]
     if step.kind == b"kill":
         return [replace(step, text=text, number=_kill_number(text, terms, reader))]
@@ -252,15 +285,9 @@ def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
     return [step]
 
 
-def _code_tokens(text: bytes, reader: Reader) -> list[lexer.Token]:
-    return [
-        each for each in lexer.tokens(text.decode("latin-1"), reader.syntax) if not each.is_blank
-    ]
-
-
 def _literal(text: bytes, reader: Reader, *, at: int) -> bytes | None:
     """Return the value of the token `at` if it is a string, and the expression ends with it."""
-    tokens = _code_tokens(text, reader)[at:]
+    tokens = code_of(text, reader.syntax)[at:]
     if not tokens or tokens[0].kind != "string" or (tokens[1:] and tokens[1].keyword != "USING"):
         return None
     return _unquoted(tokens[0].text, reader)
@@ -280,7 +307,7 @@ def _unquoted(literal: str, reader: Reader) -> bytes:
 
 def _kill_number(text: bytes, terms: list[Term], reader: Reader) -> re.Match[bytes] | None:
     """The number is not a connection's in MariaDB's `KILL QUERY ID`."""
-    last = _code_tokens(text, reader)[len(terms) :]
+    last = code_of(text, reader.syntax)[len(terms) :]
     if len(last) != 1 or any(term.keyword == b"id" for term in terms):
         return None
     return re.compile(rb"\d{1,10}").fullmatch(text, last[0].start, last[0].end)
@@ -295,7 +322,7 @@ def with_soft_kills(text: bytes, reader: Reader) -> bytes:
     A backslash or a bracket can change where a string ends, under an SQL mode that the same request
     sets or that the lexer lacks. What follows one is left alone, because it could be data.
     """
-    tokens = _code_tokens(reader.normalised(text), reader)
+    tokens = code_of(reader.normalised(text), reader.syntax)
     certain = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
     for index in reversed(range(len(tokens) - 1)):
         word, following = tokens[index : index + 2]
@@ -309,10 +336,43 @@ def with_soft_kills(text: bytes, reader: Reader) -> bytes:
     return text
 
 
+def with_unique_checks(text: bytes, reader: Reader) -> bytes:
+    """Make each SET that turns the session's `unique_checks` off turn it on. The length is kept.
+
+    With this hint and without foreign key checks, MariaDB fills an empty table in a bulk mode. An
+    error then undoes earlier statements too, but leaves them in the binary log.
+
+    As in `with_soft_kills`, what follows a backslash or a bracket is left alone.
+    """
+    certain = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
+    normalised, changed, offset = reader.normalised(text), bytearray(text), 0
+    for piece in reader.pieces(normalised):
+        start = normalised.index(piece, offset)
+        offset = start + len(piece)
+        for begin, end in _values_turning_checks_off(piece, reader):
+            if start + end <= certain:
+                changed[start + begin : start + end] = b"1".ljust(end - begin)
+    return bytes(changed)
+
+
+def _values_turning_checks_off(statement: bytes, reader: Reader) -> Iterator[tuple[int, int]]:
+    tokens = code_of(statement, reader.syntax) if _CHECKS_OFF.search(statement) else []
+    words = [each.text.upper().strip("`") for each in tokens]
+    for index in range(len(words) if words[:1] == ["SET"] else 0):
+        if words[index] == "FOR":
+            return
+        before = "".join(words[max(index - 2, 0) : index])
+        is_other = "GLOBAL" in before or (before.endswith("@") and before != "@@")
+        if words[index] == "UNIQUE_CHECKS" and not is_other:
+            at = tokens[index].start + (tokens[index].kind == "quoted")
+            if found := _CHECKS_OFF.match(statement, at):
+                yield found.span(1)
+
+
 def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
     if len(text) > REMEMBERED_BYTES_MAX:
         return (None,)
-    tokens = _code_tokens(text, reader)
+    tokens = code_of(text, reader.syntax)
     names = []
     for index, token in enumerate(tokens[:-3]):
         if (

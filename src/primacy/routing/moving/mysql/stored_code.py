@@ -60,7 +60,7 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
     """What a server has that can affect sessions."""
 
     code: tuple[Code, ...] = ()
-    """The objects that leave or read state, and those that lead to them."""
+    """The objects that leave or read state, functions that write, and those that lead to them."""
     unknown_functions: frozenset[bytes] = frozenset()
     """Built-in and loadable functions that the catalog lacks, as entries of `Effects.names`."""
     sequences: dict[bytes, tuple[bytes, ...]] = {}
@@ -230,6 +230,7 @@ def relevant(code: Iterable[Code], unknown_functions: frozenset[bytes]) -> tuple
         matters = [
             bool(each.effects.leaves_state or each.effects.sequences_read)
             or bool(each.effects.sequences_drawn or each.effects.values)
+            or (each.key.endswith(CALLED) and Trait.WRITES in each.effects.traits)
             or not keys.isdisjoint(each.effects.names)
             for each in others
         ]

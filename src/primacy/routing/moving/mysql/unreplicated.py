@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from primacy.routing.moving.mysql.assignments import Scope
 from primacy.routing.moving.mysql.effects import Trait
+from primacy.routing.moving.mysql.hazard_watch import HazardWatch
 from primacy.routing.moving.mysql.sql_text import LOG_SWITCH, Request, Step
 from primacy.routing.moving.mysql.statements import Statement
 from primacy.sqlwire import lexer
@@ -51,7 +52,10 @@ class Review:
 
 
 class ReplicationGuard:
-    def __init__(self) -> None:
+    def __init__(self, watch: HazardWatch | None = None) -> None:
+        self.watch = watch
+        """None unless the cluster refuses hazards."""
+        self._is_in_xa = False
         self.is_logged: bool | None = True
         """The session's `sql_log_bin`, or None if the server has to be asked."""
         self.is_reviewed = False
@@ -59,19 +63,25 @@ class ReplicationGuard:
 
     def lets_pass(self, request: Request) -> bool:
         """Take a request that is about to be sent. It needs a `Review` if this returns False."""
-        if self.is_logged and not request.may_bypass_log:
+        if self.is_logged and not request.may_bypass_log and not self._is_in_xa:
             self.is_reviewed = False
             return True
         is_risky = has_volatile_default(request) or replaces_table(request)
+        is_risky = is_risky or (self.watch is not None and self.watch.needs_review(request))
         if not self.is_reviewed and (is_risky or self.may_skip_log(request)):
             return False
         self.is_reviewed = False
+        if self.watch is not None:
+            self.watch.on_sent(request)
+            self._is_in_xa = self.watch.xa_tables is not None
         if LOG_SWITCH in request.effects.settings:
             self.is_logged = None  # The assignment can fail, and its value can be computed.
         return True
 
     def on_reset(self) -> None:
         self.is_logged = self.is_logged or None
+        if self.watch is not None:
+            self.watch.on_reset()
 
     def may_skip_log(self, request: Request) -> bool:
         """Whether the request writes at a point where `sql_log_bin` is not known to be on."""

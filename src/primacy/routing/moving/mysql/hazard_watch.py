@@ -1,0 +1,96 @@
+"""Remembers what a session has done that rules a hazard in or out. No I/O."""
+
+import re
+from collections.abc import Iterator
+
+from primacy.routing.moving.mysql.effects import ITEMS_MAX, Name
+from primacy.routing.moving.mysql.hazards import UNLOGGED_SETTINGS, Hazard, Kind
+from primacy.routing.moving.mysql.sql_text import Request, Step
+from primacy.sqlwire.volatile_defaults import TableName
+
+
+class HazardWatch:
+    """Tables are known by the names that the session has written."""
+
+    def __init__(self) -> None:
+        self._assigned: set[bytes] = set()
+        """The members of `UNLOGGED_SETTINGS` that it may have assigned."""
+        self._ordered: set[TableName | None] = set()
+        """The tables whose primary key it has dropped, presumably to add another."""
+        self.xa_tables: set[Name] | None = None
+        """The tables that an open XA transaction has written, unless they have keys."""
+        self._keyed: set[Name] = set()
+        self._keyless: set[Name] = set()
+
+    def needs_review(self, request: Request) -> bool:
+        is_xa_open = self.unexamined_tables(request) or self.keyless_in_prepared(request)
+        return bool(is_xa_open) or any(self.open_hazards(request))
+
+    def open_hazards(self, request: Request) -> Iterator[Hazard]:
+        """Yield those that the session's history does not rule out."""
+        for hazard in _hazards_of(request):
+            is_ordered = hazard.kind is Kind.ROW_ORDER and hazard.table in self._ordered
+            is_usual = hazard.kind is Kind.SETTINGS and not self.settings_for(hazard)
+            if not (is_ordered or is_usual or hazard.kind is Kind.DROPPED_KEY):
+                yield hazard
+
+    def settings_for(self, hazard: Hazard) -> list[bytes]:
+        assigned = sorted(self._assigned.union(each.name for each in hazard.assignments))
+        return [it for it in assigned if re.search(UNLOGGED_SETTINGS[it].statement, hazard.words)]
+
+    def on_sent(self, request: Request) -> None:
+        self._assigned |= request.effects.settings & UNLOGGED_SETTINGS.keys()
+        for hazard in _hazards_of(request):
+            if hazard.kind is Kind.DROPPED_KEY and len(self._ordered) < ITEMS_MAX:
+                self._ordered.add(hazard.table)
+        for step in request.steps:
+            self.xa_tables = self._xa_tables_after(step, self.xa_tables)
+        if self.xa_tables is None:
+            self._keyless.clear()
+
+    def on_failure(self, request: Request) -> None:
+        """A migration may try to drop a key that the table has never had."""
+        self._ordered -= {it.table for it in _hazards_of(request) if it.kind is Kind.DROPPED_KEY}
+
+    def on_reset(self) -> None:
+        self.xa_tables = None
+        self._keyless.clear()
+
+    # ---- XA transactions
+
+    def _xa_tables_after(self, step: Step, tables: set[Name] | None) -> set[Name] | None:
+        if step.kind == b"xa" and step.word(1) in (b"start", b"begin"):
+            is_resumed = any(term.keyword in (b"resume", b"join") for term in step.terms)
+            return tables if is_resumed else set()
+        if step.kind == b"xa" and step.word(1) in (b"prepare", b"commit", b"rollback"):
+            return None
+        if tables is None or step.target is None or step.target in self._keyed:
+            return tables
+        return tables | {step.target} if len(tables) < ITEMS_MAX else tables
+
+    def _xa_tables_at(self, request: Request, verb: bytes) -> set[Name]:
+        found, tables = set[Name](), self.xa_tables
+        for step in request.steps:
+            if step.kind == b"xa" and step.word(1) == verb:
+                found |= tables or set()
+            tables = self._xa_tables_after(step, tables)
+        return found
+
+    def unexamined_tables(self, request: Request) -> list[Name]:
+        """Return the tables of an XA transaction that the request ends."""
+        return sorted(self._xa_tables_at(request, b"end") - self._keyed)
+
+    def on_keyless(self, table: Name, *, is_risky: bool) -> None:
+        self._keyless = self._keyless | {table} if is_risky else self._keyless - {table}
+
+    def on_keyed(self, table: Name) -> None:
+        self._keyless.discard(table)
+        if len(self._keyed) < ITEMS_MAX:
+            self._keyed.add(table)
+
+    def keyless_in_prepared(self, request: Request) -> Name | None:
+        return min(self._xa_tables_at(request, b"prepare") & self._keyless, default=None)
+
+
+def _hazards_of(request: Request) -> Iterator[Hazard]:
+    return (hazard for step in request.steps for hazard in step.hazards)

@@ -1,0 +1,289 @@
+"""Finds the statements whose effect may be another on a replica, from their text alone. No I/O.
+
+A hazard says what would have to be true for that. `hazard_checks.py` asks the server whether it is.
+Names keep the bytes that the client sent, as latin-1.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from primacy.routing.moving.mysql import catalog
+from primacy.routing.moving.mysql.assignments import Assignment, Scope, assignments_of
+from primacy.routing.moving.mysql.code import Reader, folded
+from primacy.routing.moving.mysql.effects import CALLED
+from primacy.sqlwire import lexer
+from primacy.sqlwire.lexer import Token
+from primacy.sqlwire.volatile_defaults import (
+    TableName,
+    is_volatile,
+    leading_name,
+    split_at_commas,
+)
+
+VERBS = frozenset(b"create alter rename optimize truncate grant revoke".split())
+"""A request without any of these words has no hazard."""
+
+
+class Kind(Enum):
+    ROW_ORDER = auto()
+    """The result depends on the order of the rows, which only a key makes equal on all nodes."""
+    TEMPORARY = auto()
+    """The statement is logged wrongly if the table is temporary."""
+    SETTINGS = auto()
+    """It may read a variable of the session that the log does not carry."""
+    NEEDS_KEY = auto()
+    """The table gets an index or a column by which a replica cannot find a row."""
+    WRITING_FUNCTION = auto()
+    """A failed CREATE TABLE ... SELECT keeps what a function wrote, and does not log it."""
+    DIRECTORY = auto()
+    TABLESPACE = auto()
+    OWN_ROLE = auto()
+    """The log does not say whom a role is granted to, or revoked from."""
+    DROPPED_KEY = auto()
+    """No hazard in itself: it leaves the rows in the same order on all nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hazard:
+    kind: Kind
+    table: TableName | None = None
+    """The existing table whose state decides."""
+    column: str = ""
+    """For ROW_ORDER, the existing column whose empty values get numbers."""
+    is_certain: bool = False
+    """The request itself creates the state."""
+    names: frozenset[bytes] = frozenset()
+    """The names through which it can reach stored code, as in `Effects.names`."""
+    words: str = ""
+    """For SETTINGS, the statement as `spelled` gives it."""
+    assignments: tuple[Assignment, ...] = ()
+    """For SETTINGS, what the request has assigned before the statement runs."""
+
+
+class Use(NamedTuple):
+    """Where a variable matters. The patterns are for text that `spelled` has given."""
+
+    statement: str
+    feature: str = ""
+    """If given, the statement or the definition of its table must have this too."""
+
+
+_ANY_CHANGE, _COMPUTING = r"^(?!\w+ USER )", r"^(ALTER|OPTIMIZE) "
+_FULL_TEXT = Use(_ANY_CHANGE, r"\bFULLTEXT\b")
+_VECTORS = Use(r"\bVECTOR\b")
+_PARTITIONS = Use(r"^CREATE (?!.* ENGINE ).* PARTITION BY ")
+UNLOGGED_SETTINGS = {
+    b"innodb_ft_enable_stopword": _FULL_TEXT,
+    b"innodb_ft_user_stopword_table": _FULL_TEXT,
+    b"default_week_format": Use(_COMPUTING, r"\bWEEK \("),
+    b"div_precision_increment": Use(_COMPUTING, r" / "),
+    b"block_encryption_mode": Use(_COMPUTING, r"\bAES_(EN|DE)CRYPT \("),
+    b"default_regex_flags": Use(_COMPUTING, r"\b(REGEXP\w*|RLIKE) "),
+    b"old_mode": Use(r"\bUTF8(\b|_)"),
+    b"old_passwords": Use(r" IDENTIFIED BY (?!PASSWORD )"),
+    b"innodb_compression_default": Use(r"^CREATE (OR REPLACE )?TABLE (?!.* PAGE_COMPRESSED )"),
+    b"mhnsw_default_m": _VECTORS,
+    b"mhnsw_default_distance": _VECTORS,
+    b"default_storage_engine": _PARTITIONS,
+    b"storage_engine": _PARTITIONS,
+}
+
+_ONLY_ON_MARIADB = (Kind.NEEDS_KEY, Kind.WRITING_FUNCTION, Kind.OWN_ROLE)
+_DATA = re.compile(rb"\s*+(insert|replace|update|delete|select|show)\s", re.IGNORECASE)
+_STARTS = ("CREATE", "ALTER", "RENAME", "OPTIMIZE", "TRUNCATE", "GRANT", "REVOKE", "SHOW")
+_STORED = re.compile(
+    r"(CREATE|ALTER) (OR REPLACE )?(DEFINER (\S+ ){2,6})?(AGGREGATE )?"
+    r"(PROCEDURE|FUNCTION|TRIGGER|EVENT|PACKAGE) "
+)
+_ABOUT_TABLE = re.compile(
+    r"(CREATE|ALTER|OPTIMIZE|RENAME) (OR REPLACE |ONLINE |IGNORE |LOCAL |NO_WRITE_TO_BINLOG )*"
+    r"TABLES? |CREATE (OR REPLACE )?(\w+ )?INDEX .*? ON |TRUNCATE (TABLE |(?!\())"
+)
+_TEMPORARY = re.compile(r"CREATE (OR REPLACE )?TEMPORARY \w+ ")
+_OWN_ROLE = re.compile(r"(GRANT|REVOKE) (?!ALL |.* ON ).* (TO|FROM|,) CURRENT_(USER|ROLE) ")
+_COLUMN_CHANGE = re.compile(
+    r"\b(ADD|MODIFY|CHANGE) (?!(INDEX|KEY|UNIQUE|PRIMARY|FOREIGN|FULLTEXT|CONSTRAINT|CHECK) )"
+    r"(COLUMN )?(IF (NOT )?EXISTS )?"
+)
+_NUMBERED = re.compile(r" (AUTO_INCREMENT (?!= |0 )|SERIAL DEFAULT VALUE )")
+_TABLESPACE = re.compile(r"ALTER (?=.* TABLESPACE $).* (DISCARD|IMPORT) (PARTITION|TABLESPACE) ")
+_KEY = re.compile(r" (PRIMARY|UNIQUE|SERIAL|AUTO_INCREMENT(?! = | 0 )) |(NULL|INT|\)) KEY ")
+_SPATIAL = re.compile(r"(^|[(,] |ADD |CREATE |REPLACE )SPATIAL ")
+_OF_SESSION = re.compile(r" (CONNECTION_ID \(|(NOW|CURTIME|\w+_TIME(STAMP)?) \( 0 )")
+_BEFORE_PARENTHESIS = frozenset(
+    b"select from join on using where having as in exists any all and or not by over when then else"
+    b" union values char decimal".split()
+)
+
+
+def spelled(code: Sequence[Token]) -> str:
+    """Return one word for each token, each followed by a space. No name in quotes is a keyword."""
+    befores = ("", *(each.text for each in code))
+    return "".join(f"{_word(each, before)} " for each, before in zip(code, befores, strict=False))
+
+
+def _word(token: Token, before: str) -> str:
+    if token.kind == "string":
+        return "UTF8" if re.fullmatch(r"(?i).utf8(_\w+)?.", token.text) else "?"
+    if token.kind == "number":
+        return "0"
+    is_name = token.kind in ("quoted", "unclosed") or before == "."
+    is_plain = token.text.isascii() and token.text.isprintable()
+    return token.text.upper() if is_plain and not is_name else "?"
+
+
+def code_of(text: bytes, syntax: lexer.Syntax) -> list[Token]:
+    return [each for each in lexer.tokens(text.decode("latin-1"), syntax) if not each.is_blank]
+
+
+def hazards_in(normalised: bytes, reader: Reader) -> tuple[Hazard, ...]:
+    """What follows the definition of stored code is left out, since it may be its body."""
+    walk, found = _Walk(reader.syntax), list[Hazard]()
+    for piece in reader.pieces(normalised):
+        if _DATA.match(piece):
+            continue
+        code = walk.statement_in(piece)
+        if _STORED.match(words := spelled(code)):
+            break
+        found += walk.hazards_of(code, words)
+    is_mariadb = reader.syntax.engine == "mariadb"
+    return tuple(each for each in found if is_mariadb or each.kind not in _ONLY_ON_MARIADB)
+
+
+@dataclass(slots=True)
+class _Walk:
+    """What the earlier statements of a request have done."""
+
+    syntax: lexer.Syntax
+    database: str = ""
+    temporary: set[TableName] = field(default_factory=set)
+    created: set[TableName] = field(default_factory=set)
+    lasting: dict[bytes, Assignment] = field(default_factory=dict)
+    for_statement: tuple[Assignment, ...] = ()
+
+    def statement_in(self, piece: bytes) -> list[Token]:
+        """Note a USE or SET, and skip whatever precedes the verb, such as `IF ... THEN`."""
+        code, self.for_statement = code_of(piece, self.syntax), ()
+        words = spelled(code).split()
+        start = next((i for i, word in enumerate(words) if word in _STARTS), len(code))
+        if words[:1] == ["USE"]:
+            self.database = leading_name(code[1:]).name
+        elif words[:2] == ["SET", "STATEMENT"] and 3 < start < len(code):
+            self.for_statement = self._assigned(
+                b"SET " + piece[code[1].end : code[start - 1].start]
+            )
+        elif words[:1] == ["SET"]:
+            self.lasting |= {each.name: each for each in self._assigned(piece)}
+            return []
+        elif words[:1] == ["DROP"] and "TABLE" in words[:3]:
+            self.temporary -= set(self._names(code[words.index("TABLE") + 1 :]))
+        return code[start:]
+
+    def _assigned(self, statement: bytes) -> tuple[Assignment, ...]:
+        given = assignments_of(statement, self.syntax) or ()
+        return tuple(
+            it for it in given if it.scope is Scope.SESSION and it.name in UNLOGGED_SETTINGS
+        )
+
+    def _names(self, code: Sequence[Token]) -> list[TableName]:
+        return [leading_name(each).within(self.database) for each in split_at_commas(code)]
+
+    def hazards_of(self, code: Sequence[Token], words: str) -> Iterator[Hazard]:
+        if head := _TEMPORARY.match(words):
+            self.temporary.add(self._names(code[head[0].count(" ") :])[0])
+        elif head := _ABOUT_TABLE.match(words):
+            yield from self._of_table(code[head[0].count(" ") :], head[0], words)
+        elif _OWN_ROLE.match(words):
+            yield Hazard(Kind.OWN_ROLE, is_certain=True)
+        elif re.match(r"(CREATE|ALTER) (OR REPLACE )?(DATABASE|SCHEMA|USER) ", words):
+            yield self._of_settings(None, words)
+
+    def _of_settings(self, table: TableName | None, words: str) -> Hazard:
+        assignments = (*self.lasting.values(), *self.for_statement)
+        return Hazard(Kind.SETTINGS, table, words=words, assignments=assignments)
+
+    def _of_table(self, rest: Sequence[Token], head: str, words: str) -> Iterator[Hazard]:
+        """`rest` begins with the table's name."""
+        names = self._names(rest)
+        table, is_creation = names[0], head.startswith("CREATE") and head.endswith("TABLE ")
+        if head.startswith("RENAME"):
+            if self.syntax.engine == "mariadb":  # MySQL's statement ignores temporary tables.
+                yield from map(self._of_temporary, names)
+            return
+        if head.startswith("OPTIMIZE"):
+            yield from (self._of_settings(each, words) for each in names)
+            return
+        if table in self.temporary and not is_creation:
+            self.temporary -= {table} if " RENAME " in words else set()
+            return
+        if is_creation:
+            yield from self._of_creation(rest, words)
+            self.created |= set() if " IF NOT EXISTS " in words else {table}
+        else:
+            yield self._of_settings(table, words)
+        if head.startswith("ALTER") and table not in self.created:
+            yield from _of_row_order(table, rest, words)
+        if " DATA DIRECTORY " in words:
+            yield Hazard(Kind.DIRECTORY, is_certain=True)
+        if _TABLESPACE.match(words):
+            yield Hazard(Kind.TABLESPACE, is_certain=True)
+        if _hides_rows(rest, words, is_creation=is_creation) and not _KEY.search(words):
+            yield Hazard(Kind.NEEDS_KEY, table, is_certain=is_creation)
+
+    def _of_temporary(self, table: TableName) -> Hazard:
+        return Hazard(Kind.TEMPORARY, table, is_certain=table in self.temporary)
+
+    def _of_creation(self, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
+        own, source = spelled(rest), None
+        if like := re.match(r"(IF NOT EXISTS )?\S+ (\. \S+ )?(\( )?LIKE ", own):
+            source = self._names(rest[like[0].count(" ") :])[0]
+            yield self._of_temporary(source)
+        yield self._of_settings(source, words)
+        if query := re.search(r"\b(SELECT|WITH \S+ AS|VALUES \() ", own):
+            yield from _of_query(rest[own.count(" ", 0, query.start()) :], self.database)
+
+
+def _of_query(code: Sequence[Token], database: str) -> Iterator[Hazard]:
+    """Only a call of a function that is not built in makes it worth reading the stored code."""
+    names = [folded(leading_name([each]).name.encode("latin-1")) for each in code]
+    pairs = zip(code, names, code[1:], strict=False)
+    called = {n for it, n, after in pairs if after.text == "(" and it.kind in ("word", "quoted")}
+    if called - catalog.FUNCTIONS.keys() - _BEFORE_PARENTHESIS:
+        reaching = {*names, *(each + CALLED for each in called), folded(database.encode("latin-1"))}
+        yield Hazard(Kind.WRITING_FUNCTION, names=frozenset(reaching))
+
+
+def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
+    if re.match(r"ALTER (ONLINE )?IGNORE .* (UNIQUE|PRIMARY) ", words):  # The first row is kept.
+        yield Hazard(Kind.ROW_ORDER, table)
+    for clause in split_at_commas(rest):
+        own = spelled(clause)
+        if not (action := _COLUMN_CHANGE.search(own)):
+            continue
+        column = clause[own.count(" ", 0, action.end()) :]
+        type_at = 2 if action[1] == "CHANGE" else 1
+        if _NUMBERED.search(own) or spelled(column[type_at : type_at + 1]) == "SERIAL ":
+            existing = "" if action[1] == "ADD" else leading_name(column[:1]).name
+            yield Hazard(Kind.ROW_ORDER, table, existing)
+    if " DROP PRIMARY KEY " in words:
+        yield Hazard(Kind.DROPPED_KEY, table)
+
+
+def _hides_rows(rest: Sequence[Token], words: str, *, is_creation: bool) -> bool:
+    """Whether it adds a spatial index, or a virtual column whose value is not repeatable."""
+    if _SPATIAL.search(words):
+        return True
+    opening = next((i for i, each in enumerate(rest[:7]) if each.text == "("), None)
+    if is_creation and (opening is None or rest[opening - 1].keyword == "AS"):
+        return False
+    for clause in split_at_commas(rest[opening + 1 :] if is_creation and opening else rest):
+        definition, _, expression = spelled(clause).partition(" AS ( ")
+        expression = expression.partition(" SELECT ")[0]
+        is_query = "SELECT " in definition or expression.startswith("SELECT ")
+        varies = is_volatile(expression.split()) or _OF_SESSION.search(f" {expression}")
+        if varies and not is_query:
+            return True
+    return False

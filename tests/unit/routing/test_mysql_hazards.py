@@ -1,0 +1,108 @@
+"""Which statements may give a replica another result, as far as their text shows it."""
+
+import random
+
+import pytest
+
+from primacy.routing.moving.mysql import sql_text
+from primacy.routing.moving.mysql.code import reader_for
+from primacy.routing.moving.mysql.hazard_watch import HazardWatch
+from primacy.routing.moving.mysql.hazards import Kind
+
+READER = reader_for("mariadb", 101100)
+HAZARDS = {
+    "alter online table `a b`.t add column id int not null auto_increment key": "ROW_ORDER a b.t",
+    "USE shop; ALTER TABLE t ADD (n int, id int AUTO_INCREMENT, KEY (id))": "ROW_ORDER shop.t",
+    "ALTER TABLE t MODIFY id int SERIAL DEFAULT VALUE": "ROW_ORDER t",
+    "BEGIN NOT ATOMIC IF 1 THEN ALTER TABLE t ADD id SERIAL; END IF; END": "ROW_ORDER t",
+    "CREATE TABLE IF NOT EXISTS t (n int); ALTER TABLE t ADD id SERIAL": "ROW_ORDER t",
+    "CREATE OR REPLACE TABLE a.t (LIKE b.model)": "TEMPORARY b.model",
+    "RENAME TABLES IF EXISTS t TO u": "TEMPORARY t",
+    "CREATE SPATIAL INDEX i ON t (spot)": "NEEDS_KEY t",
+    "CREATE TABLE t (n decimal(9, 0), at datetime(6) AS (NOW(6)), KEY (n))": "NEEDS_KEY t",
+    "CREATE TABLE t AS (SELECT shop.f(n) FROM u)": "WRITING_FUNCTION None",
+    "ALTER TABLE t ADD PARTITION (PARTITION p DATA DIRECTORY = 'x')": "DIRECTORY None",
+    "ALTER TABLE t IMPORT PARTITION p TABLESPACE": "TABLESPACE None",
+    "REVOKE ADMIN OPTION FOR r FROM a, CURRENT_ROLE": "OWN_ROLE None",
+    "SET STATEMENT old_mode = '' FOR CREATE DATABASE d CHARSET 'utf8'": "SETTINGS None",
+}
+HARMLESS = [
+    "ALTER TABLE t ADD serial int AFTER serial, ADD KEY serial (serial), AUTO_INCREMENT 5",
+    "ALTER TABLE t CHANGE n serial int COMMENT 'AUTO_INCREMENT', ADD `auto_increment` int",
+    "CREATE TABLE t (n int); INSERT INTO t VALUES (1), (2); ALTER TABLE t ADD id SERIAL",
+    "CREATE TABLE t (id int KEY, spot point NOT NULL, SPATIAL KEY (spot), r double AS (RAND()))",
+    "CREATE TABLE t (n int, twice int AS (n * 2), r double DEFAULT RAND())",
+    "CREATE TABLE t AS (SELECT RAND(), CAST(n AS CHAR(9)) FROM u WHERE n IN (1, 2))",
+    "CREATE TEMPORARY TABLE t SELECT f(1)",
+    "CREATE TABLE t (select_id int, name varchar(9))",
+    "SHOW CREATE TABLE t; SELECT 'ALTER TABLE t DISCARD TABLESPACE'",
+    "DO 1; CREATE DEFINER = a@b PROCEDURE p() BEGIN DO 1; ALTER TABLE t ADD id SERIAL; END",
+    "GRANT CREATE, ALTER ON a.* TO CURRENT_USER",
+    "REVOKE ALL PRIVILEGES, GRANT OPTION FROM CURRENT_USER",
+    "SET old_mode = ''; CREATE TABLE t (n text) CHARSET utf8mb4",
+]
+CHECKS = {
+    "SET unique_checks=0": "SET unique_checks=1",
+    "/*!40014 SET @a=@@UNIQUE_CHECKS, UNIQUE_CHECKS=0 */": (
+        "/*!40014 SET @a=@@UNIQUE_CHECKS, UNIQUE_CHECKS=1 */"
+    ),
+    "DO 1;; SET @@local.`unique_checks` := 'OFF'": "DO 1;; SET @@local.`unique_checks` := 1    ",
+    "SET STATEMENT unique_checks = off FOR UPDATE t SET unique_checks = 0": (
+        "SET STATEMENT unique_checks = 1   FOR UPDATE t SET unique_checks = 0"
+    ),
+}
+OTHER_CHECKS = [
+    "SET @unique_checks = 0, @a = 'unique_checks = 0', GLOBAL unique_checks = 0",
+    "SET @a = 1; UPDATE t SET unique_checks = 0",
+    "SET @a = '\\'; SET unique_checks = 0; --'",
+]
+
+
+def open_hazards(text, reader=READER):
+    request = sql_text.read(text.encode(), reader)
+    return [f"{it.kind.name} {it.table}" for it in HazardWatch().open_hazards(request)]
+
+
+@pytest.mark.parametrize(("text", "hazard"), HAZARDS.items())
+def test_a_hazard_is_found_with_its_table(text, hazard):
+    assert open_hazards(text) == [hazard]
+    if ";" not in text:
+        assert open_hazards("EXECUTE IMMEDIATE '{}'".format(text.replace("'", "''"))) == [hazard]
+
+
+@pytest.mark.parametrize("text", HARMLESS)
+def test_a_statement_that_only_resembles_a_hazard_needs_no_question(text):
+    assert open_hazards(text) == []
+
+
+def test_mysql_is_spared_the_hazards_of_mariadb():
+    text = "RENAME TABLE t TO u; GRANT r TO CURRENT_USER; CREATE SPATIAL INDEX i ON t (spot)"
+    assert open_hazards(text, reader_for("mysql")) == []
+
+
+def test_requests_that_differ_in_a_literal_share_no_hazards():
+    watch = HazardWatch()
+    watch.on_sent(sql_text.read(b"SET old_mode = ''", READER))
+    for charset, is_held in ((b"'latin1'", False), (b"'utf8'", True)):
+        request = sql_text.read(b"CREATE TABLE t (n text) CHARSET " + charset, READER)
+        assert watch.needs_review(request) == is_held
+
+
+def test_no_text_breaks_the_search_or_hides_a_later_statement():
+    rng = random.Random(1)
+    words = " ".join([*HAZARDS, *HARMLESS[:8], "ü \x1c DROP TEMPORARY TRUNCATE OPTIMIZE"]).split(
+        " "
+    )
+    words = [each for each in words if "'" not in each and each.count("`") != 1]
+    starts = ["CREATE TABLE", "ALTER TABLE", "CREATE TEMPORARY TABLE", "SET STATEMENT", "USE", ""]
+    for _ in range(2000):
+        noise = " ".join([rng.choice(starts), *rng.choices(words, k=rng.randrange(8))])
+        request = sql_text.read(f"{noise}; ALTER TABLE z DISCARD TABLESPACE".encode(), READER)
+        assert request.steps[0].hazards[-1].kind is Kind.TABLESPACE, noise
+
+
+@pytest.mark.parametrize(
+    ("text", "sent"), [*CHECKS.items(), *zip(OTHER_CHECKS, OTHER_CHECKS, strict=True)]
+)
+def test_only_the_sessions_own_unique_checks_are_kept_on(text, sent):
+    assert sql_text.with_unique_checks(text.encode(), READER) == sent.encode()
