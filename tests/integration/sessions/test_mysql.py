@@ -456,3 +456,30 @@ def test_no_client_sees_an_error_or_loses_a_row(cluster):
     with opened(cluster, a) as connection:
         assert set(rows(connection, Ledger.SUMMARY)) == ledger.expected, engine
     until(lambda: last_epoch(cluster)["sessions_moved"].get("switchover"))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_a_late_transaction_is_told_why_it_ends_and_a_failed_prepare_ends_nothing(server):
+    with (
+        mysql_cluster(server, router={"drain_s": 3.0}) as cluster,
+        closing(opened(cluster, cluster.url)) as late,
+        closing(opened(cluster, cluster.url)) as careless,
+        ThreadPoolExecutor() as pool,
+    ):
+        rows(careless, "SET @text = 'SELEC 2'")
+        for source in ("'SELEC 1'", "@text", "1"):
+            with pytest.raises(pymysql.ProgrammingError):
+                rows(careless, f"PREPARE s FROM {source}")
+        rows(late, "CREATE TABLE late (id serial)")
+        late.begin()
+        switched = pool.submit(cluster.switchover)
+
+        def insert_until_it_fails():
+            while True:
+                rows(late, "INSERT INTO late VALUES ()")
+
+        with pytest.raises(pymysql.OperationalError, match=r"1927.*outlasted the drain"):
+            insert_until_it_fails()
+        switched.result()
+        assert rows(careless, "SELECT COUNT(*), @text FROM late") == ((0, "SELEC 2"),)

@@ -134,6 +134,8 @@ class Connection(MovableSession):
 
     def review(self) -> None:
         super().review()
+        is_on_primary = self._destination is not None and self._destination.epoch is not None
+        self._tracker.is_primary_leaving = self._is_leaving and is_on_primary
         if self._is_leaving and self._commands.is_replication and self._server is not None:
             self._can_move = False  # It would never become idle.
             self._server.abort()
@@ -142,9 +144,9 @@ class Connection(MovableSession):
         server.write(packets.command(Command.QUIT))
 
     def _ending_error(self, text: str) -> bytes:
-        """It is numbered as the answer to the client's next command."""
+        """It is numbered as the answer to the client's next command, or to a held one."""
         cut = text.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore")
-        return packets.packet(1, _KILLED + cut.encode())
+        return packets.packet(self._tracker.answer_sequence, _KILLED + cut.encode())
 
     def _login_error(self, text: str) -> bytes:
         return packets.packet(2, _BAD_HANDSHAKE + text.encode())
@@ -255,6 +257,7 @@ class Connection(MovableSession):
         previous = self._commands.previous
         if self._is_attached and previous.has_asked_id:
             self._outdated_id, previous.has_asked_id = self._greeting.connection_id, False
+        self._tracker.is_primary_leaving = False
         super()._detach()
 
     # ---- login

@@ -177,12 +177,18 @@ class Facts:
         self.journal.on_step(step, has_failed=True)
         if step.kind == b"prepare":  # The former statement of that name is gone, or may be.
             self.possible.prepared |= step.effects.prepared & self.statements.by_name.keys()
-            self.explained[b"prepare_sql"] += code != _SYNTAX_ERROR
+            self.explained[b"prepare_sql"] += code != _SYNTAX_ERROR or self._is_well_formed(step)
         elif step.kind == b"execute" and (inner := self.named_by(step)):
             self.on_failure(inner, code)
         elif counter := _holding_counter(step):
             self.explained[counter] += 1
         return None
+
+    def _is_well_formed(self, prepare: Step) -> bool:
+        """The server counts a PREPARE whose syntax error is in the text that it prepares."""
+        if self.origin.engine == "mariadb":  # It accepts any expression.
+            return prepare.word(2) == b"from"
+        return prepare.inner is not None or [it.prefix for it in prepare.terms[3:]] == [b"@"]
 
     def on_unseen(self, request: Request) -> None:
         """Any part of the request may or may not have run."""

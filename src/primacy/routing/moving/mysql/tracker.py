@@ -18,12 +18,15 @@ from primacy.routing.moving.mysql.packets import (
     Command,
     number,
 )
-from primacy.routing.moving.reasons import Alarm, Unmovable
+from primacy.routing.moving.reasons import Alarm, Ended, Unmovable
 
 KEPT_BYTES_MAX = 1024 * 1024
 """This much of a command is read before any of it is sent. The rest streams."""
 ANSWER_HEAD_BYTES = 32
 PIPELINE_MAX = 100_000
+
+_PREVENTED_BY_OPTION = b"\xff\x0a\x05"
+"""Error 1290."""
 
 
 class Tracker:
@@ -44,6 +47,10 @@ class Tracker:
         self.farewell = b""
         self.held_bytes = 0
         self.has_quit = self.is_over = False
+        self.is_primary_leaving = False
+        """The server is a primary that is being drained, and will then refuse writes."""
+        self.answer_sequence = 1
+        """The number of the packet that the client expects, if the session has to end."""
 
     @property
     def has_all_answers(self) -> bool:
@@ -188,6 +195,8 @@ class Tracker:
             elif length and not self._server_continues:
                 awaited, first = self._awaited[0], data[start]
                 if not awaited.ends_left or first >= EOF:
+                    if self.is_primary_leaving and self._is_too_late(data, offset):
+                        return data[:offset]
                     head = data[start : start + min(length, ANSWER_HEAD_BYTES)]
                     if (changed := self._on_answer(awaited, head)) is not head:
                         data = data[:start] + changed + data[start + len(head) :]
@@ -198,6 +207,17 @@ class Tracker:
             return data
         self._server_left, self._server_head = 0, data[offset:]
         return data[:offset]
+
+    def _is_too_late(self, data: bytes, offset: int) -> bool:
+        """End the session instead of passing on a read-only error, which no pool would act on."""
+        start = offset + HEADER_BYTES
+        if not data.startswith(_PREVENTED_BY_OPTION, start):
+            return False
+        if b"read-only" not in data[start : start + number(data, offset, 3)]:
+            return False
+        self.answer_sequence = data[offset + 3]
+        self.refuse(Unmovable(Ended.TRANSACTION, "its transaction has outlasted the drain"))
+        return True
 
     def _on_answer(self, awaited: Awaited, head: bytes) -> bytes:
         first = head[0]
