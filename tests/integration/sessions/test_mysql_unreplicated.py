@@ -1,11 +1,12 @@
 """Changes that the replicas of MariaDB and MySQL would not reproduce."""
 
 import json
+import time
 
 import pymysql
 import pytest
 from tests.integration.postgresql.conftest import command
-from tests.integration.sessions.mysql_hazards import CASES, HARMLESS, KEYLESS
+from tests.integration.sessions.mysql_hazards import CASES, HARMLESS, KEYLESS, READ_COMMITTED
 from tests.integration.sessions.mysql_support import (
     APP,
     as_root,
@@ -18,6 +19,8 @@ from tests.integration.sessions.mysql_wire import Wire, error_of
 from tests.integration.sessions.support import succeed, url_at
 from tests.polling import until
 
+from primacy.engines.mariadb.audit import EVERY_S
+from primacy.engines.mariadb.keyless_tables import QUIET_S
 from primacy.engines.mariadb.schema_watch import LogScanner
 from primacy.errors import Conflict
 
@@ -153,11 +156,13 @@ def test_a_hazard_is_judged_when_it_runs_however_it_is_sent(single):
     numbering = CASES["added-numbers"].refused
     with in_empty_database(single, autocommit=False) as client:
         wire = Wire(client)
+        rows(client, READ_COMMITTED)
         rows(client, KEYLESS[0])
         wire.prepare("p", numbering)
         rows(client, f"PREPARE later FROM '{numbering}'")
         rows(client, KEYLESS[1])
-        client.commit()
+        with pytest.raises(pymysql.MySQLError, match="1091"):  # It commits the rows.
+            rows(client, "ALTER TABLE t DROP PRIMARY KEY")
         assert error_of(wire.execute("p")) is not None
         for statement in (
             "EXECUTE later",
@@ -209,8 +214,7 @@ def answer_on_all_nodes(cluster, question):
     )
     answers = []
     for node in (cluster.primary, *cluster.replicas):
-        socket = str(cluster.config.state_dir(node) / "run" / "db.sock")
-        with root_of(cluster, unix_socket=socket) as server:
+        with root_of(cluster, node) as server:
             until(lambda at=server: rows(at, "SHOW TABLES FROM app LIKE 'marks'"), "it has marks")
             until(lambda at=server: rows(at, "SELECT MAX(n) FROM app.marks") == token, "it applies")
             rows(server, "USE hazards")
@@ -243,7 +247,7 @@ def test_a_replica_that_would_wait_for_a_prepared_transaction_for_ever_goes_on(s
     with mysql_cluster(server, router={"unreplicated_writes": "refuse"}) as cluster:
         with in_empty_database(cluster) as first, opened(cluster, cluster.url) as second:
             for client in (first, second):
-                rows(client, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+                rows(client, READ_COMMITTED)
             for statement in (*KEYLESS, "XA START 'x'", "UPDATE t SET n = 1 WHERE name = 'a'"):
                 rows(first, statement)
             rows(first, "XA END 'x'")
@@ -254,8 +258,7 @@ def test_a_replica_that_would_wait_for_a_prepared_transaction_for_ever_goes_on(s
         def have_both_applied():
             try:
                 for node in cluster.replicas:
-                    socket = str(cluster.config.state_dir(node) / "run" / "db.sock")
-                    with root_of(cluster, unix_socket=socket) as replica:
+                    with root_of(cluster, node) as replica:
                         if rows(replica, "SELECT SUM(n) FROM hazards.t") != ((3,),):
                             return False
             except pymysql.MySQLError:
@@ -263,6 +266,31 @@ def test_a_replica_that_would_wait_for_a_prepared_transaction_for_ever_goes_on(s
             return True
 
         until(have_both_applied, "both replicas have the two changes", within_s=300)
+
+
+@pytest.mark.soak
+def test_doctor_names_the_tables_without_a_key_after_a_migration(single):
+    def advice(check):
+        found = json.loads(command(single, "doctor", "--json").stdout)["checks"]
+        return " ".join(it["message"] for it in found if it["name"] == check and it["remedy"])
+
+    with in_empty_database(single) as client:
+        rows(client, "CREATE TABLE `a-ü` (n int, UNIQUE (n)) PARTITION BY HASH (n) PARTITIONS 2")
+        rows(client, "CREATE TABLE `a-keyed` (n int NOT NULL UNIQUE, body text, FULLTEXT (body))")
+        rows(client, "CREATE VIEW `a-view` AS SELECT 1 AS n")
+        rows(client, "/*M! CREATE SEQUENCE `a-sequence` NOCACHE */ /*!80000 DO 0 */")
+        rows(client, "CREATE TABLE `a-passing` (n int)")
+        began_s = time.monotonic()
+        while time.monotonic() - began_s < QUIET_S + EVERY_S:
+            rows(client, "ALTER TABLE `a-passing` COMMENT 'migrating'")
+            time.sleep(0.5)
+        assert "a-passing" not in advice("table-keys")
+        rows(client, "ALTER TABLE `a-passing` ADD PRIMARY KEY (n)")
+        until(lambda: "hazards.a-ü" in advice("table-keys"), "the table is named")
+        assert advice("table-keys").count("hazards.") == 1
+        assert (problems(single), advice("address-rules")) == ("", "")
+        rows(client, "ALTER TABLE `a-ü` ADD PRIMARY KEY (n)")
+        until(lambda: "hazards." not in advice("table-keys"), "the remedy is noticed")
 
 
 @pytest.mark.soak

@@ -53,6 +53,7 @@ CASES = [
     ("sessions", {"blocking_code": [BlockingCode(database="app", name="audit", detail="why")]}),
     ("writers", {"nodes": reports(findings=(SUBSCRIPTION,))}),
     ("database", {"nodes": reports(findings=(Finding("database", "warning", "m", "r"),))}),
+    ("table-keys", {"nodes": reports(findings=(Finding("table-keys", "warning", "m", "r"),))}),
     ("", {}),
     ("", {"link": "standby"}),
     ("links", {"link": "stopped"}),

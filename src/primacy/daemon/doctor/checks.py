@@ -373,6 +373,7 @@ CHECKS = (
     Check("durability", _durability),
     Check("database", _from_engines("no database reports damage or a risk")),
     Check("writers", _from_engines("no writer is known to bypass synchronous replication")),
+    Check("table-keys", _from_engines("no table is known to need a key for replication")),
     Check("left-behind", _left_behind),
     Check("sessions", check_sessions),
     Check("objectives", _objectives),

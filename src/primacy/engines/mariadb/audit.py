@@ -1,6 +1,7 @@
 """Reports lasting conditions of a running server that only an administrator can resolve."""
 
 import asyncio
+import ipaddress
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,6 +16,7 @@ from primacy.engines.mariadb.data_checks import NAMES_SHOWN, obstacles
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
 from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.inexact_logging import of_sequences, of_versioning
+from primacy.engines.mariadb.keyless_tables import KeylessTables
 from primacy.engines.mariadb.local_objects import read_first_values, read_local_objects
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.sequences.catalog import catalog_of
@@ -57,6 +59,7 @@ class Audit:
         self._of_tables: list[Finding] = []
         self._of_versioning: list[Finding] = []
         self._of_sequences: list[Finding] = []
+        self._keyless = KeylessTables()
         self._first_values: dict[str, str] = {}
         self.local_objects: tuple[LocalObject, ...] = ()
         """What was last read. A successor compares it after the server has stopped."""
@@ -69,6 +72,7 @@ class Audit:
         self._of_tables = []
         self._of_versioning = []
         self._of_sequences = []
+        self._keyless = KeylessTables()
         self._first_values = {}
 
     @property
@@ -87,26 +91,32 @@ class Audit:
         found = [*self._of_applier(status), *self._of_connections(), *self._of_server]
         if not status.is_read_only:  # Replicas have the same tables.
             found += self._of_tables + self._of_versioning + self._of_sequences
+            found += self._keyless.findings
         return found
 
     async def _examine(self, status: Status) -> None:
         settings = self._settings
         now_s = self._clock.now_s()
-        is_stalled = self.is_stalled
         with suppress(PrimacyError):
             self._of_server = await self._session.run(
-                lambda connection: list(self._read(connection, is_stalled=is_stalled)),
+                lambda connection: list(self._read(connection, status)),
                 within_s=settings.timing.command_s,
             )
         with suppress(PrimacyError, OSError):
             self.local_objects = await self._session.run(
                 self._read_local_objects, within_s=settings.timing.command_s
             )
+        if status.is_read_only:
+            self._keyless = KeylessTables()
+        else:
+            with suppress(PrimacyError):
+                note_changes = partial(self._keyless.note_changes, now_s=now_s)
+                await self._session.run(note_changes, within_s=settings.timing.command_s)
         if now_s < self._scan_due_s:
             return
         began_s = self._clock.now_s()
         if not status.is_read_only:
-            await self._examine_tables()
+            await self._examine_tables(now_s)
         with suppress(PrimacyError, OSError):
             if settings.dialect.engine == "mariadb":  # On a replica, this prepares a promotion.
                 self._of_sequences = await self._session.run(
@@ -115,7 +125,7 @@ class Audit:
                 )
         self._scan_due_s = began_s + min((self._clock.now_s() - began_s) / SCAN_SHARE, 600.0)
 
-    async def _examine_tables(self) -> None:
+    async def _examine_tables(self, now_s: float) -> None:
         settings = self._settings
         with suppress(OSError):
             found = await asyncio.to_thread(obstacles, settings.layout.data, settings.further)
@@ -134,6 +144,9 @@ class Audit:
             if settings.dialect.engine == "mariadb":
                 within_s = settings.timing.command_s
                 self._of_versioning = await self._session.run(of_versioning, within_s=within_s)
+        with suppress(PrimacyError):
+            list_keyless = partial(self._keyless.list_if_due, now_s=now_s)
+            await self._session.run(list_keyless, within_s=settings.timing.command_s)
 
     def _read_local_objects(self, connection: Connection) -> tuple[LocalObject, ...]:
         self._first_values = self._first_values or read_first_values(connection, self._settings)
@@ -145,9 +158,9 @@ class Audit:
             return "No node can be copied and no backup can be taken meanwhile"
         return "A crash or a restore can lose their rows"
 
-    def _read(self, connection: Connection, *, is_stalled: bool) -> Iterator[Finding]:
+    def _read(self, connection: Connection, status: Status) -> Iterator[Finding]:
         settings = self._settings
-        if is_stalled and waits_for_lock(connection):
+        if self.is_stalled and waits_for_lock(connection):
             yield Finding(
                 "database",
                 "warning",
@@ -160,7 +173,8 @@ class Audit:
             yield from self._of_channels(connection)
         if settings.dialect.engine != "mysql":
             return
-        yield from _of_accounts(connection)
+        if not status.is_read_only:  # Replicas have the same accounts.
+            yield from _of_accounts(connection, settings)
         if value(connection, "SELECT @@global.offline_mode"):
             remedy = f"Run `SET GLOBAL offline_mode = OFF` on {settings.node}."
             message = "offline_mode is on, so applications cannot connect"
@@ -259,13 +273,16 @@ class Audit:
             )
 
 
-def _of_accounts(connection: Connection) -> Iterator[Finding]:
+def _of_accounts(connection: Connection, settings: MariaDbSettings) -> Iterator[Finding]:
     """MySQL has no PROXY protocol, so it cannot tell where a router's client comes from."""
     limited = rows(
         connection,
         "SELECT User AS user, Host AS host FROM mysql.user WHERE account_locked = 'N'"
         " AND Host NOT IN ('%', '', 'localhost') ORDER BY 1, 2 LIMIT 100",
     )
+    hosts = (settings.bind_host, *(each.host for each in settings.peers.values()))
+    if all(map(_is_loopback, hosts)):  # Every client is then local, as these accounts require.
+        limited = [row for row in limited if not str(row["host"]).startswith(("127.", "::1"))]
     names = [
         f"{row['user']}@{row['host']}" for row in limited if not is_own_account(str(row["user"]))
     ]
@@ -278,3 +295,9 @@ def _of_accounts(connection: Connection) -> Iterator[Finding]:
             "Rename them to USER@'%', and list the clients' networks in router.allow. Close the"
             " database port to other hosts with a firewall.",
         )
+
+
+def _is_loopback(host: str) -> bool:
+    with suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return host == "localhost"

@@ -19,13 +19,33 @@ _DECODED = """CONVERT(CONVERT(BINARY
 """A partition's name follows a `#`, and the name of an unfinished table begins with one."""
 _TABLES = f"""
 SELECT DISTINCT {_DECODED.format(1)} AS db, {_DECODED.format(-1)} AS tbl
-FROM information_schema.INNODB_SYS_TABLES WHERE NAME NOT LIKE '%/#%' AND TABLE_ID IN (
-  SELECT TABLE_ID FROM information_schema.INNODB_SYS_COLUMNS WHERE {{}}) ORDER BY 1, 2"""
-_INTEGER_ROW_START = "MTYPE = 6 AND PRTYPE & 0xC000 = 0x4000"
+FROM information_schema.INNODB_SYS_TABLES WHERE NAME NOT LIKE '%/#%' AND {{}} ORDER BY 1, 2"""
+_VERSIONED = """TABLE_ID IN (
+  SELECT TABLE_ID FROM information_schema.INNODB_SYS_COLUMNS WHERE PRTYPE & 0xC000 = 0x4000 {})"""
+_BY_TRANSACTION = _VERSIONED.format("AND MTYPE = 6")
+_WITH_CASCADE = f"""{_VERSIONED.format("")} AND NAME IN (
+  SELECT FOR_NAME FROM information_schema.INNODB_SYS_FOREIGN WHERE TYPE & 15)"""
+"""The four bits are CASCADE and SET NULL, on deletion and on update."""
 
 
 def of_versioning(connection: Connection) -> list[Finding]:
-    if not (names := _first_names(_tables_with(connection, _INTEGER_ROW_START))):
+    return _of_transaction_ids(connection) + _of_cascades(connection)
+
+
+def _of_cascades(connection: Connection) -> list[Finding]:
+    """A cascade is not logged. Each replica repeats it, with a time that lacks the fraction."""
+    if not (names := _first_names(tables_where(connection, _WITH_CASCADE))):
+        return []
+    message = (
+        f"these versioned tables have foreign keys with CASCADE or SET NULL: {names}. Such an"
+        " action gives the replicas another history, which can stop them later"
+    )
+    remedy = "Make those foreign keys RESTRICT, and change the dependent rows with statements."
+    return [Finding("writers", "warning", message, remedy)]
+
+
+def _of_transaction_ids(connection: Connection) -> list[Finding]:
+    if not (names := _first_names(tables_where(connection, _BY_TRANSACTION))):
         return []
     message = (
         f"these tables are versioned by transaction ID: {names}."
@@ -51,8 +71,9 @@ def of_sequences(connection: Connection, catalog: Catalog) -> list[Finding]:
     return [Finding("writers", "warning", message, "Run `ALTER SEQUENCE name NOCACHE` for each.")]
 
 
-def _tables_with(connection: Connection, columns: str) -> Iterator[TableName]:
-    for row in rows(connection, _TABLES.format(columns)):
+def tables_where(connection: Connection, condition: str) -> Iterator[TableName]:
+    """Take a condition on a row of `INNODB_SYS_TABLES`."""
+    for row in rows(connection, _TABLES.format(condition)):
         yield TableName(str(row["db"]), str(row["tbl"]))
 
 
