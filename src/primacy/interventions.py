@@ -24,7 +24,7 @@ from primacy.daemon.agent_tasks import (
 )
 from primacy.daemon.policy import WAN_POLICY
 from primacy.daemon.verify import migration_schedule, schedule
-from primacy.engines.mariadb import relay_watch, stalled_receiver
+from primacy.engines.mariadb import relay_watch, stalled_receiver, upkeep
 from primacy.engines.mariadb.settings import Timing
 from primacy.engines.postgresql import failover_slots, maintenance
 from primacy.engines.postgresql.upgrade import upgrader
@@ -554,7 +554,7 @@ SECTIONS = (
                 "A MariaDB or MySQL replica waits for the lock of a prepared XA transaction whose"
                 " end comes later in the log.",
                 "engines.mariadb.blockers:end_wait_for_prepared",
-                delay="10 s without progress",
+                delay=f"{upkeep.XA_WAIT_S:g} s without progress",
                 effect="The applier is stopped, and the replica is then copied.",
             ),
             Row(

@@ -212,3 +212,25 @@ async def test_replicas_accept_a_table_that_only_strict_mode_refuses(nodes):
         await nodes.lead(B, 2, A, C)
         create_wide_table(nodes[B], "second")
         await nodes.caught_up(B, A, C)
+
+
+async def test_a_sealed_replica_does_not_wait_for_a_prepared_transaction_for_ever(nodes):
+    async with nodes:
+        await nodes.up()
+        with client(nodes[A], "utf8mb4") as first, client(nodes[A], "utf8mb4") as second:
+            first.query("CREATE TABLE keyless SELECT 1 AS n UNION SELECT 2")
+            for db in (first, second):
+                db.query("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            first.query("XA START 'x'")
+            first.query("UPDATE keyless SET n = 3 WHERE n = 1")
+            first.query("XA END 'x'")
+            first.query("XA PREPARE 'x'")
+            second.query("UPDATE keyless SET n = 4 WHERE n = 2")
+            first.query("XA COMMIT 'x'")
+        end = (await nodes[A].engine.observe()).received
+        await nodes[B].until(lambda seen: seen.received >= end)
+        await nodes[B].engine.seal(Epoch(2))
+        for node in (B, C):
+            await nodes[node].until(warns("waited for a prepared XA transaction"))
+            seen = await nodes[node].until(lambda seen: seen.replication.error)
+            assert not seen.is_copy_useless

@@ -76,7 +76,7 @@ class Audit:
         self._first_values = {}
 
     @property
-    def is_stalled(self) -> bool:
+    def _is_stalled(self) -> bool:
         """Whether the applier has had work, and made no progress, for `BLOCKED_AFTER_S`."""
         return self._clock.now_s() - self._applied[1] >= BLOCKED_AFTER_S
 
@@ -160,7 +160,7 @@ class Audit:
 
     def _read(self, connection: Connection, status: Status) -> Iterator[Finding]:
         settings = self._settings
-        if self.is_stalled and waits_for_lock(connection):
+        if self._is_stalled and waits_for_lock(connection):
             yield Finding(
                 "database",
                 "warning",

@@ -30,6 +30,8 @@ from primacy.runtime.tasks import background, start_task
 
 EVERY_S = 0.18
 REPLICA_EVERY_S = 2.0
+XA_WAIT_S = 10.0
+"""A replica that has applied nothing for this long may be waiting for a prepared transaction."""
 _LEAVE_IT = "Do not change this variable. Writes made while it was changed were not protected."
 
 
@@ -53,6 +55,8 @@ class Upkeep:
         self._is_suspended = False
         self._stalled: tuple[int, float] | None = None
         """During a change of primary: the applied sequence, and when it was reached."""
+        self._xa_check = (-1, 0.0)
+        """The applied sequence, and when to look for such a wait if it stays the same."""
         self._search: asyncio.Task[None] | None = None
         self.findings: list[Finding] = []
 
@@ -95,6 +99,7 @@ class Upkeep:
         self.accounts.reset()
         self.audit.reset()
         self._stalled = None
+        self._xa_check = (-1, 0.0)
         self._required = {}
         self.findings = []
 
@@ -125,6 +130,8 @@ class Upkeep:
         with suppress(PrimacyError):
             if self._is_stalled(status, sealed_epoch):
                 self._report(await self._session.run(end_blocking_clients, within_s=within_s))
+        with suppress(PrimacyError):
+            await self._end_wait_for_prepared(status)
         upstream = status.upstream
         if upstream is None or upstream.is_io_stopped or not is_own_account(upstream.user):
             return
@@ -135,10 +142,15 @@ class Upkeep:
             with suppress(PrimacyError):
                 async with self._server.changing:
                     await self._repair_replica(upstream, has_other_delay=has_other_delay)
-                    if self.audit.is_stalled:
-                        await self._end_wait_for_prepared()
 
-    async def _end_wait_for_prepared(self) -> None:
+    async def _end_wait_for_prepared(self, status: Status) -> None:
+        """The applier may also be working off its relay log for a change of primary."""
+        now_s = self._clock.now_s()
+        if status.applied_sequence != self._xa_check[0] or not status.is_read_only:
+            self._xa_check = status.applied_sequence, now_s + XA_WAIT_S
+        if now_s < self._xa_check[1]:
+            return
+        self._xa_check = status.applied_sequence, now_s + REPLICA_EVERY_S
         if await self._session.run(end_wait_for_prepared, within_s=self._settings.timing.health_s):
             self._notices.add_event(
                 "xa-wait-ended",
