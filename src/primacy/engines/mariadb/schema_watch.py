@@ -65,6 +65,8 @@ class Cursor(msgspec.Struct, frozen=True):
     identity: bytes = b""
     """The header of the file's first event, because a clone or a reset reuses the names."""
     offset: int = 0
+    last_header: bytes = b""
+    """That of the event before `offset`, because a reset within a second keeps the identity."""
     is_primary: bool = False
     """Whether the last transaction began on this node."""
     is_closed: bool = False
@@ -100,7 +102,7 @@ class LogScanner:
 
     def _unread(self, paths: list[Path]) -> list[Path]:
         current = self._data / self.cursor.file
-        if current in paths and _identity(current) == self.cursor.identity:
+        if current in paths and _is_same_file(current, self.cursor):
             return paths[paths.index(current) :]
         self.cursor = Cursor()
         return paths
@@ -114,7 +116,9 @@ class LogScanner:
         is_primary, is_closed = self.cursor.is_primary, self.cursor.is_closed
         if path.name != self.cursor.file and is_primary and not is_closed:
             self.unrecorded[None], is_primary = _CRASH, False
-        for kind, server_id, size in _headers(file, start):
+        header = self.cursor.last_header if path.name == self.cursor.file else b""
+        for header in _headers(file, start):
+            _, kind, server_id, size, _, _ = HEADER.unpack(header)
             end += size
             is_own, is_closed = server_id == own_id, kind in (events.STOP, events.ROTATE)
             if kind in _GTIDS:
@@ -127,7 +131,7 @@ class LogScanner:
                 self._on_event(kind, file.read(size - HEADER.size - checksum_bytes), is_own=is_own)
             if end - start >= ROUND_BYTES_MAX:
                 break
-        self.cursor = Cursor(path.name, _identity(path), end, is_primary, is_closed)
+        self.cursor = Cursor(path.name, _identity(path), end, header, is_primary, is_closed)
         return end - start < ROUND_BYTES_MAX
 
     def _on_transaction(self, *, is_own: bool) -> None:
@@ -177,16 +181,27 @@ def _identity(path: Path) -> bytes:
         return file.read(len(MAGIC) + events.FLAGS_OFFSET)
 
 
-def _headers(file: IO[bytes], offset: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the type, server ID and size of each complete event, with the file at its body."""
+def _is_same_file(path: Path, cursor: Cursor) -> bool:
+    """A file that ends before the cursor may have been truncated after a crash."""
+    if _identity(path) != cursor.identity:
+        return False
+    if not cursor.last_header or path.stat().st_size < cursor.offset:
+        return True
+    with path.open("rb") as file:
+        file.seek(cursor.offset - HEADER.unpack(cursor.last_header)[3])
+        return file.read(events.FLAGS_OFFSET) == cursor.last_header[: events.FLAGS_OFFSET]
+
+
+def _headers(file: IO[bytes], offset: int) -> Iterator[bytes]:
+    """Yield the header of each complete event, with the file at its body."""
     file_size = file.seek(0, os.SEEK_END)
     file.seek(offset)
     while len(header := file.read(HEADER.size)) == HEADER.size:
-        _, kind, server_id, size, _, _ = HEADER.unpack(header)
+        size = HEADER.unpack(header)[3]
         offset += size
         if size < HEADER.size or offset > file_size:
             return
-        yield kind, server_id, size
+        yield header
         file.seek(offset)
 
 
