@@ -1,4 +1,4 @@
-"""Measure the comparison of copies: `verify.py size|cost [--engine NAME] [--megabytes N ...]`.
+"""Measure the comparison of copies: `verify.py WHAT [--engine NAME] [--megabytes N ...]`.
 
 `size` fills a three-node cluster step by step. At each size it prints how long a comparison takes,
 and the processor time and peak memory of the side processes. The targets are a time in proportion
@@ -6,10 +6,16 @@ to the size, and the same memory.
 
 `cost` keeps the cluster busy with updates of random rows, with and without a comparison in the
 background, in turns. The target is a loss of throughput below 5%.
+
+`tables` times a comparison of a thousand empty tables on MariaDB or MySQL.
+
+`migration` runs 600 schema changes on MariaDB or MySQL, in turns in a database that is compared
+afterwards and in `sys`, which is not. The target is a migration that takes at most 10% longer.
 """
 
 import argparse
 import asyncio
+import getpass
 import json
 import multiprocessing
 import os
@@ -20,15 +26,19 @@ from multiprocessing.sharedctypes import Synchronized
 from pathlib import Path
 from pkgutil import resolve_name
 
+import pymysql
+
 import primacy
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.jobs import Jobs
+from primacy.coordination.records import read
 from primacy.daemon.services import PROGRAM
 from primacy.daemon.store.access import store_of
 from primacy.daemon.verify.request import compare_now, request_comparison
 from primacy.local.cluster import Cluster
 from primacy.runtime.processes import find_processes
+from primacy.verification.records import MIGRATION_KEY, Migration
 
 ROW_BYTES = 1000
 ROWS_PER_STEP = 10_000
@@ -133,20 +143,82 @@ def measure_cost(cluster: Cluster, size_mb: int, rounds: int, round_s: float) ->
     print(json.dumps({"without": rates[False], "with": rates[True], "loss": round(loss, 3)}))
 
 
+def run_as_root(cluster: Cluster, database: str, statements: list[str]) -> float:
+    """Return the seconds that the statements take on the primary's own socket."""
+    socket = str(cluster.config.state_dir(cluster.primary) / "run" / "db.sock")
+    clock = SystemClock()
+    with pymysql.connect(
+        unix_socket=socket, user=getpass.getuser(), database=database, autocommit=True
+    ) as connection:
+        began_s = clock.now_s()
+        for statement in statements:
+            connection.query(statement)
+        return clock.now_s() - began_s
+
+
+def created(count: int) -> list[str]:
+    columns = "id int PRIMARY KEY, a varchar(20), b text, c datetime, KEY (a)"
+    return [f"CREATE TABLE t{number} ({columns})" for number in range(count)]
+
+
+def measure_tables(cluster: Cluster) -> None:
+    run_as_root(cluster, "app", created(1000))
+    for _ in range(2):  # The first waits for the replicas, and starts the side processes.
+        summary, _ = asyncio.run(compare_now(cluster.config, lambda _: None, mb_s=0))
+    seconds = round(summary.finished_at_s - summary.started_at_s, 1)
+    print(json.dumps({"is_equal": summary.is_equal, "seconds": seconds}))
+
+
+async def until_compared(config: Config) -> float:
+    async with store_of(config) as store:
+        clock = SystemClock()
+        began_s = clock.now_s()
+        await clock.sleep(1)
+        while (found := (await read(store, MIGRATION_KEY, Migration))[0]) and found.is_due:
+            await clock.sleep(0.1)
+        return clock.now_s() - began_s
+
+
+def measure_migration(cluster: Cluster, rounds: int) -> None:
+    names = [f"t{number}" for number in range(150)]
+    changes = (
+        "INSERT INTO {} (id) VALUES (1)",
+        "CREATE INDEX i ON {} (c)",
+        "ALTER TABLE {} ADD d int",
+        "ALTER TABLE {} MODIFY a varchar(30)",
+    )
+    migration = [*created(len(names)), *(each.format(name) for each in changes for name in names)]
+    seconds: dict[str, list[float]] = {"sys": [], "app": [], "until_compared": []}
+    for database in ["sys", "app", "app", "sys"] * (rounds // 2):
+        seconds[database].append(round(run_as_root(cluster, database, migration), 1))
+        if database == "app":
+            seconds["until_compared"].append(round(asyncio.run(until_compared(cluster.config)), 1))
+        run_as_root(cluster, database, [f"DROP TABLE {', '.join(names)}"])
+        run_as_root(cluster, "app", ["CREATE TABLE last (id int)", "DROP TABLE last"])
+        asyncio.run(until_compared(cluster.config))  # The replicas have then caught up.
+    slowdown = sum(seconds["app"]) / sum(seconds["sys"]) - 1
+    print(json.dumps(seconds | {"slowdown": round(slowdown, 3)}))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("what", choices=("size", "cost"))
+    parser.add_argument("what", choices=("size", "cost", "tables", "migration"))
     parser.add_argument("--engine", default="sqlite")
     parser.add_argument("--megabytes", type=int, nargs="+", default=[200, 2000])
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--round-seconds", type=float, default=10.0)
     options = parser.parse_args()
-    settings = {"cluster": {"lease_ttl_s": 15.0}, "verify": {"every_s": 0}}
+    every_s = 86_400 if options.what == "migration" else 0
+    settings = {"cluster": {"lease_ttl_s": 15.0}, "verify": {"every_s": every_s}}
     with primacy.local_cluster(
         engine=options.engine, settings=settings, partitions=False, timeout_s=300
     ) as cluster:
         if options.what == "size":
             measure_size(cluster, options.megabytes)
+        elif options.what == "tables":
+            measure_tables(cluster)
+        elif options.what == "migration":
+            measure_migration(cluster, options.rounds)
         else:
             measure_cost(cluster, options.megabytes[0], options.rounds, options.round_seconds)
 

@@ -25,6 +25,7 @@ def mysql_cluster(server, *, tls=False, router=None, variables=None, witness=Non
     settings = {"cluster": {"lease_ttl_s": 20.0}, "router": router}
     settings[engine] = own | ({"settings": variables} if variables else {})
     settings |= {"nodes": {witness: {"database": False}}} if witness else {}
+    settings |= options.pop("sections", {})
     options |= {"partitions": False, "tls": tls or None, "timeout_s": 240}
     with primacy.local_cluster(engine=engine, settings=settings, **options) as made:
         yield made

@@ -1,8 +1,10 @@
 """The comparison that follows schema changes on MariaDB and MySQL."""
 
+import asyncio
 import getpass
 import json
 import threading
+from contextlib import closing
 
 import pymysql
 import pytest
@@ -11,11 +13,26 @@ from tests.integration.sessions.mysql_support import as_root, mysql_cluster, roo
 from tests.integration.sessions.support import succeed
 from tests.polling import until
 
+from primacy.coordination.records import read_prefix
+from primacy.daemon.store.access import store_of
+from primacy.daemon.verify.copies import reader_for
+from primacy.engines.mariadb.schema_watch import INHERITED_S, LogScanner
 from primacy.errors import Conflict
+from primacy.verification.migrations import Due
+from primacy.verification.model import DEFINITIONS, Digest, Range, key_of
+from primacy.verification.records import DUE_PREFIX
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 ADD_KEY = "ALTER TABLE app.names ADD id int AUTO_INCREMENT PRIMARY KEY"
+EARLIER_HASHES = {
+    "mariadb": "5a1729c4dfedb33eb29b5e1b43559f3b",
+    "mysql": "bb5eef2fc1066bf5e36f8f236d0a8f48",
+}
+SLOW_WITH_A_DELAYED_REPLICA = {
+    "verify": {"mb_s": 1},
+    "nodes": {"c": {"delay_s": 3600}},
+}
 
 
 def status(cluster):
@@ -55,6 +72,71 @@ def on_node(cluster, node, *statements):
     with pymysql.connect(unix_socket=socket, autocommit=True, **login) as connection:
         for each in ("SET sql_log_bin = 0", *statements):
             rows(connection, each)
+
+
+def saved_key(cluster):
+    """Return how far the comparison of some table has come."""
+
+    async def dues():
+        async with store_of(cluster.config) as store:
+            return await read_prefix(store, DUE_PREFIX, Due)
+
+    return next((each.after for each in asyncio.run(dues()).values() if each.after), None)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_what_is_due_outlasts_the_primary_and_the_remedy_keeps_its_rows(server):
+    with mysql_cluster(server) as cluster:
+        origin = cluster.primary
+        fill_out_of_order(cluster)
+        seen = as_root(cluster, ADD_KEY, "SELECT * FROM app.names")
+        cluster.kill(origin)
+        until(lambda: (status(cluster)["migration"] or {}).get("obstacle"), "b and c are compared")
+        assert "after a schema change is due" in command(cluster, "switchover").stdout
+        cluster.start(origin)
+        until(lambda: "app.names" in str(status(cluster)["problems"]), "the rows are compared")
+        assert f"clients have seen the data of {origin}" in str(status(cluster)["problems"])
+        cluster.switchover(origin)
+        for node in cluster.replicas:
+            succeed(cluster, "reinit", node, "--yes")
+        until(lambda: not status(cluster)["problems"], "the status is healthy")
+        cluster.switchover()
+        assert as_root(cluster, "SELECT * FROM app.names") == seen
+
+
+def test_a_large_table_is_compared_at_the_limited_rate_and_small_ones_go_first():
+    with mysql_cluster("mariadb", nodes=3, sections=SLOW_WITH_A_DELAYED_REPLICA) as cluster:
+        large = "CREATE TABLE large (id int PRIMARY KEY, day date, body text)"
+        filled = "INSERT large SELECT seq, NULL, REPEAT('x', 1000) FROM seq_1_to_40000"
+        assert (
+            settled(cluster, large, filled, "INSERT large VALUES (40001, '2021-01-01', '')") == ""
+        )
+        added = "ALTER TABLE app.large ADD week int DEFAULT (WEEK(day))"
+        as_root(cluster, "SET default_week_format = 3", added)
+        until(lambda: saved_key(cluster), "a part of the table has been compared")
+        fill_out_of_order(cluster)
+        as_root(cluster, ADD_KEY)
+        assert "app.large" not in until(lambda: "".join(status(cluster)["problems"]))
+        assert saved_key(cluster)
+        cluster.switchover(force=True)
+        until(lambda: "app.large" in str(status(cluster)["problems"]), within_s=180)
+
+
+def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness():
+    with mysql_cluster("mariadb", witness="c") as cluster:
+        origin = cluster.primary
+        on_node(cluster, origin, "CREATE USER unlogged")
+        # Meanwhile the record of the catalog takes the account in, so that it shows no damage.
+        assert settled(cluster, "CREATE TABLE t (id int)") == ""
+        cluster.kill(origin)
+        cluster.start(origin)
+        problems = until(lambda: str(status(cluster)["problems"]).partition("clients have")[2])
+        assert problems.startswith(f" seen the data of {origin}")
+        assert "'unlogged'@'%' differs after a crash of the primary" in problems
+
+
+# The remaining tests share a cluster, which lasts until the end of the module.
 
 
 @pytest.fixture(scope="module", params=["mariadb", "mysql"])
@@ -179,34 +261,32 @@ def test_objects_that_only_one_replica_has_are_reported_for_that_replica(clean):
     assert "app.v" not in problems  # No statement has named the view.
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("server", ["mariadb", "mysql"])
-def test_what_is_due_outlasts_the_primary_and_the_remedy_keeps_its_rows(server):
-    with mysql_cluster(server) as cluster:
-        origin = cluster.primary
-        fill_out_of_order(cluster)
-        seen = as_root(cluster, ADD_KEY, "SELECT * FROM app.names")
-        cluster.kill(origin)
-        until(lambda: (status(cluster)["migration"] or {}).get("obstacle"), "b and c are compared")
-        assert "after a schema change is due" in command(cluster, "switchover").stdout
-        cluster.start(origin)
-        until(lambda: "app.names" in str(status(cluster)["problems"]), "the rows are compared")
-        assert f"clients have seen the data of {origin}" in str(status(cluster)["problems"])
-        cluster.switchover(origin)
-        for node in cluster.replicas:
-            succeed(cluster, "reinit", node, "--yes")
-        until(lambda: not status(cluster)["problems"], "the status is healthy")
-        cluster.switchover()
-        assert as_root(cluster, "SELECT * FROM app.names") == seen
+def test_definitions_keep_the_digest_that_earlier_releases_and_their_samples_have(clean):
+    as_root(
+        clean,
+        "CREATE DATABASE old COLLATE utf8mb4_bin",
+        "CREATE TABLE old.t (id int PRIMARY KEY, n int CHECK (n > 0), twice int AS (2 * n))",
+        "CREATE TABLE old.T (id int, CONSTRAINT f FOREIGN KEY (id) REFERENCES old.t (id))",
+        "CREATE DEFINER = nobody@localhost VIEW old.v AS SELECT id FROM old.t",
+    )
+    ends = (key_of(["table", "old", name]) for name in ("", "z"))
+    with closing(reader_for(clean.config, clean.primary)) as reader:
+        digest = reader.digest(Range(DEFINITIONS, *ends))
+    assert digest == Digest(3, 98304, EARLIER_HASHES[clean.config.cluster.engine])
 
 
-def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness():
-    with mysql_cluster("mariadb", witness="c") as cluster:
-        assert settled(cluster, "CREATE TABLE t (id int)") == ""
-        origin = cluster.primary
-        on_node(cluster, origin, "CREATE USER unlogged")
-        cluster.kill(origin)
-        cluster.start(origin)
-        problems = until(lambda: str(status(cluster)["problems"]).partition("clients have")[2])
-        assert problems.startswith(f" seen the data of {origin}")
-        assert "'unlogged'@'%' differs after a crash of the primary" in problems
+def test_a_new_primary_finds_the_last_schema_changes_of_the_former_one(clean):
+    successor = clean.replicas[0]
+    data = clean.config.state_dir(successor) / "data"
+    scanner = LogScanner(data, clean.config.cluster.engine, None)
+    scanner.scan()
+    assert settled(clean, "CREATE TABLE early (id int)") == ""
+    scanner.scan(now_s=0)
+    assert settled(clean, "CREATE TABLE late (id int)") == ""
+    scanner.scan(now_s=INHERITED_S + 1)
+    assert not scanner.unrecorded
+    clean.switchover(successor)
+    scanner.scan(now_s=INHERITED_S + 2)
+    found = {named.name: change.is_own for named, change in scanner.unrecorded.items()}
+    found = {name: is_own for name, is_own in found.items() if name in ("early", "late")}
+    assert found == {"late": False}
