@@ -98,8 +98,10 @@ def cut_torn_transaction(data: Path) -> None:
 def _has_transaction_from(file: IO[bytes], offset: int) -> bool:
     while len(header := os.pread(file.fileno(), HEADER.size, offset)) == HEADER.size:
         _, kind, _, size, _, _ = HEADER.unpack(header)
-        if size < HEADER.size or kind == events.MARIADB_GTID:
-            return size >= HEADER.size
+        if size < HEADER.size:
+            break
+        if kind == events.MARIADB_GTID:
+            return True
         offset += size
     return False
 
