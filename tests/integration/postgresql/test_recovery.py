@@ -12,6 +12,8 @@ from tests.conformance.engine.postgresql import PostgresHarness
 from tests.integration.mariadb.conftest import folder_for_all
 
 from primacy.cluster.lineage import EPOCH_GAP
+from primacy.engines.postgresql.timelines import segment_name
+from primacy.errors import Corrupt
 from primacy.model import ORIGIN
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
@@ -127,3 +129,22 @@ async def test_a_replica_whose_wal_was_removed_says_so_and_is_copied(cluster):
     await cluster.up(C)
     await cluster.attach(A, C)
     await cluster.equal(A, B, C)
+
+
+async def test_a_node_that_has_crashed_inside_its_promotion_is_promoted_again(cluster):
+    """The server copies its last segment to the new timeline before it writes the history file."""
+    row = await cluster.write(A)
+    await cluster.equal(A, B, C)
+    await cluster[A].kill()
+    await cluster[B].kill()
+    wal = cluster[B].server.wal
+    end, size, timeline = await wal.end(), wal.segment_bytes, wal.history().timeline
+    content = (wal.directory / segment_name(timeline, end, size)).read_bytes()[: end % size]
+    copy = wal.directory / segment_name(timeline + 1, end, size)
+    copy.write_bytes((content + b"own WAL").ljust(size, b"\0"))
+    with pytest.raises(Corrupt):
+        wal.history()
+    copy.write_bytes(content.ljust(size, b"\0"))
+    await cluster.up(B)
+    await cluster.fail_over(B, C)
+    assert row in await cluster.equal(B, C)

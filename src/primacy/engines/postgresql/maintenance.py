@@ -180,7 +180,9 @@ class Maintenance:
     async def checkpoint_new_timeline(self) -> None:
         """Finish the checkpoint after a promotion early, because pg_rewind depends on it."""
         role, sql = self._server.role, self._sql
-        if role.is_open and role.epoch != self._checkpointed_epoch:
+        if role.is_primary and role.epoch != self._checkpointed_epoch:
+            if await sql.value("SELECT pg_is_in_recovery()"):
+                return
             timeline = await sql.value("SELECT timeline_id FROM pg_control_checkpoint()")
             if timeline != self._server.wal.history().timeline:
                 await sql.value("CHECKPOINT", within_s=None)

@@ -86,12 +86,26 @@ class Wal:
         """Return the history of the newest timeline that has a segment here."""
         try:
             names = os.listdir(self.directory)  # noqa: PTH208 - there can be very many.
-            timeline = int(max(filter(SEGMENT_NAME.fullmatch, names))[:8], 16)
+            newest = max(filter(SEGMENT_NAME.fullmatch, names))
+            if history_name(int(newest[:8], 16)) not in names and int(newest[:8], 16) > 1:
+                newest = self._before_unfinished_promotion(newest, names)
+            timeline = int(newest[:8], 16)
             path = self.directory / history_name(timeline)
             text = "" if timeline == 1 else path.read_text(errors="replace")
             return History.parse(timeline, text)
         except (OSError, ValueError) as error:
             raise _damaged(error) from error
+
+    def _before_unfinished_promotion(self, newest: str, names: list[str]) -> str:
+        """Return the segment before `newest` if that one has no WAL of its own, or else `newest`.
+
+        A promotion copies the last segment to the new timeline before it writes the history file.
+        """
+        others = sorted(name for name in names if SEGMENT_NAME.fullmatch(name) and name != newest)
+        content = (self.directory / newest).read_bytes().rstrip(b"\0")
+        originals = (self.directory / name for name in others if name[8:] == newest[8:])
+        is_copy = not content or any(path.read_bytes().startswith(content) for path in originals)
+        return others[-1] if others and is_copy else newest
 
     def position(self, end: int) -> Position:
         return self.history().position(end)
