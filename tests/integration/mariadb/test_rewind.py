@@ -290,3 +290,18 @@ async def test_clone_from_replica_starts_at_its_position(trio: Trio) -> None:
         await trio.caught_up(A, B)
         assert (await trio[B].engine.observe()).incarnation != before
         assert await trio[B].sql(TABLE) == await trio[A].sql(TABLE)
+
+
+@pytest.mark.soak
+async def test_a_replica_whose_log_has_expired_has_not_diverged(pair: Trio) -> None:
+    async with pair:
+        await pair.up()
+        await pair[B].engine.seal(Epoch(2))
+        await pair.lead(A, 2, acks=0)
+        await pair[A].sql("INSERT INTO shop.t VALUES (1, 1)")
+        await pair[A].sql("FLUSH LOCAL BINARY LOGS")
+        while len(logs := await pair[A].sql("SHOW BINARY LOGS")) > 1:
+            await pair[A].sql(f"PURGE BINARY LOGS TO '{logs[-1]['Log_name']}'")
+        await pair[B].engine.follow(A, Epoch(2), acknowledge=False)
+        replication = (await pair[B].until(lambda seen: seen.replication.error)).replication
+        assert (replication.is_purged, replication.is_diverged) == (True, False)

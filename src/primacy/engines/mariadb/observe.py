@@ -485,6 +485,11 @@ def _replication(status: Status, known: Known) -> Replication:
     if upstream.sql_error_code and not upstream.is_at_partial_xa:
         errors.append(f"{upstream.sql_error_code}: {upstream.sql_error}")
     codes = {upstream.io_error_code, upstream.sql_error_code}
+    is_own_log_wrong = known.refusal is not None or is_errant
+    # The same error answers a replica that has transactions which the upstream lacks.
+    is_purged = is_refused and "purged" in upstream.io_error and not is_own_log_wrong
+    if is_purged:
+        codes -= LOG_REFUSED
     is_receiving = upstream.io_running == "Yes"
     # A receiver stopped by a seal or an incomplete `follow` counts as detached, although the server
     # still remembers its upstream. So does one that needs another password or a skip in its log.
@@ -498,9 +503,8 @@ def _replication(status: Status, known: Known) -> Replication:
         acknowledges=_may_acknowledge(status, upstream),
         error="; ".join(errors) or None,
         mismatch=_mismatch(status, upstream, known),
-        is_diverged=known.refusal is not None
-        or is_errant
-        or (bool(errors) and bool(codes & DIVERGED)),
+        is_diverged=is_own_log_wrong or (bool(errors) and bool(codes & DIVERGED)),
+        is_purged=is_purged,
     )
 
 
