@@ -8,6 +8,7 @@ protocol refuses temporary cycles and the replica retries.
                           a --> c --> d             a --> d    a --> d, acknowledging
 """
 
+import math
 from collections.abc import Mapping
 
 from primacy.cluster.policy import Policy
@@ -21,8 +22,11 @@ from primacy.replication.topology import Attachment, Replica, Shape, TopologyPol
 UNSERVED_AFTER_S = 1.0
 """How long replication may be down before another upstream is tried, whatever the store shows."""
 
+UNSERVED_AFTER_MAX_S = 16.0
+"""That time doubles whenever an upstream has failed to serve, since it may only be slow."""
+
 PASSED_OVER_S = 30.0
-"""How long to avoid an upstream that failed. Each retry can cost `UNSERVED_AFTER_S`."""
+"""How long to avoid an upstream that failed. Each retry can cost the time above."""
 
 
 def upstream_of(view: View, policy: Policy, record: PrimaryRecord) -> Attachment:
@@ -125,6 +129,7 @@ class FailedUpstreams:
         self._unserved: tuple[NodeId, float] | None = None
         """The upstream that is not delivering, and since when."""
         self._failed_at_s: dict[NodeId, float] = {}
+        self._patience_s: dict[NodeId, float] = {}
 
     def observe(self, replication: Replication, now_s: float) -> None:
         upstream = replication.upstream
@@ -133,8 +138,12 @@ class FailedUpstreams:
             return
         if self._unserved is None or self._unserved[0] != upstream:
             self._unserved = upstream, now_s
-        if replication.is_purged or now_s - self._unserved[1] >= UNSERVED_AFTER_S:
+        since_s, patience_s = self._unserved[1], self._patience_s.get(upstream, UNSERVED_AFTER_S)
+        has_failed = self._failed_at_s.get(upstream, -math.inf) >= since_s
+        if has_failed or replication.is_purged or now_s - since_s >= patience_s:
             self._failed_at_s[upstream] = now_s
+            if not has_failed:
+                self._patience_s[upstream] = min(2 * patience_s, UNSERVED_AFTER_MAX_S)
 
     def passed_over(self, nodes: Mapping[NodeId, NodeStatus], now_s: float) -> frozenset[NodeId]:
         """Return the upstreams to avoid.
@@ -144,6 +153,7 @@ class FailedUpstreams:
         """
         for node in [each for each in self._failed_at_s if not _reports_healthy(nodes, each)]:
             del self._failed_at_s[node]
+            self._patience_s.pop(node, None)
         recent = (each for each, at_s in self._failed_at_s.items() if now_s - at_s < PASSED_OVER_S)
         return frozenset(recent)
 

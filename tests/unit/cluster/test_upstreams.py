@@ -212,3 +212,14 @@ def test_far_behind_replica_does_not_prevent_use_of_cascading_replica() -> None:
 def test_cascading_replica_loses_ties_in_election() -> None:
     policy = replace(CASCADE, preferred=frozenset({D}), priority={D: 1000, B: -1000})
     assert min(policy.weights, key=policy.weight) == D
+
+
+def test_slow_upstream_gets_more_time_at_each_attempt() -> None:
+    detours, waiting = FailedUpstreams(), Replication(upstream=C)
+    well = {C: status(C)}
+    for attempt, patience_s in enumerate([1, 2, 4, 8, 16, 16]):
+        began_s = 100.0 * attempt
+        for waited_s, passed_over in ((0, set()), (patience_s - 0.1, set()), (patience_s, {C})):
+            detours.observe(waiting, began_s + waited_s)
+            assert detours.passed_over(well, began_s + waited_s) == passed_over
+        detours.observe(Replication(upstream=A, is_receiving=True), began_s + 20)
