@@ -14,6 +14,7 @@ SEEDS ?= 2
 SOAK_SEEDS ?= 75
 ROUNDS ?= 10
 MINUTES ?= 60
+SHAPE ?= three
 # The virtual environment whose primacy the crash test runs.
 TESTED ?= .venv
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
@@ -119,9 +120,9 @@ soak-folder: install
 soak-ci:
 	.ci/run
 
-crash-test: install  ## Crash a cluster during bulk work (ENGINE=... SEED=... MINUTES=...; as root)
-	@$(INSTALL_SERVERS) network $(filter-out sqlite,$(ENGINE)) >/dev/null
-	$(TESTED)/bin/python -m tests.integration.crash.run $(ENGINE) --seed $(SEED) --minutes $(MINUTES) $(ARGS)
+crash-test: install  ## Crash a cluster during bulk work (ENGINE=... SHAPE=... SEED=... MINUTES=...; as root)
+	@$(INSTALL_SERVERS) network etcd $(filter-out sqlite,$(ENGINE)) >/dev/null
+	$(TESTED)/bin/python -m tests.integration.crash.run $(ENGINE) --shape $(SHAPE) --seed $(SEED) --minutes $(MINUTES) $(ARGS)
 
 soak-mutants: mutants
 
@@ -135,7 +136,7 @@ soak-faults:
 	$(MAKE) demo ARGS="--fault all $(ARGS)"
 
 soak-bulk-%:
-	$(MAKE) crash-test ENGINE=$* MINUTES=15
+	$(MAKE) crash-test ENGINE=$* SHAPE=all MINUTES=15 ARGS="--rounds 3 --second-faults 3 $(ARGS)"
 
 soak-crashes: install
 	$(BIN)/python -m tests.integration.sqlite.crashing --kills 200 --seed $(SEED)

@@ -1,5 +1,6 @@
 """What differs between the engines: settings, SQL, catalogs and the documented reasons to clone."""
 
+import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from tests.integration.partial.clients import PASSWORD, USER
 
 from primacy.config import Config
 from primacy.deploy.servers import server_of
+from primacy.local.engines.postgresql import superuser
 
 INSERT_BYTES = 500_000
 
@@ -48,6 +50,9 @@ class Sqlite:
     irreversible = r"diverged: .*(DDL|schema|too large|can be undone)"
     """Matches the reasons for which a node with diverged transactions may be cloned."""
     log_is_gone = r"no longer (has|in)|purged|removed"
+    short_log_bytes: float = 64 << 20
+    short_log_s = math.inf
+    """How much log is kept with small log files, and for how long."""
     numbered: tuple[str, ...] = ("numbered",)
     create_numbered: tuple[str, ...] = (
         "CREATE TABLE numbered (k INTEGER, automatic INTEGER PRIMARY KEY AUTOINCREMENT)",
@@ -57,7 +62,7 @@ class Sqlite:
     """A slow statement that takes values from a sequence, and stores none."""
 
     def settings(self, server: str, log_file_bytes: int | None) -> dict:
-        return {"log_keep_mb": 64} if log_file_bytes else {}
+        return {"log_keep_mb": self.short_log_bytes >> 20} if log_file_bytes else {}
 
     def create_user(self, config: Config, primary: str) -> None:
         if config.users_path is None:
@@ -87,6 +92,13 @@ class Sqlite:
     def cancel(self, connection, victim, *, also_waiting: bool) -> None:
         """Cancel the statement of `victim`, and perhaps those that wait for a replica."""
         victim.interrupt()
+
+    def read_through(self, connection, table: str, index: str, key: str) -> list[tuple]:
+        return query(connection, f"SELECT {key}, id FROM {table} INDEXED BY {index} ORDER BY {key}")
+
+    def index_problems(self, connection, config: Config, node: str) -> list:
+        """Have the server compare all indexes with their tables."""
+        return [each for each in column(connection, "PRAGMA integrity_check") if each != "ok"]
 
     def log_file(self, connection, state_dir: Path) -> object:
         """Return something that changes when the node's log reaches the end of a file."""
@@ -118,6 +130,7 @@ class Postgresql(Sqlite):
     hold = ("BEGIN", "SELECT count(*) FROM report")
     conflict = ("SET lock_timeout = '1s'", "TRUNCATE report")
     irreversible = r"diverged: .*(has been recycled|checkpoint)"
+    short_log_bytes = 128 << 20
     create_numbered = (
         "CREATE SEQUENCE cached CACHE 20",
         """CREATE TABLE numbered (k INTEGER PRIMARY KEY, cached BIGINT DEFAULT nextval('cached'),
@@ -133,6 +146,24 @@ class Postgresql(Sqlite):
             return {**programs, "initdb_options": []}
         sizes = {"min_wal_size": "2MB", "max_wal_size": "8MB", "max_slot_wal_keep_size": "128MB"}
         return {**programs, "initdb_options": ["--wal-segsize=1"], "settings": sizes}
+
+    def create_user(self, config: Config, primary: str) -> None:
+        super().create_user(config, primary)
+        with superuser(config, primary, USER) as admin:
+            admin.execute("CREATE SCHEMA checks; CREATE EXTENSION amcheck SCHEMA checks")
+
+    def read_through(self, connection, table: str, index: str, key: str) -> list[tuple]:
+        select = f"SELECT {key}, id FROM {table} ORDER BY {key}"
+        query(connection, "SET enable_seqscan = off", "SET enable_sort = off")
+        assert index in str(query(connection, f"EXPLAIN {select}"))
+        return query(connection, select)
+
+    def index_problems(self, connection, config: Config, node: str) -> list:
+        """A problem raises an error."""
+        indexes = "pg_class WHERE relkind = 'i' AND relnamespace = 'public'::regnamespace"
+        with superuser(config, node, USER) as admin:
+            admin.execute(f"SELECT checks.bt_index_check(oid, true) FROM {indexes}")
+        return []
 
     def create(self, table: str, options: str = "") -> list[str]:
         uncompressed = f"ALTER TABLE {table} ALTER body SET STORAGE EXTERNAL"
@@ -192,6 +223,8 @@ class MariaDb(Sqlite):
     hold = ("LOCK TABLES commits READ",)
     log_files = "data/binlog.[0-9]*"
     irreversible = r"diverged: .*(DDL|an event of kind|outside of transactions|are reversed)"
+    short_log_bytes = math.inf
+    short_log_s = 30
     numbered = ("numbered", "numbered_by_trigger")
     create_numbered = (
         "CREATE SEQUENCE cached CACHE 20",
@@ -220,7 +253,14 @@ class MariaDb(Sqlite):
         if not log_file_bytes:
             return {}
         sizes = dict.fromkeys(("max_binlog_size", "max_relay_log_size"), log_file_bytes)
-        return {**sizes, "binlog_expire_logs_seconds": 30}
+        return {**sizes, "binlog_expire_logs_seconds": self.short_log_s}
+
+    def read_through(self, connection, table: str, index: str, key: str) -> list[tuple]:
+        return query(connection, f"SELECT {key}, id FROM {table} FORCE INDEX ({index})")
+
+    def index_problems(self, connection, config: Config, node: str) -> list:
+        tables = ", ".join(column(connection, self.tables))
+        return [row for row in query(connection, f"CHECK TABLE {tables}") if row[-1] != "OK"]
 
     def series(self, ids: range) -> str:
         return f"(SELECT seq AS id FROM seq_{ids[0]}_to_{ids[-1]}) s"

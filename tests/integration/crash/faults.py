@@ -1,21 +1,23 @@
 """Carries out the faults of one round, and requires that writes resume where they must."""
 
+import math
 import random
+import re
 import signal
+import subprocess
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 from functools import partial
 
+from tests.integration.crash.explanations import Causes, Interruption
 from tests.integration.crash.schedule import CRASHES, PHASES, Fault
-from tests.integration.crash.testbed import WITHIN_S, Testbed
+from tests.integration.crash.testbed import Testbed
 from tests.integration.crash.work import Work
 from tests.integration.mariadb.relays import relay_of
 from tests.power import Disk, cut_power
 
-from primacy.daemon.adapter import adapter_for
 from primacy.local.cluster import run_blocking
 from primacy.local.processes import node_parts, send
 from primacy.runtime.processes import ProcessName
@@ -23,23 +25,10 @@ from primacy.runtime.processes import ProcessName
 FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
 FILE_END_WITHIN_S = 4.0
 POLL_S = 0.005
+REMEDY = re.compile(r"`primacy (durability set [^`]*)`")
 RECOVERY_S = 75.0
 """What writes may take beyond the promised five leases: for servers to start and apply their logs,
 and for clients to leave a dead host."""
-
-
-@dataclass
-class Causes:
-    """What the faults of a round can explain."""
-
-    elections: int = 0
-    stopped: set[str] = field(default_factory=set)
-    """The nodes whose databases were stopped or cut off."""
-    fenced: set[str] = field(default_factory=set)
-    """The primaries that lost their majority, after which their guards kill their databases."""
-    reinitialised: set[str] = field(default_factory=set)
-    interrupted: set[str] = field(default_factory=set)
-    """The nodes that were being rewound when a fault struck anywhere."""
 
 
 @contextmanager
@@ -64,6 +53,11 @@ class Faults:
         self._rng = random.Random(f"{bed.setup.seed}/{number}/faults")
         self._lease_s = bed.config.lease_ttl_s
         self._commands = ExitStack()
+        self._reinits: list[subprocess.Popen] = []
+        self._has_override = False
+        self._killed_agents: list[tuple[Interruption, Sequence[str]]] = []
+        self._cuts: list[Interruption] = []
+        self._without_vote: set[str] = set()
 
     def play(self, first: Fault, second: Fault | None = None) -> None:
         bed = self._bed
@@ -77,9 +71,30 @@ class Faults:
                 self._bring_back(first, victims, must_resume=True)
             if second is not None:
                 self._play_second(second, victims)
-            bed.processes.network.heal()
-            bed.processes.start_all()
-            self._wait_for_writes("writes resume with all nodes up")
+            self._finish()
+            for reinit in self._reinits:  # A second fault may make it fail, but not crash.
+                assert bed.exit_code(reinit) == 0 or second is not None, "reinit has failed"
+
+    def _finish(self) -> None:
+        self._heal()
+        self._wait_for_writes("writes resume with all nodes up")
+        if self._has_override:
+            self._bed.wait_until_healed()
+            self._bed.run("durability", "reset")
+        self.causes.log_bytes = self._work.log_bytes
+        for each, killed in self._killed_agents:  # An agent is back once it has decided something.
+            times_s = [
+                min(
+                    (
+                        it.at_s
+                        for it in self._bed.logs.decisions
+                        if it.node == node and it.at_s > each.began_s
+                    ),
+                    default=math.inf,
+                )
+                for node in killed
+            ]
+            each.ended_s = max(times_s)
 
     def _play_second(self, fault: Fault, first_victims: Sequence[str]) -> None:
         logs = self._bed.logs
@@ -99,10 +114,14 @@ class Faults:
         self._bring_back(fault, victims, must_resume=not (has_clone or is_opening))
 
     def _victims(self, target: str) -> list[str]:
-        primary = self._bed.logs.primary
-        replicas = self._rng.sample([node for node in self._bed.nodes if node != primary], 2)
-        groups = {"primary": [primary], "replica": replicas[:1], "replicas": replicas}
-        return groups.get(target, [primary, *replicas])
+        """The replicas are two other nodes, of which the first has data."""
+        bed, primary = self._bed, self._bed.logs.primary
+        others = [node for node in bed.nodes if node != primary]
+        self._rng.shuffle(others)
+        first = next(node for node in others if node in bed.config.data_nodes)
+        others.sort(key=lambda node: node != first)
+        groups = {"primary": [primary], "replica": others[:1], "replicas": others[:2]}
+        return groups.get(target, [primary, *others])
 
     # ---- moments
 
@@ -162,16 +181,38 @@ class Faults:
                 bed.report.count("Crashes during work", kind)
             for action in set(actions.values()) - {"Wait"}:
                 bed.report.count("Crashes during an agent's action", action)
-        causes.interrupted |= {node for node, action in actions.items() if action == "Rewind"}
+        causes.interrupted |= {node for node, it in actions.items() if it in ("Rewind", "Clone")}
         if fault.kind not in ("kill-router", "reinit", "stall-disks"):
-            causes.stopped.update(victims)
-            ends_majority = fault.kind != "kill-database" and len(causes.stopped) > 1
-            causes.fenced |= {bed.logs.primary} if ends_majority else set()
-            is_electing = causes.elections > 0
-            causes.elections += bed.logs.primary in victims or ends_majority or is_electing
+            self._record_outage(fault.kind, victims)
+
+    def _record_outage(self, kind: str, victims: Sequence[str]) -> None:
+        causes, config, primary = self.causes, self._bed.config, self._bed.logs.primary
+        if kind != "kill-agent":
+            causes.stopped = dict.fromkeys(victims, time.time()) | causes.stopped
+        stops_votes = ["power-cut", "kill-host", "cut-links"]
+        if not config.store.url:
+            stops_votes += ["clean-restart", "kill-agent", "rolling-restart"]
+        self._without_vote |= set(victims) if kind in stops_votes else set()
+        voters = set(config.voters)
+        ends_majority = 2 * len(voters & self._without_vote) >= len(voters)
+        if causes.elections or self._cuts or self._killed_agents:
+            causes.elections += 1  # The fault may have interrupted an election.
+        elif primary not in victims and not ends_majority:
+            return
+        elif kind in ("kill-agent", "cut-links"):
+            causes.interruptions.append(interruption := Interruption(primary, time.time()))
+            if kind == "cut-links":
+                self._cuts.append(interruption)
+            else:
+                self._killed_agents.append((interruption, victims))
+            return
+        else:
+            causes.elections += 1
+        causes.fenced |= {primary} if ends_majority else set()
 
     def _processes(self, nodes: Sequence[str]) -> list[ProcessName]:
-        return [each for node in nodes for each in self._bed.processes.all_of(node)]
+        sources = (self._bed.processes.all_of, self._bed.etcd.processes)
+        return [each for node in nodes for source in sources for each in source(node)]
 
     def _kill_part(self, victims: Sequence[str], part: str) -> None:
         for node in victims:
@@ -188,12 +229,18 @@ class Faults:
     def _kill_host(self, victims: Sequence[str]) -> None:
         for node in victims:
             self._bed.cluster.kill(node)
+            self._bed.etcd.kill(node)
 
     def _power_cut(self, victims: Sequence[str]) -> None:
         bed = self._bed
         self._isolate(victims)  # A host without power does not close its connections.
         cut_power(
-            [bed.disks[node] for node in victims],
+            [
+                each[node]
+                for each in (bed.disks, bed.etcd.disks)
+                for node in victims
+                if node in each
+            ],
             partial(self._processes, victims),
             keeps_journal=self._rng.random() < 0.5,
             while_stopped=bed.logs.follow,
@@ -201,7 +248,9 @@ class Faults:
         for node in victims:
             bed.processes.reap(node)
             bed.logs.forget(node)
-            adapter_for(bed.config).page(bed.config, node).unlink(missing_ok=True)
+            bed.etcd.kill(node)
+            if node in bed.config.data_nodes:
+                bed.adapter.page(bed.config, node).unlink(missing_ok=True)
 
     def _isolate(self, victims: Sequence[str]) -> None:
         for node in victims:
@@ -225,43 +274,85 @@ class Faults:
         self._request("switchover")
 
     def _rolling_restart(self, _victims: Sequence[str]) -> None:
+        if self._needs(self._bed.logs.primary):
+            self._bed.run("durability", "set", "--on-timeout", "degrade")
+            self._has_override = True
         self._request("restart", "--rolling", "--databases")
 
     def _reinit(self, victims: Sequence[str]) -> None:
         self.causes.reinitialised.update(victims)
-        self._commands.enter_context(self._bed.command("reinit", "--yes", *victims))
+        if self._needs(victims[0]):
+            self._bed.run("durability", "set", "--on-timeout", "degrade")
+            self._has_override = True
+        self._reinits.append(
+            self._commands.enter_context(self._bed.command("reinit", "--yes", *victims))
+        )
 
     def _request(self, *arguments: str) -> None:
-        """Bulk work may be a good reason to refuse, so a refusal is only counted."""
-        with self._bed.command(*arguments) as process:
+        """Bulk work may be a good reason to refuse. The request must succeed after it."""
+        bed = self._bed
+        with bed.command(*arguments) as process:
             with self._work.busy():
                 time.sleep(self._rng.uniform(2, 6))
-            self._bed.wait(lambda: process.poll() is not None, f"{arguments[0]} ends", 2 * WITHIN_S)
-        self._bed.report.count(
-            "Requests refused" if process.returncode else "Requests", arguments[0]
-        )
+            is_refused = bed.exit_code(process) != 0
+        bed.report.count("Requests refused" if is_refused else "Requests", arguments[0])
+        if is_refused:
+            bed.wait(lambda: not self._work.under_way, "the bulk work ends")
+            bed.wait_until_healed()
+            self.causes.elections += arguments[0] == "restart"  # It may have switched over.
+            bed.run(*arguments)
 
     # ---- healing
 
+    def _heal(self, away: Sequence[str] = (), *, is_cut_off: bool = False) -> None:
+        self._bed.processes.network.heal()
+        if is_cut_off:
+            self._isolate(away)
+        if not away:
+            for each in self._cuts:
+                each.ended_s = min(each.ended_s, time.time())
+        self._bed.start(node for node in self._bed.nodes if node not in away)
+
     def _bring_back(self, fault: Fault, victims: Sequence[str], *, must_resume: bool) -> None:
-        processes = self._bed.processes
         if fault.stays_away:
             away = victims[0]
-            processes.network.heal()
-            if fault.kind in ("power-cut", "cut-links"):
-                self._isolate([away])
-            for node in set(self._bed.nodes) - {away}:
-                processes.start(node)
-            if must_resume:
-                self._wait_for_writes(f"writes resume without {away}")
-                self._bed.report.count("Checks passed", "writes resumed before a victim's return")
-                with self._work.busy():
-                    time.sleep(self._rng.uniform(0, 3))
+            self._heal([away], is_cut_off=fault.kind in ("power-cut", "cut-links"))
+            is_serving = fault.kind in ("kill-agent", "kill-router", "kill-guard", "kill-database")
+            if must_resume and not self._needs(away):
+                self._go_on_without(away)
+            elif must_resume and not is_serving and self._rng.random() < 0.5:
+                self._follow_remedy()
+                self._go_on_without(away)
             else:
                 time.sleep(2 * self._lease_s)
             self._bed.say(f"  {away} returns")
-        processes.network.heal()
-        processes.start_all()
+        self._heal()
+
+    def _needs(self, node: str) -> bool:
+        """Whether the policy blocks writes while this node is away."""
+        config = self._bed.config
+        may_degrade = self._has_override or config.durability.on_timeout == "degrade"
+        return len(config.data_nodes) == 2 and node in config.data_nodes and not may_degrade
+
+    def _follow_remedy(self) -> None:
+        def remedy():
+            return REMEDY.search(str(self._bed.answer("status")["findings"]))
+
+        self._bed.run(*self._bed.wait(remedy, "status says how writes can go on")[1].split())
+        self._bed.report.count("Checks passed", "the remedy for blocked writes")
+        self._has_override = True
+
+    def _go_on_without(self, away: str) -> None:
+        """A primary that has degraded to no replica must not be replaced."""
+        bed = self._bed
+        record = bed.wait(lambda: bed.view().durability, "the store answers")
+        if record.is_degraded and record.primary.node == away:
+            time.sleep(2 * self._lease_s)
+            return
+        self._wait_for_writes(f"writes resume without {away}")
+        bed.report.count("Checks passed", "writes resumed before a victim's return")
+        with self._work.busy():
+            time.sleep(self._rng.uniform(0, 3))
 
     def _wait_for_writes(self, what: str) -> None:
         since_s = time.monotonic()

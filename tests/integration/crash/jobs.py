@@ -23,6 +23,7 @@ class Job:
     def __init__(self, name: str, connection, dialect: Sqlite, ledger: Ledger, setup: Setup):
         self.name = name
         self.rng = random.Random(f"{setup.seed}/{name}")
+        self.inserted_bytes = 0
         self._connection = connection
         self._dialect = dialect
         self._ledger = ledger
@@ -145,6 +146,7 @@ class Job:
         """Return a statement that generates new rows on the server, and those rows."""
         ids = range(self._next_id, self._next_id + count)
         self._next_id = ids.stop
+        self.inserted_bytes += count * row_bytes
         tag, times = f"{self.rng.getrandbits(28):07x}-", row_bytes // UNIT_BYTES
         body = self._dialect.repeat.format(text=f"concat('{tag}', id)", times=times)
         source = f"SELECT id, id % 97, {body} FROM {self._dialect.series(ids)}"

@@ -5,14 +5,17 @@ one possible state, or two if the outcome of its last transaction is unknown.
 """
 
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 
 from tests.integration.crash.dialects import Sqlite, column
 
+from primacy.driver import Unavailable
+
 COMMITS = "commits"
 """The table of small commits. It has several writers, and each row is a transaction."""
+CONTENDED = ("accounts", "transfers")
 
 
 @dataclass(frozen=True)
@@ -30,7 +33,7 @@ def checksum(body: str) -> int:
 
 def read_tables(connection, dialect: Sqlite) -> dict[str, Table]:
     tables = {}
-    for name in set(column(connection, dialect.tables)) - set(dialect.numbered):
+    for name in set(column(connection, dialect.tables)) - {*dialect.numbered, *CONTENDED}:
         indexes = column(connection, dialect.indexes.format(table=name))
         partitions = dialect.partitions and column(
             connection, dialect.partitions.format(table=name)
@@ -44,35 +47,58 @@ def read_tables(connection, dialect: Sqlite) -> dict[str, Table]:
     return tables
 
 
+class Rows:
+    """A table to which each transaction adds one row."""
+
+    def __init__(self) -> None:
+        self.rows: dict[int, tuple] = {}
+        self.unknown: dict[int, tuple] = {}
+
+    @contextmanager
+    def adding(self, key: int, row: tuple) -> Iterator[None]:
+        self.unknown[key] = row
+        try:
+            yield
+        except Unavailable:
+            del self.unknown[key]
+            raise
+        self.rows[key] = self.unknown.pop(key)
+
+    def decide(self, present: Container[int]) -> None:
+        self.rows |= {key: row for key, row in self.unknown.items() if key in present}
+        self.unknown.clear()
+
+
 class Ledger:
+    """The SQLite driver's `Unavailable` promises that nothing was done. Other errors do not."""
+
     def __init__(self) -> None:
         self.tables: dict[str, list[Table | None]] = {}
         """The possible states of each table, where None means that it does not exist."""
-        self.commits: dict[int, tuple] = {}
-        self.unknown_commits: dict[int, tuple] = {}
+        self.commits = Rows()
+        self.transfers = Rows()
+        self.seen: set[int] = set()
+        """The commits that a client has read on a primary, and that must therefore remain."""
 
     @contextmanager
     def changing(self, after: Mapping[str, Table | None]) -> Iterator[None]:
         """Record a transaction. If the block raises, its outcome is unknown."""
         for name, table in after.items():
             self.tables.setdefault(name, [None]).append(table)
-        yield
+        try:
+            yield
+        except Unavailable:
+            for name in after:
+                self.tables[name].pop()
+            raise
         self.tables |= {name: [table] for name, table in after.items()}
-
-    @contextmanager
-    def committing(self, key: int, row: tuple) -> Iterator[None]:
-        self.unknown_commits[key] = row
-        yield
-        self.commits[key] = self.unknown_commits.pop(key)
 
     def decide(self, copy: Mapping[str, Table]) -> list[bool]:
         """Take the unknown outcomes from one copy, so that all others must agree with it.
 
         Returns whether each of the unknown bulk transactions has taken effect.
         """
-        present = copy.get(COMMITS, Table()).rows
-        self.commits |= {key: row for key, row in self.unknown_commits.items() if key in present}
-        self.unknown_commits.clear()
+        self.commits.decide(copy.get(COMMITS, Table()).rows)
         outcomes = []
         for name, states in self.tables.items():
             if len(states) > 1 and copy.get(name) in states:
@@ -81,7 +107,9 @@ class Ledger:
         return outcomes
 
     def differences(self, copy: Mapping[str, Table]) -> Iterator[str]:
-        expected = {**self.tables, COMMITS: [Table(self.commits)]}
+        expected = {**self.tables, COMMITS: [Table(self.commits.rows)]}
+        if gone := self.seen - {*copy.get(COMMITS, Table()).rows, *self.commits.rows}:
+            yield f"{COMMITS} lacks rows that a client has read: {sorted(gone)}"
         for name in sorted({*expected, *copy}):
             actual, states = copy.get(name), expected.get(name, [None])
             if actual not in states:

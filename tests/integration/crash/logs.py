@@ -4,6 +4,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,9 +12,11 @@ from primacy.telemetry import log_time
 
 FILES = ("agent.log", "guard/guard.log", "guard/server.out", "server.log")
 DECISION = re.compile(r" decided action=(\w+) reason=(.*?)(?: code=([a-z-]+))?$")
+TIME = re.compile(r"(\d{4}-[\d-]{5}T[\d:.]+Z) \S+ decided ")
 ALARM = re.compile(
     r"PANIC|Traceback \(most|got signal (6|11)\b|by signal (6|11)\b|Assertion.*fail|\[FATAL\]"
     r"|decided action=Report(Damage|Mismatch)|router-session-failed|or sync its relay log"
+    r"| relay-bypassed | process-hung "
 )
 UNSAFE_MOMENT = re.compile(r"just after (a TRUNCATE|a change of partitions)|\.par is lost")
 """The crashes of MariaDB after which the guarantees have the node copied anew."""
@@ -24,6 +27,7 @@ class Decision(NamedTuple):
     action: str
     reason: str
     code: str | None
+    at_s: float = 0.0
 
 
 class Logs:
@@ -39,7 +43,7 @@ class Logs:
         """The agents' reports of commits that were confirmed without a replica."""
         self.primary = ""
         """The node that has last enabled writes."""
-        self._state_dirs = state_dirs
+        self.state_dirs = dict(state_dirs)
         self._copies = copies
         self._offsets: Counter[Path] = Counter()
         copies.mkdir()
@@ -52,10 +56,13 @@ class Logs:
     def follow(self) -> None:
         lines = [
             (line, node)
-            for node in self._state_dirs
+            for node in self.state_dirs
             for name in FILES
             for line in self._read(node, name)
         ]
+        commands = self._copies / "commands.log"
+        if commands.exists() and b"Traceback (most" in commands.read_bytes():
+            self.alarms.append("a command has printed a traceback; see commands.log")
         for line, node in sorted(lines, key=lambda each: each[0].partition(" ")[0]):
             if ALARM.search(line) and not (UNSAFE_MOMENT.search(line) and "ReportDamage" in line):
                 self.alarms.append(f"{node} logged: {line}")
@@ -64,17 +71,22 @@ class Logs:
             if "DDL_LOG: Crash recovery executed" in line:
                 self.recovered_ddl.add(node)
             if decided := DECISION.search(line):
-                self.decisions.append(Decision(node, *decided.groups()))
+                at_s = datetime.fromisoformat(TIME.findall(line)[-1]).timestamp()
+                self.decisions.append(Decision(node, *decided.groups(), at_s))
                 self.primary = node if decided[1] == "Open" else self.primary
 
     def forget(self, node: str) -> None:
         """Continue after whatever a power cut has left of a node's logs."""
         for name in FILES:
-            path = self._state_dirs[node] / name
+            path = self.state_dirs[node] / name
             self._offsets[path] = path.stat().st_size if path.exists() else 0
 
+    def forget_removed(self, state_dir: Path) -> None:
+        for name in FILES:
+            del self._offsets[state_dir / name]
+
     def _read(self, node: str, name: str) -> list[str]:
-        path = self._state_dirs[node] / name
+        path = self.state_dirs[node] / name
         try:
             if path.stat().st_size < self._offsets[path]:
                 self._offsets[path] = 0

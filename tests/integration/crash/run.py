@@ -20,7 +20,9 @@ from tests.integration.crash import checks, testbed
 from tests.integration.crash.dialects import DIALECTS
 from tests.integration.crash.faults import Faults
 from tests.integration.crash.report import Report, say
-from tests.integration.crash.schedule import Fault, Setup, draw_round, draw_setup
+from tests.integration.crash.schedule import PHASES, Fault, Setup, draw_round, draw_setup
+from tests.integration.crash.scripts import SCRIPTS, Script, is_supported
+from tests.integration.crash.shapes import SHAPES
 from tests.integration.crash.work import Work
 from tests.loops import why_no_loop
 
@@ -34,26 +36,25 @@ LEASE_S = 6.0
 def play(
     server: str,
     setup: Setup,
-    rounds: Iterable[Sequence[Fault]],
+    rounds: Iterable[Sequence[Fault] | str],
     report: Report,
     lease_s: float,
     *,
     restores: bool = True,
 ) -> None:
-    """Play the rounds on a new cluster. A failure raises, and keeps the cluster's files."""
+    """Play the rounds on a new cluster. A string names a script.
+
+    A failure raises, and keeps the cluster's files.
+    """
     root = Path(tempfile.mkdtemp(prefix=f"crash-{setup.seed}-"))
     root.chmod(0o755)  # The servers run as other users.
     try:
         with testbed.running(root, server, setup, report, lease_s) as bed:
             for number, planned in enumerate(rounds, 1):
-                bed.say(f"round {number}: {'; then '.join(map(str, planned))}")
-                work = Work(bed, number)
-                faults = Faults(bed, work, number)
-                with work.running():
-                    faults.play(*planned)
+                faults = _play_round(bed, number, planned)
                 checks.check_copies(bed)
                 checks.check_explained(bed, faults.causes)
-                report.count("Rounds passed", f"seed {setup.seed}:")
+                report.count("Rounds passed", f"seed {setup.seed} ({setup.shape}):")
             if restores:
                 bed.say("restoring the archive")
                 checks.check_restore(bed)
@@ -61,6 +62,18 @@ def play(
         error.add_note(f"The logs are in {root}/logs, and the disks' images beside them.")
         raise
     shutil.rmtree(root)
+
+
+def _play_round(bed: testbed.Testbed, number: int, planned: Sequence[Fault] | str) -> Faults:
+    work = Work(bed, number)
+    if isinstance(planned, str):
+        bed.say(f"round {number}: {planned}")
+        getattr(script := Script(bed, work, number), planned)()
+        return script
+    bed.say(f"round {number}: {'; then '.join(map(str, planned))}")
+    with work.running():
+        (faults := Faults(bed, work, number)).play(*planned)
+    return faults
 
 
 def _options() -> argparse.Namespace:
@@ -80,7 +93,18 @@ def _options() -> argparse.Namespace:
     )
     parser.add_argument("--rounds", type=int, default=ROUNDS_PER_SEED, help="for each seed")
     parser.add_argument("--lease", type=float, default=LEASE_S, help="in seconds")
+    parser.add_argument(
+        "--shape",
+        choices=[*SHAPES, *SCRIPTS, "all"],
+        default="three",
+        help="a shape, a scripted round, or each of both in turn",
+    )
+    parser.add_argument(
+        "--second-faults", type=int, default=0, help="go on until so many have reached their moment"
+    )
     options = parser.parse_intermixed_args()
+    if not is_supported(options.shape, options.server):
+        parser.error(f"{options.server} has no later version to upgrade to")
     if options.rounds < 1 or not options.minutes >= 0 or not 1 <= options.lease <= 60:
         parser.error("give at least 1 round, 0 or more minutes, and a lease of 1 to 60 seconds")
     if reason := why_no_loop() or why_no_namespaces():
@@ -88,13 +112,25 @@ def _options() -> argparse.Namespace:
     return options
 
 
+def _shape_of(seed: int, wanted: str, server: str) -> str:
+    """Successive seeds take the shapes in turn, and each engine begins with another."""
+    turns = [each for each in (*SHAPES, *SCRIPTS) if is_supported(each, server)]
+    first = 3 * list(DIALECTS).index(server.partition("-")[0])
+    return turns[(first + seed) % len(turns)] if wanted == "all" else wanted
+
+
 def main() -> int:
     options = _options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     report, failures, began_s = Report(), 0, time.monotonic()
 
+    def second_faults() -> int:
+        return sum(report.counts["Moments reached"][phase] for phase in PHASES)
+
     def is_time_up() -> bool:
-        return not options.seeds and time.monotonic() - began_s > 60 * options.minutes
+        """If second faults are lacking, the run may take twice as long."""
+        limit_s = 60 * options.minutes * (1 + (second_faults() < options.second_faults))
+        return not options.seeds and time.monotonic() - began_s > limit_s
 
     def rounds(seed: int) -> Iterator[list[Fault]]:
         for number in range(1, options.rounds + 1):
@@ -105,17 +141,23 @@ def main() -> int:
     say(f"testing the primacy in {Path(primacy.__file__).parent}")
     try:
         for seed in options.seeds or itertools.count(options.seed):
+            shape = _shape_of(seed, options.shape, options.server)
+            setup = draw_setup(seed, SCRIPTS.get(shape, shape))
+            planned = [shape] if shape in SCRIPTS else rounds(seed)
             try:
-                play(options.server, draw_setup(seed), rounds(seed), report, options.lease)
+                play(options.server, setup, planned, report, options.lease)
             except Exception:  # noqa: BLE001 - it is reported, and the next seed follows.
                 failures += 1
                 say(
                     f"seed {seed} FAILED\n{traceback.format_exc(limit=-2)}Repeat it with: "
-                    f"make crash-test ENGINE={options.server} SEED={seed} MINUTES=0 "
+                    f"make crash-test ENGINE={options.server} SHAPE={shape} SEED={seed} MINUTES=0 "
                     f'ARGS="--rounds {options.rounds} --lease {options.lease:g}"\nFAILED {seed}'
                 )
             if is_time_up():
                 break
+        if second_faults() < options.second_faults:
+            failures += 1
+            say(f"FAILED: only {second_faults()} second faults have reached their moment")
         return 1 if failures else 0
     finally:
         passed, took_s = report.counts["Rounds passed"].total(), time.monotonic() - began_s

@@ -8,7 +8,7 @@ WORK = (
     *("truncate", "savepoints", "prepared", "readers"),
 )
 """A seed picks from these. Small commits and bulk loads always run."""
-FREQUENT_WORK = ("foreign-text", "cancels", "sequences")
+FREQUENT_WORK = ("foreign-text", "cancels", "sequences", "contention")
 CRASHES = {"power-cut": 5, "kill-host": 2, "kill-database": 2}
 OTHER_FAULTS = {
     "cut-links": 3,
@@ -53,9 +53,10 @@ class Setup:
     statement_bytes_max: int
     commit_every_s: float
     backup_every_s: float
+    shape: str = "three"
 
 
-def draw_setup(seed: int) -> Setup:
+def draw_setup(seed: int, shape: str = "three") -> Setup:
     rng = random.Random(seed)
     log_file_bytes = rng.choice([4096, 1 << 16, 1 << 20, None])
     frequent = [each for each in FREQUENT_WORK if random.Random(f"{seed}/{each}").random() < 0.75]
@@ -66,6 +67,7 @@ def draw_setup(seed: int) -> Setup:
         statement_bytes_max=rng.choice([2, 6]) << 20 if log_file_bytes else 16 << 20,
         commit_every_s=rng.choice([0.05, 0.2, 1.0]),
         backup_every_s=rng.choice([60.0, 86400.0]),
+        shape=shape,
     )
 
 

@@ -13,7 +13,8 @@ import pymysql
 import pytest
 from tests.integration.crash import checks, testbed
 from tests.integration.crash.dialects import query
-from tests.integration.crash.faults import Causes, frozen
+from tests.integration.crash.explanations import Causes
+from tests.integration.crash.faults import frozen
 from tests.integration.crash.report import Report
 from tests.integration.crash.test_crash import SETUP
 from tests.integration.crash.test_stalls import LEASE_S

@@ -42,6 +42,20 @@ def test_power_cut_during_bulk_work_loses_nothing(engine: str) -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb", "mysql"])
+def test_primary_that_is_cut_off_confirms_nothing(engine: str) -> None:
+    """This tests the wait for replicas most directly, and seeds seldom draw it."""
+    report, cut_off = Report(), [Fault("cut-links", "primary", stays_away=True)]
+    setup = replace(SETUP, work=SETUP.work + FREQUENT_WORK, commit_every_s=0.05)
+
+    play(engine, setup, [cut_off], report, LEASE_S, restores=False)
+
+    assert report.counts["Agents' actions"]["Claim"] > 0
+
+
+@pytest.mark.soak
+@pytest.mark.release
 def test_replica_that_acknowledges_without_syncing_is_noticed() -> None:
     syncs = Syncs()
     syncs.skipped = "relay.[0-9]*"

@@ -6,6 +6,8 @@ from dataclasses import replace
 import pytest
 from tests.integration.crash.ledger import COMMITS, Ledger, Table
 
+from primacy.driver import Unavailable
+
 ROW = (0, 0)
 BEFORE = Table({1: ROW})
 AFTER = Table({1: ROW, 2: ROW, 3: ROW})
@@ -15,9 +17,9 @@ AFTER = Table({1: ROW, 2: ROW, 3: ROW})
 def ledger() -> Ledger:
     """Row 1 of both tables is acknowledged, and the outcome of the other rows is unknown."""
     ledger = Ledger()
-    with ledger.changing({"t": BEFORE}), ledger.committing(1, ROW):
+    with ledger.changing({"t": BEFORE}), ledger.commits.adding(1, ROW):
         pass
-    with suppress(ConnectionError), ledger.changing({"t": AFTER}), ledger.committing(2, ROW):
+    with suppress(ConnectionError), ledger.changing({"t": AFTER}), ledger.commits.adding(2, ROW):
         raise ConnectionError
     return ledger
 
@@ -50,3 +52,22 @@ def test_any_other_state_is_a_difference(ledger, change, message):
     ledger.decide(copy)
     (difference,) = ledger.differences(copy)
     assert message in difference
+
+
+def test_a_write_that_was_refused_must_be_absent():
+    ledger = Ledger()
+    with suppress(Unavailable), ledger.changing({"t": BEFORE}), ledger.commits.adding(1, ROW):
+        raise Unavailable("no primary", hint="Try again.")
+    copy = {"t": BEFORE, COMMITS: BEFORE}
+    ledger.decide(copy)
+    assert list(ledger.differences(copy)) == [
+        "commits has 1 surplus rows (ids 1 to 1)",
+        "t should not exist, and has 1 rows",
+    ]
+
+
+def test_an_unknown_commit_that_a_client_has_read_must_remain(ledger):
+    ledger.seen |= {1, 2}
+    copy = {"t": BEFORE, COMMITS: BEFORE}
+    ledger.decide(copy)
+    assert list(ledger.differences(copy)) == ["commits lacks rows that a client has read: [2]"]

@@ -17,7 +17,7 @@ import pytest
 from tests import releases
 from tests.integration.crash import checks, testbed
 from tests.integration.crash.dialects import column
-from tests.integration.crash.faults import Causes
+from tests.integration.crash.explanations import Causes
 from tests.integration.crash.ledger import COMMITS
 from tests.integration.crash.report import Report
 from tests.integration.crash.schedule import WORK, Setup

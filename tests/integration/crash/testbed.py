@@ -1,31 +1,39 @@
-"""Three nodes with TLS, sessions and backups, each with its own network namespace and disk."""
+"""Nodes with TLS, sessions and backups, each with its own network namespace and disk."""
 
+import json
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
+from tests.integration.crash import contention
 from tests.integration.crash.dialects import DIALECTS, column, query
+from tests.integration.crash.etcd import Etcd, store_url
 from tests.integration.crash.ledger import COMMITS, Ledger, Table
 from tests.integration.crash.logs import Logs
 from tests.integration.crash.numbers import Numbers
 from tests.integration.crash.report import Report, say
 from tests.integration.crash.schedule import Setup
+from tests.integration.crash.shapes import SHAPES
 from tests.integration.partial import clients
-from tests.integration.partial.testbed import configured
+from tests.integration.partial.testbed import SPARE, configured
 from tests.power import Disk
 
 from primacy.clock import SystemClock
+from primacy.cluster.view import StoreView
+from primacy.daemon.adapter import adapter_for
 from primacy.daemon.store.access import store_of
+from primacy.errors import Unavailable
 from primacy.local.cluster import Cluster, run_blocking
 from primacy.local.nodes import LocalCluster
-from primacy.local.options import Settings
+from primacy.local.options import Settings, merged
 from primacy.local.readiness import cluster_problems, read_view
 
 WITHIN_S = 150.0
 POLL_S = 0.2
+INTERNAL_ERROR = 70
 
 
 class Testbed:
@@ -40,15 +48,35 @@ class Testbed:
         self.setup = setup
         self.report = report
         self.dialect = DIALECTS[self.config.cluster.engine]
+        self.adapter = adapter_for(self.config)
+        """Imported early, since pytest on Python 3.11 can fail to import in two threads."""
         self.ledger = Ledger()
         self.numbers = Numbers(self.dialect)
         self.disks: dict[str, Disk] = {}
         state_dirs = {name: node.state_dir for name, node in processes.nodes.items()}
         self.logs = Logs(state_dirs, processes.root / "logs")
+        members = self.nodes if SHAPES[setup.shape].has_etcd else ()
+        self.etcd = Etcd(processes.root, processes.network, members)
 
     def say(self, text: str) -> None:
         self.logs.note(text)
         say(text)
+
+    def start(self, nodes: Iterable[str]) -> None:
+        for node in nodes:
+            self.etcd.start(node)
+            self.processes.start(node)
+
+    def add_disk(self, node: str) -> None:
+        self.logs.state_dirs[node] = state_dir = self.processes.nodes[node].state_dir
+        self.disks[node] = Disk(self.processes.root / f"{node}.image", state_dir)
+
+    def view(self) -> StoreView:
+        async def read() -> StoreView:
+            async with store_of(self.config) as store:
+                return await read_view(store, SystemClock())
+
+        return run_blocking(read())
 
     def routed(self, first: str = ""):
         """Connect as an application does, trying the router of `first` before the others."""
@@ -77,11 +105,33 @@ class Testbed:
             finally:
                 process.kill()
 
+    def exit_code(self, process: subprocess.Popen, within_s: float = 2 * WITHIN_S) -> int:
+        self.wait(lambda: process.poll() is not None, f"{process.args[3]} ends", within_s)
+        assert process.returncode != INTERNAL_ERROR, f"{process.args[3]} has crashed"
+        return process.returncode
+
+    def run(self, *arguments: object) -> None:
+        self.say(f"  primacy {' '.join(map(str, arguments))}")
+        with self.command(*arguments) as process:
+            assert self.exit_code(process) == 0, f"{arguments[0]} has failed; see commands.log"
+
+    def answer(self, *arguments: str):
+        words = [sys.executable, "-m", "primacy.cli.main", *arguments, "--json"]
+        done = subprocess.run(
+            [*words, "--config", self.cluster.config_path], capture_output=True, timeout=WITHIN_S
+        )
+        return json.loads(done.stdout)
+
     def watch(self) -> None:
-        """Fail if a server has panicked or an agent has crashed."""
+        """Fail if a server has panicked, or an agent or a command has crashed."""
         self.logs.follow()
         assert not self.logs.alarms, self.logs.alarms[0]
-        self.processes.check_agents()
+        try:
+            self.processes.check_agents()
+        except Unavailable as error:
+            if f"node {SPARE} was removed from the cluster" not in error.what:
+                raise
+            self.processes.reap(SPARE)
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = WITHIN_S):
         """Return the first true value of `condition()`. Errors of connections count as false."""
@@ -102,27 +152,30 @@ class Testbed:
         """Wait until the agents report that all is well. The checks do not take their word."""
         since_s, problems = time.time(), []
 
-        async def is_healed() -> bool:
-            async with store_of(self.config) as store:
-                view = await read_view(store, SystemClock())
+        def is_healed() -> bool:
+            view = self.view()
             problems[:] = cluster_problems(self.config, view, self.nodes, since_s)
             problems.extend(f"{node} is suspected" for node in view.suspects)
+            if view.durability and view.durability.acks != self.config.acks:
+                problems.append(f"writes wait for {view.durability.acks} replica(s)")
             return not problems
 
         try:
-            self.wait(lambda: run_blocking(is_healed()), "the cluster heals")
+            self.wait(is_healed, "the cluster heals")
         except AssertionError as error:
             raise AssertionError("; ".join([str(error), *problems])) from None
         self.watch()
 
     def prepare(self) -> None:
-        self.processes.start_all()
+        self.start(self.nodes)
         self.wait_until_healed()
         self.dialect.create_user(self.config, self.logs.primary)
         with self.routed() as connection, self.ledger.changing({"report": Table()}):
             query(connection, *self.dialect.create(COMMITS), *self.dialect.create("report"))
             if "sequences" in self.setup.work:
                 self.numbers.create(connection)
+            if "contention" in self.setup.work:
+                contention.create(connection)
             self.say(f"{self.server} {column(connection, self.dialect.version)[0]}, {self.setup}")
         self.cluster.wait_until_archived()
         self.watch()
@@ -150,12 +203,19 @@ def running(
         "verify": {"every_s": 0},  # A comparison would repair a wrong copy before it is checked.
         engine: DIALECTS[engine].settings(server, setup.log_file_bytes),
     }
-    with ExitStack() as disks, configured(root, engine, settings) as processes:
+    shape = SHAPES[setup.shape]
+    settings = merged(settings, shape.settings(engine))
+
+    def store(network) -> str | None:
+        return store_url(network, shape.names) if shape.has_etcd else None
+
+    with ExitStack() as disks, configured(root, engine, settings, shape.names, store) as processes:
         reconfigure(processes.config_path, settings)
         bed = Testbed(processes, server, setup, report)
+        disks.callback(bed.etcd.close)
+        disks.callback(lambda: [disk.unmount() for disk in bed.disks.values()])
         for node in bed.nodes:
-            bed.disks[node] = disk = Disk(root / f"{node}.image", bed.config.state_dir(node))
-            disks.callback(disk.unmount)
+            bed.add_disk(node)
         disks.callback(bed.logs.follow)
         try:
             bed.prepare()

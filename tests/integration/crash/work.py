@@ -2,13 +2,15 @@
 
 import itertools
 import random
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from tests.integration.crash.dialects import query
+from tests.integration.crash import contention
+from tests.integration.crash.dialects import column, query
 from tests.integration.crash.jobs import Job
 from tests.integration.crash.ledger import COMMITS, checksum
 from tests.integration.crash.testbed import Testbed
@@ -20,23 +22,30 @@ TABLES_KEPT = 4
 """So many checked tables stay for the next round. The others are dropped, to bound the checks."""
 RETRY_S = 0.2
 CANCEL_EVERY_S = 0.3
-OWN_CLIENTS = ["readers", "cancels", "sequences"]
+OWN_CLIENTS = ["readers", "cancels", "sequences", "contention"]
 """The kinds of work that are not steps of a bulk job."""
 NOT_FROM_FAULTS = {"ProgrammingError", "IntegrityError", "DataError", "NotSupportedError"}
+CORRUPTION = re.compile(r"Corrupt|malformed|\((126|1034|1194|1712|1877),")
+"""Matches how each driver shows an error about a damaged table or index."""
+READ_EVERY_S = 0.05
+LOG_PER_TABLE_BYTE = 3
+"""A step logs at most the old and the new rows of its table, and their indexes."""
 
 _keys = itertools.count(1)
 
 
-def commit_row(bed: Testbed, connection) -> int:
+def commit_row(bed: Testbed, connection, *, may_be_cancelled: bool = False) -> int:
     key = next(_keys)
     body = f"row {key}"
-    with bed.ledger.committing(key, (0, checksum(body))):
-        query(connection, f"INSERT INTO {COMMITS} VALUES ({key}, 0, '{body}')")
+    with bed.ledger.commits.adding(key, (int(may_be_cancelled), checksum(body))):
+        query(connection, f"INSERT INTO {COMMITS} VALUES ({key}, {may_be_cancelled:d}, '{body}')")
     return key
 
 
-def _classes_of(error: Exception) -> set[str]:
-    return {each.__name__ for each in type(error).__mro__}
+def is_from_no_fault(error: Exception) -> bool:
+    """Whether a client must never get this error, whatever has crashed."""
+    classes = {each.__name__ for each in type(error).__mro__}
+    return bool(classes & NOT_FROM_FAULTS or CORRUPTION.search(repr(error)))
 
 
 class Work:
@@ -44,6 +53,8 @@ class Work:
         self.newest_sent_s = 0.0
         """When the newest acknowledged small commit was sent."""
         self.expects_errors = False
+        self.log_bytes = 0
+        """At most this much log has been written for the bulk jobs."""
         self.under_way: list[str] = []
         """The kinds of work that are running at this moment."""
         self._bed = bed
@@ -69,7 +80,11 @@ class Work:
                 self._drop(connection)
         clients = [(self._commit, node) for node in nodes]
         clients += [(self._run_job, node) for node in self._rng.sample(nodes, JOBS)]
-        clients += [(self._read, node) for node in nodes if "readers" in self._kinds]
+        clients.append((self._watch_commits, self._rng.choice(nodes)))
+        if "readers" in self._kinds:
+            clients += [(self._read, node) for node in self._bed.config.data_nodes]
+        if "contention" in self._kinds:
+            clients += [(self._transfer, node) for node in self._rng.sample(nodes, 3)]
         if "cancels" in self._kinds:
             clients += [(self._commit_and_cancel, node) for node in self._rng.sample(nodes, 2)]
         if "sequences" in self._kinds:
@@ -108,7 +123,7 @@ class Work:
                 client(node)
             except ERRORS as error:
                 self._bed.logs.note(f"{client.__name__} through {node}: {error!r:.300}")
-                if not self.expects_errors or _classes_of(error) & NOT_FROM_FAULTS:
+                if not self.expects_errors or is_from_no_fault(error):
                     raise AssertionError(f"no fault explains a client's {error!r}") from error
                 time.sleep(RETRY_S)
 
@@ -153,14 +168,29 @@ class Work:
                 canceller = thread.submit(cancel)
                 try:
                     while not self._is_over.wait(self._rng.uniform(0, CANCEL_EVERY_S)):
-                        commit_row(bed, victim)
+                        commit_row(bed, victim, may_be_cancelled=True)
                 except ERRORS as error:
-                    if _classes_of(error) & NOT_FROM_FAULTS:
+                    if is_from_no_fault(error):
                         raise
                     bed.logs.note(f"a commit that may have been cancelled: {error!r:.300}")
                 finally:
                     is_done.set()
             canceller.result()
+
+    def _watch_commits(self, router: str) -> None:
+        """PostgreSQL shows a cancelled commit before a replica has it, as the guarantees say."""
+        bed = self._bed
+        shown = "n = 0" if bed.config.cluster.engine == "postgresql" else "n >= 0"
+        newest = f"SELECT id FROM {COMMITS} WHERE {shown} ORDER BY id DESC LIMIT 20"
+        with bed.routed(router) as connection:
+            while not self._is_over.wait(READ_EVERY_S):
+                bed.ledger.seen.update(column(connection, newest))
+
+    def _transfer(self, router: str) -> None:
+        with self._bed.routed(router) as connection:
+            while not self._is_over.wait(self._rng.uniform(0, 2 * self._bed.setup.commit_every_s)):
+                contention.transfer(connection, self._bed.ledger, next(_keys), self._rng)
+                self._bed.report.count("Work done", "transfer")
 
     def _number(self, router: str) -> None:
         with self._bed.routed(router) as connection:
@@ -189,8 +219,11 @@ class Work:
                 if kind == "drop":
                     self._drop(connection)
                     continue
-                with self._doing(kind, job.name):
-                    getattr(job, kind.replace("-", "_"))()
+                try:
+                    with self._doing(kind, job.name):
+                        getattr(job, kind.replace("-", "_"))()
+                finally:
+                    self.log_bytes += LOG_PER_TABLE_BYTE * job.inserted_bytes
 
     def _drop(self, connection) -> None:
         with self._unwanted_lock:
@@ -201,14 +234,19 @@ class Work:
                 query(connection, f"DROP TABLE {listed}")
 
     def _read(self, node: str) -> None:
-        """A replica may end a reader that holds it back, so errors are no failures."""
+        """A replica may end a reader that holds it back, so most errors are no failures."""
         bed = self._bed
         self._is_over.wait(self._rng.uniform(0, 1.5))
-        if self._may_begin() and node != bed.logs.primary:
-            with suppress(*ERRORS), bed.direct(node) as reader:
+        if not self._may_begin() or node == bed.logs.primary:
+            return
+        try:
+            with bed.direct(node) as reader:
                 query(reader, *bed.dialect.hold)
                 if bed.dialect.conflict:
                     with bed.routed() as writer:
                         query(writer, *bed.dialect.conflict)
                 with self._doing("reader", node):
                     self._is_over.wait(self._rng.uniform(1, 4))
+        except ERRORS as error:
+            if CORRUPTION.search(repr(error)):
+                raise

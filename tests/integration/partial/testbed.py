@@ -5,7 +5,7 @@ import random
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from primacy.security import bundles
 from primacy.sqlwire.scram import SALT_BYTES, verifier_of
 
 NODES = ("n1", "n2", "n3")  # Unlike "a", these names cannot be mistaken for a word of a message.
+SPARE = "n9"
 HEALTHY_WITHIN_S = 180.0
 POLL_S = 1.0
 
@@ -110,17 +111,28 @@ def _problems(status: ClusterAnswer) -> list[str]:
 
 
 @contextmanager
-def configured(root: Path, engine: str, settings: Settings) -> Iterator[LocalCluster]:
-    """Create the network, the configuration and the certificates, but start no node."""
+def configured(
+    root: Path,
+    engine: str,
+    settings: Settings,
+    names: Sequence[str] = NODES,
+    store_url: Callable[[Namespaces], str | None] = lambda _network: None,
+) -> Iterator[LocalCluster]:
+    """Create the network, the configuration and the certificates, but start no node.
+
+    The network also has the host `SPARE`, for a node that is added later.
+    """
     if engine == "sqlite":
         settings = merged(settings, {"sqlite": {"users_file": "users"}})
         verifier = verifier_of(clients.PASSWORD, salt=os.urandom(SALT_BYTES))
         bundles.write_file(root / "users", f"{clients.USER} {verifier}\n".encode())
     bundles.create_secret(root / bundles.TOKEN_FILE)
-    tables = ClusterOptions(engine=engine, tls=True, settings=settings).initial()
-    with closing(Namespaces(NODES, random.Random())) as network:
+    with closing(Namespaces((*names, SPARE), random.Random())) as network:
+        options = ClusterOptions(
+            engine=engine, nodes=len(names), tls=True, store=store_url(network), settings=settings
+        )
         processes = LocalCluster(
-            root, clock=SystemClock(), names=NODES, settings=tables, network=network
+            root, clock=SystemClock(), names=names, settings=options.initial(), network=network
         )
         with closing(Cluster(processes)) as cluster:
             bundles.create_certificates(cluster.config)
