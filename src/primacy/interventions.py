@@ -507,10 +507,12 @@ SECTIONS = (
             ),
             Row(
                 "Mark",
-                "Commits wait, and `durability.on_timeout` is `degrade`.",
-                f"{_SYNC_SET}:_goal",
-                delay="`durability.timeout_s`",
-                effect="Replication is asynchronous until a replica has caught up.",
+                "`durability.on_timeout` is `degrade`, and commits wait or a replica that they need"
+                " is to be stopped on request.",
+                f"{_SYNC_SET}:_degraded_goal",
+                delay="`durability.timeout_s`, or none for a request",
+                effect="Writes wait for the replicas that remain, or for none, until others have"
+                " caught up.",
             ),
             Row(
                 "unexpected-acknowledger",

@@ -114,7 +114,7 @@ def rendered(options: InitOptions) -> str:
             **({} if options.backup is None else NEW_CLUSTER_BACKUP),
         },
         "notify": {"command": list(options.notify_command) or None},
-        "durability": _durability(options),
+        "durability": {**_durability(options), "absent_failover": "refuse"},
         **restored_tables(options.source),
         "nodes": dict(_node_tables(options)),
     }

@@ -12,6 +12,7 @@ from primacy.clock import Clock
 from primacy.cluster import actions as do
 from primacy.cluster.damage_actions import DamageHandler
 from primacy.cluster.divergence import DivergenceHandler
+from primacy.cluster.following import has_followed
 from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
 from primacy.cluster.restore_actions import RestoreHandler
@@ -42,6 +43,7 @@ from primacy.engines.upgrading import Upgrades
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, Incarnation, Revision
 from primacy.replication.records import BranchRecord
+from primacy.runtime.features import Level
 from primacy.telemetry import Event, Sink
 
 
@@ -233,7 +235,13 @@ class Executor:
         observation = await self._engine.seal(action.epoch)
         self._builder.observe(observation, self._clock.now_s())
         is_restarted = view.store.tracks_damage and self._builder.damage.is_restarted
-        note = seal_note(view.node, action.epoch, observation, is_restarted=is_restarted)
+        note = seal_note(
+            view.node,
+            action.epoch,
+            observation,
+            is_restarted=is_restarted,
+            has_followed=view.store.level >= Level.V8 and has_followed(view, self._policy),
+        )
         await self._txn(seal_txn(view.store, note), "seal")
 
     async def _follow(self, action: do.Follow, view: View) -> None:

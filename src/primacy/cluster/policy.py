@@ -10,6 +10,13 @@ from primacy.model import NodeId
 from primacy.replication.pull.acks import AckOn
 from primacy.replication.records import DurabilityPolicy
 
+DEGRADE_ADVICE = (
+    "run `primacy durability set --on-timeout degrade`. While replicas are missing, writes then"
+    " have fewer copies, and are lost if those are. That ends by itself when the replicas return,"
+    " and `primacy durability reset` restores the policy."
+)
+"""The remedy wherever writes lack replicas. With `--acks 0`, a failover could lose them too."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
@@ -24,6 +31,8 @@ class Policy:
     timeout_s: float = 10.0
     """How long commits may be blocked before `degrade` acts."""
     degrade_failover: Literal["refuse", "lossy"] = "refuse"
+    absent_failover: Literal["refuse", "lossy"] = "lossy"
+    """With acks = 0: whether a replica that was not following the primary may be promoted."""
     lossy_wait_s: float = 3.0
     """With acks = 0: how long the old primary has to come back before a loss is risked."""
     lease_ttl_s: float = 3.0
@@ -91,6 +100,7 @@ class Policy:
             on_timeout=record.on_timeout,
             timeout_s=record.timeout_s,
             degrade_failover=record.degrade_failover,
+            absent_failover="refuse",
         )
 
     def led_by(self, primary: NodeId) -> "Policy":

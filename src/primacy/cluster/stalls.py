@@ -74,6 +74,7 @@ class StoreStalls:
             state_for_s=counted_s(view.state_for_s),
             error_for_s=counted_s(view.error_for_s),
             blocked_for_s=counted_s(view.blocked_for_s),
+            waited_for_row_s=counted_s(view.waited_for_row_s),
             host=replace(view.host, disk=replace(disk, stalled_s=counted_s(disk.stalled_s))),
             store=store,
             progress=replace(

@@ -77,7 +77,12 @@ def seal_txn(store: StoreView, note: SealNote) -> Txn:
 
 
 def seal_note(
-    node: NodeId, epoch: Epoch, seen: Observation, *, is_restarted: bool = False
+    node: NodeId,
+    epoch: Epoch,
+    seen: Observation,
+    *,
+    is_restarted: bool = False,
+    has_followed: bool = False,
 ) -> SealNote:
     return SealNote(
         node=node,
@@ -89,6 +94,7 @@ def seal_note(
         is_broken=seen.replication.error is not None and seen.applied < seen.received,
         is_errant=seen.is_errant,
         is_restarted=is_restarted,
+        has_followed=has_followed,
     )
 
 

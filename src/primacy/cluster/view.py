@@ -266,6 +266,10 @@ class View:
     """How long replication has shown an error."""
     blocked_for_s: float = 0.0
     """How long some commit has been waiting for acknowledgements."""
+    waited_for_row_s: float = 0.0
+    """How long ago a new primary recorded its epoch row, or 0 once its promotion is complete."""
+    missed_s: float = math.inf
+    """How long the recorded primary went on without this node. See `cluster.following`."""
     unexpected_for_s: float = 0.0
     """How long more clients have been acknowledging than the sync set accounts for."""
     unexpected_clients: tuple[str, ...] = ()

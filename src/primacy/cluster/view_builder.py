@@ -10,6 +10,7 @@ import msgspec
 from primacy.cluster import damage_records
 from primacy.cluster.backoff import ActionBackoff
 from primacy.cluster.failure_detector import FailureDetector
+from primacy.cluster.following import FollowingWatch
 from primacy.cluster.members import unexpected_count
 from primacy.cluster.policy import BACK_OFF_WINDOW_S
 from primacy.cluster.progress import ProgressTracker
@@ -322,6 +323,8 @@ class ViewBuilder:
         self.diverged: dict[Epoch, Diverged] = {}
         self.transition: Transition | None = None
         self._opening_since_s: float | None = None
+        self._row_since_s: float | None = None
+        self._following = FollowingWatch()
         self._unexpected_since_s: float | None = None
         self._cut_at_s: dict[str, float] = {}
         self.locked_out: set[str] = set()
@@ -397,6 +400,8 @@ class ViewBuilder:
             primary_status = store.nodes.get(store.primary.node)
             self.locked_out &= set(primary_status.unexpected_clients if primary_status else ())
         opening_s = self._opening_for_s(store, now_s)
+        has_row = self._opening_since_s is not None and store.epoch in store.branches
+        self._row_since_s = _since(self._row_since_s, has_row, now_s)
         is_primary = store.primary is not None and store.primary.node == self._node
         surplus = is_primary and unexpected_count(self.engine.sending, store, is_strict=True)
         self._unexpected_since_s = _since(self._unexpected_since_s, surplus, now_s)
@@ -418,6 +423,8 @@ class ViewBuilder:
             copied_for_s=_age_s(self._copied_at_s, now_s),
             error_for_s=_age_s(self._error_since_s, now_s),
             blocked_for_s=max(blocked_s, opening_s),
+            waited_for_row_s=_age_s(self._row_since_s, now_s),
+            missed_s=self._following.missed_s(store, self.engine, now_s),
             unexpected_for_s=_age_s(self._unexpected_since_s, now_s),
             unexpected_clients=tuple(
                 client

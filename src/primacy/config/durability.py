@@ -21,12 +21,16 @@ class Durability(Section):
     """With `other-site`, only nodes outside the primary's location acknowledge, so that a write
     survives the loss of that location."""
     on_timeout: Literal["block", "degrade"] = "block"
-    """Without enough replicas, `block` waits and `degrade` switches to asynchronous replication."""
+    """Without enough replicas, `block` waits and `degrade` goes on with those that remain, or
+    with none."""
     timeout_s: Seconds = 10.0
     """Seconds to wait for replicas before degrading."""
     degrade_failover: Literal["refuse", "lossy"] = "refuse"
     """After degrading, `refuse` lets only the same primary return; `lossy` allows a failover and
     reports the lost transactions."""
+    absent_failover: Literal["refuse", "lossy"] = "lossy"
+    """With `acks = 0`, `refuse` promotes only a replica that was following the primary when that
+    failed; `lossy` also promotes one that was away. New clusters have `refuse`."""
     wait_s: Annotated[float, Field(ge=0, le=3600)] = 3.0
     """With `acks = 0`, seconds to wait for a failed primary before promoting a replica."""
     rpo_s: Annotated[float, Field(ge=0, le=604_800)] | None = None

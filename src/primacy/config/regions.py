@@ -108,7 +108,7 @@ def _why_rto_unmet(config: Config, rto_s: float) -> str:
         if config.durability.on_timeout == "block":
             return (
                 f"after a failover, too few replicas would be left for acks = {config.acks}."
-                ' Add a node, lower acks or set on_timeout = "degrade"'
+                ' Add a node, or accept fewer copies of writes with on_timeout = "degrade"'
             )
         parts_s["durability.timeout_s"] = config.durability.timeout_s
     if rto_s >= sum(parts_s.values()):

@@ -206,6 +206,7 @@ _LEVELS_OF_KEYS = {
     "router.unreplicated_writes": Level.V6,
     "postgresql.failover_slots": Level.V6,
     "router.replace_table_select": Level.V7,
+    "durability.absent_failover": Level.V8,
 }
 
 

@@ -30,6 +30,7 @@ def policy(config: Config) -> Policy:
         on_timeout=config.durability.on_timeout,
         timeout_s=config.durability.timeout_s,
         degrade_failover=config.durability.degrade_failover,
+        absent_failover=config.durability.absent_failover,
         lossy_wait_s=config.durability.wait_s,
         lease_ttl_s=config.lease_ttl_s,
         failovers_before_back_off=config.cluster.failovers_before_back_off,

@@ -93,7 +93,7 @@ class ClusterOptions:
                 "state_dir": ".",
                 "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
             },
-            "durability": {"acks": min(1, len(self.names) - 1)},
+            "durability": {"acks": min(1, len(self.names) - 1), "absent_failover": "refuse"},
             "verify": {"every_s": NEW_CLUSTER_EVERY_S},
         }
         if engine_named(engine).router_mode == "session":

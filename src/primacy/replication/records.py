@@ -126,6 +126,8 @@ class SealNote(msgspec.Struct, frozen=True, kw_only=True):
     """The node has errant transactions, so it ranks below equally advanced nodes."""
     is_restarted: bool = False
     """The server has not replicated since it started, so its files may be an older copy."""
+    has_followed: bool = False
+    """The node was following the primary when that failed. From feature level 8."""
 
 
 OPEN_TRANSACTION = Finding(

@@ -18,7 +18,7 @@ from primacy.runtime.files import new_file, replace_file
 FIRST_LEVEL = 1
 """The level of release 0.1.0, which does not announce one."""
 
-NEWEST_LEVEL = 7
+NEWEST_LEVEL = 8
 """The highest level that this release supports."""
 
 LEVEL_FILE = "feature-level"
@@ -35,6 +35,7 @@ class Level(IntEnum):
     V5 = 5
     V6 = 6
     V7 = 7
+    V8 = 8
 
 
 def level_too_low(what: str, needed: int, level: int) -> Rejected:

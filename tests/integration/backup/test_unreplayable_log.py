@@ -75,12 +75,12 @@ def test_remedy_in_status_releases_a_commit_that_waits_to_be_applied(tmp_path, m
         db.execute("CREATE TABLE t AS SELECT pid() AS v")
         with pytest.raises(primacy.driver.OutcomeUnknown):
             db.batch([("CREATE INDEX i ON t (in_process(v))", ()), ("DROP INDEX i", ())])
-        assert "durability set --acks 0" in str(clusters.status(cluster))
-        run(cluster, "durability", "set", "--acks", "0")
+        assert "durability set --on-timeout degrade" in str(clusters.status(cluster))
+        run(cluster, "durability", "set", "--on-timeout", "degrade")
         db.execute("INSERT INTO t VALUES (0)")
         for node in cluster.replicas:
             run(cluster, "reinit", node, "--yes")
-        run(cluster, "durability", "set", "--acks", "1")
+        run(cluster, "durability", "reset")
         db.execute("INSERT INTO t VALUES (1)")
         assert db.execute("SELECT count(*) FROM t").fetchall() == [(3,)]
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 import tomlkit
 from tests.integration.cli.remedies import assert_gone, follow, remedies, remedy_for, run_commands
-from tests.integration.security.support import LONG_LEASE, cli, query
+from tests.integration.security.support import LONG_LEASE, cli, query, writing
 from tests.polling import until
 
 import primacy
@@ -84,6 +84,16 @@ class TestTwoNodes:
         if cause:
             cli(cluster, *cause.split())
         follow(cluster, message)
+
+    def test_rolling_restart_under_the_advised_policy_blocks_no_write(self, cluster):
+        restart = ("restart", "--rolling", "--databases")
+        refusal = str(cli(cluster, *restart, code=None))
+        advice = re.search(r"`primacy (durability set --on-timeout degrade)`", refusal)[1]
+        cli(cluster, *advice.split(), "--timeout-s", 3600)  # So it cannot wait for the timeout.
+        query(cluster.url, "CREATE TABLE during_restart (n)")
+        with writing(cluster.url, "during_restart"):
+            assert len(cli(cluster, *restart)["restarted"]) == 2
+        assert cli(cluster, "status", code=None)["durability"]["acks"] == 1
 
     def test_configuration_that_is_not_loaded(self, cluster):
         path = apply(cluster, "durability.timeout_s", 7.0, "--no-restart")

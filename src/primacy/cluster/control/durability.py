@@ -250,7 +250,10 @@ def missing(effective: EffectivePolicy, policy: DurabilityPolicy) -> str:
         return f"{primary.node} has not read it yet"
     if policy.acks == 0:
         return "" if durability.is_lossy else f"{primary.node} still waits for {shown(durability)}"
-    is_degraded_by_policy = durability.is_degraded and policy.on_timeout == "degrade"
+    is_lowered = (
+        durability.is_degraded or 0 < len(durability.members) <= durability.acks < policy.acks
+    )
+    is_degraded_by_policy = is_lowered and policy.on_timeout == "degrade"
     if durability.acks != policy.acks and not is_degraded_by_policy:
         need = f"{policy.acks} replica(s) must acknowledge"
         return f"{primary.node} still waits for {shown(durability)}: {need}"
@@ -263,10 +266,13 @@ def policy_line(answer: PolicyAnswer) -> str:
     """Describe the policy and its source in one line."""
     fallback = "; writes wait if too few replicas acknowledge"
     if not answer.acks:
-        fallback = "; replication is asynchronous"
+        fallback = "; replication is asynchronous, so a failover can lose the latest writes"
     elif answer.on_timeout == "degrade":
         failover = "may lose writes" if answer.degrade_failover == "lossy" else "is refused"
-        fallback = f"; asynchronous after waiting {answer.timeout_s:g} s, then failover {failover}"
+        fewer = "as many as remain or " if answer.acks > 1 else ""
+        fallback = (
+            f"; {fewer}asynchronous after waiting {answer.timeout_s:g} s, then failover {failover}"
+        )
     source = (
         "as configured"
         if answer.source == "configuration"
@@ -274,7 +280,8 @@ def policy_line(answer: PolicyAnswer) -> str:
     )
     pending = "" if answer.is_in_force else f"; not in force yet: {answer.waits_for}"
     applied = " once applied" if answer.acks and answer.ack_on == "applied" else ""
-    return f"policy: acks {answer.acks}{applied}{fallback} ({source}){pending}"
+    until = "" if answer.source == "configuration" else ", until `primacy durability reset`"
+    return f"policy: acks {answer.acks}{applied}{fallback} ({source}{until}){pending}"
 
 
 def _differences(record: DurabilityPolicy | None, configured: DurabilityPolicy) -> list[str]:

@@ -43,6 +43,7 @@ def cluster_findings(snapshot: ClusterStatus) -> list[Finding]:
         *unreplicated_findings(snapshot),
         *_of_nodes(snapshot),
         *_of_clocks(snapshot),
+        *_of_policy(snapshot),
         *_of_durability(snapshot),
         *_of_requests(snapshot),
         *left_behind_findings(snapshot),
@@ -169,6 +170,14 @@ def _of_clocks(snapshot: ClusterStatus) -> Iterator[Finding]:
                 f"Correct the clock of {node}, and run NTP on every host.",
                 node,
             )
+
+
+def _of_policy(snapshot: ClusterStatus) -> Iterator[Finding]:
+    record, policy = snapshot.durability, snapshot.policy or snapshot.configured
+    if record and policy and policy.on_timeout == "degrade" and 0 < record.acks < policy.acks:
+        message = f"degraded: writes wait for {record.acks} replica(s) instead of {policy.acks}"
+        remedy = "Start or repair a replica. The number then rises by itself."
+        yield _problem(FindingCode.DEGRADED, "durability", "warning", message, remedy)
 
 
 def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:

@@ -7,6 +7,7 @@ from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.earlier_codes import code_of
 from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.cluster.fault_findings import finding_of
+from primacy.cluster.policy import DEGRADE_ADVICE
 from primacy.codes import FindingCode
 from primacy.consensus.raft.admission import REPLACE_NODE
 from primacy.errors import NOT_TRUSTED
@@ -230,12 +231,14 @@ def _of_primary(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | No
     if status.is_disk_full:
         return NodeProblem(FindingCode.DISK_FULL, "its disk is full", _FREE_SPACE)
     blocker = f": {status.doing}" if status.doing else ""
-    if status.is_read_only or snapshot.durability is None:
-        return NodeProblem(FindingCode.WRITES_DISABLED, f"writes are disabled{blocker}", _SEE_WHY)
-    if snapshot.durability.epoch != snapshot.epoch:
-        return NodeProblem(
-            FindingCode.WRITES_DISABLED, f"writes are not enabled yet{blocker}", _SEE_WHY
-        )
+    if (
+        status.is_read_only
+        or not snapshot.durability
+        or snapshot.durability.epoch != snapshot.epoch
+    ):
+        state = "disabled" if status.is_read_only or not snapshot.durability else "not enabled yet"
+        remedy = _while_opening(snapshot, status)
+        return NodeProblem(FindingCode.WRITES_DISABLED, f"writes are {state}{blocker}", remedy)
     silent_s = _heartbeat_age_s(snapshot, status)
     is_explained = finding_of(
         status, FindingCode.OPEN_TRANSACTION, FindingCode.DISK_FAILED, FindingCode.WRITES_FAIL
@@ -250,7 +253,7 @@ def _of_primary(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | No
 
 
 def _of_blocked(snapshot: ClusterStatus, primary: NodeStatus) -> NodeProblem:
-    """Name the members that hold commits up, and the highest `acks` that the others can meet."""
+    """Name the members that hold commits up, and those with which writes could go on."""
     able = [node for node in primary.blocked_on if _keeps_up(snapshot, node, primary)]
     if snapshot.durability is None or len(able) >= snapshot.durability.acks:
         able = []  # The reports do not show which of them fail to acknowledge.
@@ -265,9 +268,29 @@ def _of_blocked(snapshot: ClusterStatus, primary: NodeStatus) -> NodeProblem:
     return NodeProblem(
         FindingCode.WRITES_BLOCKED,
         f"blocked: {primary.waiting_commits} writes wait for {waiting or 'an acknowledgement'}",
-        f"{first} To accept writes that exist only on {holders}, run"
-        f" `primacy durability set --acks {len(able)}`.",
+        f"{first} {_going_on(snapshot, holders)}",
     )
+
+
+def _going_on(snapshot: ClusterStatus, holders: str) -> str:
+    policy = snapshot.policy or snapshot.configured
+    if policy is not None and policy.on_timeout == "degrade":
+        return f"After {policy.timeout_s:g} s, writes go on and exist only on {holders}."
+    return f"To accept writes that exist only on {holders}, {DEGRADE_ADVICE}"
+
+
+def _while_opening(snapshot: ClusterStatus, primary: NodeStatus) -> str:
+    """A new primary that has written its epoch row waits only for replicas."""
+    record = snapshot.durability
+    if primary.applied.epoch < snapshot.epoch or (record and record.epoch == snapshot.epoch):
+        return _SEE_WHY
+    holders = [
+        node
+        for node, each in snapshot.nodes.items()
+        if node != primary.node and each.received.epoch == snapshot.epoch
+    ]
+    names = f"the primary and {', '.join(holders)}" if holders else "the primary"
+    return f"Start or repair a replica. {_going_on(snapshot, names)}"
 
 
 def _is_connected(snapshot: ClusterStatus, node: NodeId) -> bool:

@@ -1,8 +1,8 @@
 """Restart a cluster one node at a time: witnesses, replicas, then the primary after a switchover.
 
 Each node must be healthy and back in the sync set before the next is restarted, and the first
-failure stops the procedure. A restart that would block writes is refused. An unhealthy replica
-that the restart may cure, as after a bad setting, goes first.
+failure stops the procedure. A restart that would block writes is refused, unless the policy is to
+degrade. An unhealthy replica that the restart may cure, as after a bad setting, goes first.
 """
 
 import asyncio
@@ -21,6 +21,7 @@ from primacy.cluster.control.health import (
 )
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.policy import DEGRADE_ADVICE
 from primacy.cluster.view import StoreView
 from primacy.cluster.view_builder import Records
 from primacy.coordination.api import Store
@@ -236,12 +237,14 @@ class _RollingRestart:
         held = held_node(view)
         left = max(0, self.context.roster.acks_max - 1 - (held is not None))
         acks = 0 if view.durability is None else view.durability.acks
-        if "restart-database" in self.parts and acks > left:
-            remedy = f"`primacy durability set --acks {left}` first, and reset it afterwards"
+        policy = view.policy or self.context.roster.durability
+        may_degrade = policy is not None and policy.on_timeout == "degrade"
+        if "restart-database" in self.parts and acks > left and not may_degrade:
+            first = "Run `primacy upgrade --finish`, or" if held else "To let writes go on,"
             raise Conflict(
                 f"cannot start the restart: writes need {acks} acknowledgement(s), but only {left}"
                 " replica(s) would be running",
-                hint=f"Run {'`primacy upgrade --finish` or ' if held else ''}{remedy}.",
+                hint=f"{first} {DEGRADE_ADVICE}",
             )
         return view.primary.node
 

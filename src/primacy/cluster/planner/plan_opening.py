@@ -143,9 +143,9 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
             return act(
                 Admit(node=node, reason=f"{node} follows epoch {row.epoch} without acknowledging")
             )
-    has_timed_out = policy.on_timeout == "degrade" and view.blocked_for_s >= policy.timeout_s
+    has_timed_out = policy.on_timeout == "degrade" and view.waited_for_row_s >= policy.timeout_s
     if len(holders) >= policy.acks or has_timed_out:
-        recorded = holders if 0 < policy.acks <= len(holders) else []
+        recorded = holders if policy.acks else []
         outsider = may_acknowledge(view, policy, row.epoch, recorded)
     else:
         outsider = _likely_outsider(view, policy, row.epoch)
@@ -175,16 +175,16 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
         )
     if has_timed_out:
         degraded = DurabilityRecord(
-            epoch=row.epoch, primary=own, acks=0, members=(), is_degraded=True
+            epoch=row.epoch,
+            primary=own,
+            acks=len(holders),
+            members=tuple(member_of(view, node) for node in holders),
+            is_degraded=not holders,
         )
-        return act(
-            Swap(
-                record=degraded,
-                base_mod=view.store.durability_mod,
-                reason=f"no replica received the epoch row within {policy.timeout_s:.1f} s: "
-                "degrade to asynchronous replication",
-            )
-        )
+        who = f"only {', '.join(holders)}" if holders else "no replica"
+        goal = f"acks = {len(holders)}" if holders else "asynchronous replication"
+        reason = f"{who} received the epoch row within {policy.timeout_s:.1f} s: degrade to {goal}"
+        return act(Swap(record=degraded, base_mod=view.store.durability_mod, reason=reason))
     return wait(
         f"the epoch row {row} must reach {policy.acks} replica(s) and has reached "
         f"{len(holders)}: waiting for "

@@ -173,19 +173,44 @@ def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
     if leaving and len(acknowledging) - starved_count >= record.acks:
         reasons = ", and ".join(_why_leaving(view, policy, each) for each in leaving)
         return Goal(_with_members(record, kept), reasons)
+    is_degrading = policy.on_timeout == "degrade"
     if policy.acks < record.acks:
         lowered = _changed(record, acks=policy.acks, members=record.members)
         return Goal(lowered, f"the policy asks for acks = {policy.acks}")
-    if record.acks < policy.acks <= len(acknowledging):
-        raised = _changed(record, acks=policy.acks, members=record.members)
+    possible = min(policy.acks, len(acknowledging) - starved_count * is_degrading)
+    if record.acks < possible and (is_degrading or possible == policy.acks):
+        raised = _changed(record, acks=possible, members=record.members)
         names = ", ".join(each.node for each in acknowledging)
         return Goal(raised, f"the policy asks for acks = {policy.acks}, and {names} acknowledge(s)")
-    if record.acks and policy.on_timeout == "degrade" and view.blocked_for_s >= policy.timeout_s:
-        return Goal(
-            _changed(record, acks=0, members=(), is_degraded=True),
-            f"commits have waited for {view.blocked_for_s:.1f} s and the policy says degrade",
-        )
-    return None
+    return _degraded_goal(view, policy, record, acknowledging) if is_degrading else None
+
+
+def _degraded_goal(
+    view: View, policy: Policy, record: DurabilityRecord, acknowledging: list[Member]
+) -> Goal | None:
+    """Go on with the members that remain, after the timeout or before a requested stop."""
+    remaining = [each for each in acknowledging if not _is_to_stop(view, each.node)]
+    blocked_s = view.blocked_for_s
+    if record.acks < policy.acks:  # The last step may not have released the commits yet.
+        blocked_s = min(blocked_s, view.store.durability_for_s)
+    if len(remaining) < record.acks and any(_is_to_stop(view, it.node) for it in record.members):
+        reason = "a member is to be stopped, and the policy says degrade"
+    elif record.acks and blocked_s >= policy.timeout_s:
+        remaining = [each for each in remaining if not view.starved_for_s(each.node)]
+        reason = f"commits have waited for {view.blocked_for_s:.1f} s and the policy says degrade"
+    else:
+        return None
+    acks = min(len(remaining), record.acks - 1)
+    members = tuple(remaining) if acks else ()
+    return Goal(_changed(record, acks=acks, members=members, is_degraded=not acks), reason)
+
+
+def _is_to_stop(view: View, node: NodeId) -> bool:
+    """Whether an operator's task will stop the node's server once the sync set can spare it."""
+    task, status = view.store.tasks.get(node), view.store.nodes.get(node)
+    if task is None or status is None or task.kind == "reinit":
+        return has_pending_reinit(view, node)
+    return task.stops(status)
 
 
 def _asynchronous_goal(record: DurabilityRecord) -> Goal | None:
@@ -261,6 +286,8 @@ def _may_join(view: View, policy: Policy, record: DurabilityRecord, node: NodeId
     ):
         return False
     if _awaits_copy(view, node) and _is_met_without(view, policy, record, node):
+        return False
+    if policy.on_timeout == "degrade" and _is_to_stop(view, node):
         return False
     behind = view.engine.received.sequence - status.applied.sequence
     return status.received.epoch == record.epoch and behind <= policy.join_lag_max

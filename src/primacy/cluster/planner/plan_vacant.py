@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from primacy.cluster.actions import Claim, Initialise, Plan, Salvage, Seal, Start, act, wait
+from primacy.cluster.following import is_recent
 from primacy.cluster.left_behind import left_behind
 from primacy.cluster.older_copies import seal_shortfall
 from primacy.cluster.planner import plan_former
@@ -358,6 +359,14 @@ def _judge_by_seals(
     if is_lossy and not record.is_lossy and record.primary.node not in accepted:
         why = f"epoch {record.epoch} was degraded, and degrade_failover = lossy"
         return judge_lossy(own, candidates, priority=weights, why=why)
+    if is_lossy and record.primary.node not in accepted and _was_away(view, policy, own):
+        former = record.primary.node
+        return Verdict(
+            is_allowed=False,
+            reason=f"{own.node} is not known to have followed {former} until that failed, and may"
+            f" lack many writes. Bring {former} back, or accept the loss with `primacy failover"
+            f" --accept-loss {former}`",
+        )
     if is_lossy or record.primary.node in accepted:
         return judge_lossy(own, candidates, priority=weights)
     return Verdict(
@@ -366,6 +375,12 @@ def _judge_by_seals(
         f"{record.primary.node} is certain to have every write. Bring it back, or accept "
         f"the loss with `primacy failover --accept-loss {record.primary.node}`",
     )
+
+
+def _was_away(view: View, policy: Policy, own: SealNote) -> bool:
+    """If the policy asks for replicas, the lossy record is left over from an override."""
+    is_refused = policy.absent_failover == "refuse" or policy.acks > 0
+    return is_refused and not is_recent(view, policy, own)
 
 
 def _may_lose(policy: Policy, record: DurabilityRecord) -> bool:

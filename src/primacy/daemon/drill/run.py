@@ -98,7 +98,7 @@ def check_policy(
         raise Rejected(
             f"without {primary}, too few replicas would be left for acks = {policy.acks},"
             " so writes would stop until its host returns",
-            hint="Add a node, lower acks, or use --fault switchover.",
+            hint="Add a node, or use --fault switchover.",
         )
 
 

@@ -28,7 +28,10 @@ def check_request(config: Config, change: NodeChange) -> Config:
         acks = config.durability.acks if change.acks is None else change.acks
         if isinstance(acks, int):
             _require_replicas(
-                acks, staying, f"Add a node first, or pass --acks {len(staying) - 1}."
+                acks,
+                staying,
+                f"Add a node first, or pass --acks {len(staying) - 1}. Writes then have fewer"
+                " copies, and are lost if those are, until you add nodes and raise it again.",
             )
         checked(edited(change.text, dict.fromkeys(change.nodes), acks=acks), config.directory)
     first = change.first_text(change.text)

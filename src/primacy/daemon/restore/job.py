@@ -20,6 +20,7 @@ from primacy.backup.targets import format_time
 from primacy.clock import SystemClock
 from primacy.cluster import restore as protocol
 from primacy.cluster.features import cluster_level
+from primacy.cluster.policy import DEGRADE_ADVICE
 from primacy.cluster.view import StoreView
 from primacy.config import Config
 from primacy.coordination.api import Delete, Store, Txn
@@ -154,8 +155,8 @@ class _Steps:
             return ""
         absent = ", ".join(sorted(set(policy.ack_nodes) - running - {node}))
         return (
-            f"waiting for {absent}, since writes need {needed} replica(s). Start them, run"
-            f" `primacy durability set --acks {len(running)}`, or cancel this job"
+            f"waiting for {absent}, since writes need {needed} replica(s). Start them, cancel"
+            f" this job, or {DEGRADE_ADVICE.removesuffix('.')}"
         )
 
     async def start(self, run: JobRun) -> str:

@@ -7,7 +7,7 @@ import msgspec
 from primacy.backup.state import read_state
 from primacy.cluster.control.health import expected_members, health_problems
 from primacy.cluster.features import require_level
-from primacy.cluster.policy import Policy
+from primacy.cluster.policy import DEGRADE_ADVICE, Policy
 from primacy.cluster.upgrade import replica_to_hold
 from primacy.cluster.view import StoreView
 from primacy.cluster.view_builder import Records
@@ -183,10 +183,10 @@ def _of_versions(running: Mapping[NodeId, str], found: Mapping[NodeId, str]) -> 
 def _of_rolling(config: Config, policy: Policy) -> Iterator[str]:
     if len(config.candidates) < 2:
         yield "a rolling upgrade needs another node that can be primary. See `primacy node add`."
-    elif policy.acks > (left := len(policy.ack_nodes) - 2):
+    elif policy.on_timeout == "block" and policy.acks > len(policy.ack_nodes) - 2:
         yield (
             f"writes need {policy.acks} acknowledgement(s), and would wait while a replica is"
-            f" upgraded. Run `primacy durability set --acks {left}`, and reset it afterwards."
+            f" upgraded. To let them go on, {DEGRADE_ADVICE}"
         )
 
 

@@ -12,7 +12,7 @@ from primacy.cluster.control.health import health_problems
 from primacy.cluster.control.node_health import is_reporting, node_problem
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.left_behind import lasting, left_behind, named, remedies
-from primacy.cluster.policy import Policy
+from primacy.cluster.policy import DEGRADE_ADVICE, Policy
 from primacy.cluster.view import StoreView
 from primacy.daemon.doctor.evidence import Evidence
 from primacy.daemon.membership.change import JOB_GROUP
@@ -127,10 +127,10 @@ def _would_block(evidence: Evidence, policy: Policy, node: NodeId) -> Wait | Non
         reason = f"no other node can be primary, so writes would stop while {node} restarts"
         return Wait(reason, restart_by_hand(evidence, node))
     left = max(0, len(policy.ack_nodes) - 2)
-    if node in policy.ack_nodes and policy.acks > left:
+    if node in policy.ack_nodes and policy.acks > left and policy.on_timeout == "block":
         return Wait(
             f"writes need {policy.acks} acknowledgement(s), and would stop while {node} restarts",
-            f"Run `primacy durability set --acks {left}`, and reset it after the update.",
+            f"To let them go on, {DEGRADE_ADVICE}",
         )
     return None
 

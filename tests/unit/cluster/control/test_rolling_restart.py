@@ -233,7 +233,7 @@ def test_restart_of_only_acknowledging_replica_is_refused() -> None:
         ask = restart(two, parts=["restart-database"], progress=Progress(), only=only)
         with pytest.raises(Conflict, match="writes need 1 acknowledgement") as caught:
             told(cluster, ask)
-        assert "--acks 0" in str(caught.value)
+        assert "--on-timeout degrade" in str(caught.value)
     assert cluster.done == []
 
 

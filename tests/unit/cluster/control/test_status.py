@@ -159,7 +159,7 @@ def test_a_blocked_primary_names_whom_its_writes_wait_for() -> None:
     assert "receiving a large transaction, wait" in node_problem(snapshot, A).remedy
 
 
-def test_blocked_primary_offers_the_highest_acks_that_can_be_met() -> None:
+def test_blocked_primary_offers_to_go_on_with_the_replicas_that_remain() -> None:
     snapshot = well(
         nodes={A: primary(waiting_commits=1, blocked_on=(B, C)), B: replica(B), C: replica(C)},
         stores={A: store(A), B: store(B)},
@@ -168,7 +168,16 @@ def test_blocked_primary_offers_the_highest_acks_that_can_be_met() -> None:
     _, description, remedy = node_problem(snapshot, A)
     assert description == "blocked: 1 writes wait for c"
     assert remedy.startswith("Start or repair a replica.")
-    assert remedy.endswith("the primary and b, run `primacy durability set --acks 1`.")
+    assert "only on the primary and b, run `primacy durability set --on-timeout degrade`" in remedy
+
+
+def test_successor_without_a_replica_offers_to_degrade() -> None:
+    earlier = msgspec.structs.replace(well().durability, epoch=Epoch(3))
+    waiting = primary(is_read_only=True, applied=Position(Epoch(4), 11))
+    remedy = node_problem(well(nodes={A: waiting}, durability=earlier), A).remedy
+    assert "only on the primary, run `primacy durability set --on-timeout degrade`" in remedy
+    draining = primary(is_read_only=True, applied=Position(Epoch(3), 10))
+    assert "degrade" not in node_problem(well(nodes={A: draining}, durability=earlier), A).remedy
 
 
 def test_nodes_are_not_blamed_while_an_external_store_is_down() -> None:

@@ -92,7 +92,8 @@ def test_asynchronous_replication_is_described_without_an_empty_set() -> None:
     policy = msgspec.structs.replace(CONFIGURED, acks=0, ack_on="applied")
     assert headline(answer_of(well(durability=record, configured=policy)))[1:3] == [
         "durability: writes wait for no replica (lossy)",
-        "policy: acks 0; replication is asynchronous (as configured)",
+        "policy: acks 0; replication is asynchronous, so a failover can lose the latest writes"
+        " (as configured)",
     ]
 
 

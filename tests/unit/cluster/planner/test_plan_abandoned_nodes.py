@@ -1,5 +1,6 @@
 """Avoiding endless waits for a primary without data, or for a sealed node that never claims."""
 
+from dataclasses import replace
 from typing import Any  # A table row overrides any field of a view.
 
 import msgspec
@@ -100,8 +101,9 @@ def test_reachable_node_with_longer_log_wins_even_if_abandoned() -> None:
 
 
 def test_only_reachable_nodes_compete_without_acks() -> None:
-    assert isinstance(plan(left_to_c(of_three(0)), POLICY).action, do.Claim)
-    assert plan(left_to_c(of_three(0), **IS_HEARD), POLICY).action is None
+    policy = replace(POLICY, acks=0)
+    assert isinstance(plan(left_to_c(of_three(0)), policy).action, do.Claim)
+    assert plan(left_to_c(of_three(0), **IS_HEARD), policy).action is None
 
 
 def test_unpromotable_node_does_not_compete_when_all_members_are_abandoned() -> None:

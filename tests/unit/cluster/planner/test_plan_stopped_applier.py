@@ -85,7 +85,7 @@ def test_broken_node_is_skipped_when_loss_is_allowed() -> None:
     }
     view = vacant(C, **fields)
     waited = replace(view, store=replace(view.store, vacant_for_s=60.0))
-    action = plan(waited, POLICY).action
+    action = plan(waited, replace(POLICY, acks=0)).action
     assert isinstance(action, do.Claim)
     assert action.compared_seals == ((C, Revision(9)),)
 

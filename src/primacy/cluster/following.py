@@ -1,0 +1,67 @@
+"""Tells whether a replica was following the primary when that failed. No I/O.
+
+With `acks = 0`, only such a replica is known to lack no more than the primary's last writes.
+"""
+
+import math
+
+from primacy.cluster.policy import Policy
+from primacy.cluster.view import StoreView, View
+from primacy.engines.api import Observation
+from primacy.model import ORIGIN, Epoch, Position
+from primacy.replication.records import SealNote
+
+
+def last_reported(store: StoreView) -> Position | None:
+    """The end of the recorded primary's log, if its last status says where that is."""
+    record = store.durability
+    status = None if record is None else store.nodes.get(record.primary.node)
+    if record is None or status is None or status.incarnation != record.primary.incarnation:
+        return None
+    return status.received if status.received.epoch == record.epoch else None
+
+
+def has_followed(view: View, policy: Policy) -> bool:
+    """Whether this agent saw its server keep up until the primary's last reports."""
+    return view.missed_s <= policy.unreached_after_s
+
+
+def is_recent(view: View, policy: Policy, own: SealNote) -> bool:
+    """Whether `own` has all that a follower has, or all that the primary has reported."""
+    ends = [
+        each.received
+        for each in view.store.seals.values()
+        if each.epoch == own.epoch and each.has_followed
+    ]
+    if (reported := last_reported(view.store)) is not None:
+        ends.append(reported)
+    return has_followed(view, policy) or any(own.received >= end for end in ends)
+
+
+class FollowingWatch:
+    """Measures the longest time for which the primary went on while this node received nothing.
+
+    That time counts from when the node last had all that the primary had reported. It is infinite
+    until this agent has seen that, and so after a reboot.
+    """
+
+    def __init__(self) -> None:
+        self._epoch = Epoch(0)
+        self._own = self._reported = ORIGIN
+        self._received_at_s = 0.0
+        self._missed_s = math.inf
+
+    def missed_s(self, store: StoreView, seen: Observation, now_s: float) -> float:
+        epoch = Epoch(0) if store.durability is None else store.durability.epoch
+        if epoch != self._epoch:
+            self._epoch, self._missed_s = epoch, math.inf
+        reported = last_reported(store) or self._reported
+        is_receiving = seen.replication.is_receiving and seen.following_epoch == epoch
+        if is_receiving and reported.epoch == epoch and seen.received >= reported:
+            self._received_at_s, self._missed_s = now_s, 0.0
+        elif is_receiving and seen.received > self._own:
+            self._received_at_s = now_s
+        elif reported > max(self._reported, seen.received):
+            self._missed_s = max(self._missed_s, now_s - self._received_at_s)
+        self._own, self._reported = seen.received, reported
+        return self._missed_s
