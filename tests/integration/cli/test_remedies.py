@@ -90,7 +90,6 @@ class TestTwoNodes:
         refusal = str(cli(cluster, *restart, code=None))
         advice = re.search(r"`primacy (durability set --on-timeout degrade)`", refusal)[1]
         cli(cluster, *advice.split(), "--timeout-s", 3600)  # So it cannot wait for the timeout.
-        query(cluster.url, "CREATE TABLE during_restart (n)")
         with writing(cluster.url, "during_restart"):
             assert len(cli(cluster, *restart)["restarted"]) == 2
         assert cli(cluster, "status", code=None)["durability"]["acks"] == 1
