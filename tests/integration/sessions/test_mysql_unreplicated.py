@@ -1,7 +1,9 @@
 """Changes that the replicas of MariaDB and MySQL would not reproduce."""
 
 import json
+import socket
 import time
+from contextlib import suppress
 
 import pymysql
 import pytest
@@ -245,6 +247,7 @@ def test_the_advice_for_each_hazard_gives_all_nodes_the_same_data(server):
 @pytest.mark.parametrize("server", ["mariadb", "mysql"])
 def test_a_replica_that_would_wait_for_a_prepared_transaction_for_ever_goes_on(server):
     with mysql_cluster(server, router={"unreplicated_writes": "refuse"}) as cluster:
+        nodes = (cluster.primary, *cluster.replicas)
         with in_empty_database(cluster) as first, opened(cluster, cluster.url) as second:
             for client in (first, second):
                 rows(client, READ_COMMITTED)
@@ -255,17 +258,17 @@ def test_a_replica_that_would_wait_for_a_prepared_transaction_for_ever_goes_on(s
             rows(second, "UPDATE hazards.t SET n = 2 WHERE name = 'b'")
             rows(first, "XA COMMIT 'x'")
 
-        def have_both_applied():
-            try:
-                for node in cluster.replicas:
-                    with root_of(cluster, node) as replica:
-                        if rows(replica, "SELECT SUM(n) FROM hazards.t") != ((3,),):
-                            return False
-            except pymysql.MySQLError:
-                return False
-            return True
+        def has_applied(node):
+            """PyMySQL would leak the socket of a failed attempt, so this opens its own."""
+            with socket.socket(socket.AF_UNIX) as own, suppress(OSError, pymysql.MySQLError):
+                own.connect(str(cluster.config.state_dir(node) / "run" / "db.sock"))
+                replica = root_of(cluster, node, defer_connect=True)
+                replica.connect(own)
+                with replica:
+                    return rows(replica, "SELECT SUM(n) FROM hazards.t") == ((3,),)
+            return False
 
-        until(have_both_applied, "both replicas have the two changes", within_s=300)
+        until(lambda: all(map(has_applied, nodes)), "all nodes have both changes", within_s=300)
 
 
 @pytest.mark.soak

@@ -7,7 +7,7 @@ replication or the agent waits for a lock, all client sessions of that replica a
 import pymysql
 
 from primacy.engines.mariadb.accounts import is_own_account
-from primacy.engines.mariadb.connection import Connection, Row, is_mariadb, rows, value
+from primacy.engines.mariadb.connection import Connection, Row, rows, value
 from primacy.engines.mariadb.errors import NO_SUCH_THREAD, code_of
 from primacy.engines.mariadb.observe import is_read_only, semi_sync_counters
 
@@ -28,13 +28,10 @@ _BUSY_APPLIERS = (
     " AND STATE NOT RLIKE '^Waiting for (prior|preceding|dependent) ' AND (INFO IS NOT NULL"
     " OR ID IN (SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX))"
 )
-_BLOCKERS = (
-    "SELECT waiting.trx_mysql_thread_id AS id, holding.trx_mysql_thread_id AS blocker FROM {0}"
-    " JOIN information_schema.INNODB_TRX waiting ON waiting.trx_id = requesting_{1}_id"
-    " JOIN information_schema.INNODB_TRX holding ON holding.trx_id = blocking_{1}_id"
+_OTHER_LOCK_HOLDERS = (
+    "SELECT ID FROM information_schema.PROCESSLIST WHERE USER <> 'system user' AND ID IN"
+    " (SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX WHERE trx_lock_structs)"
 )
-_BLOCKERS_OF_MARIADB = _BLOCKERS.format("information_schema.INNODB_LOCK_WAITS", "trx")
-_BLOCKERS_OF_MYSQL = _BLOCKERS.format("performance_schema.data_lock_waits", "engine_transaction")
 _SERVER_USERS = ("system user", "event_scheduler", "unauthenticated user")
 
 
@@ -78,20 +75,18 @@ def end_wait_for_prepared(connection: Connection) -> bool:
     """Interrupt an applier that waits for a prepared XA transaction, and return whether one did.
 
     In a table without a key, the applier searches through rows that the primary could skip. The
-    commit that would release them comes later in the log. While any applier can still go on, it may
-    reach that commit, so nothing is done. MariaDB tries once more after the first interruption.
+    commit that would release them comes later in the log. Nothing is done while an applier can
+    still go on, or while a session holds row locks and so may be the cause. MariaDB tries once more
+    after the first interruption.
     """
-    if not rows(connection, "XA RECOVER"):
+    if not rows(connection, "XA RECOVER") or rows(connection, _OTHER_LOCK_HOLDERS):
         return False
     busy = {row["id"] for row in rows(connection, _BUSY_APPLIERS)}
-    waits = rows(connection, _BLOCKERS_OF_MARIADB if is_mariadb(connection) else _BLOCKERS_OF_MYSQL)
-    clients = {each["ID"] for each in client_sessions(connection)}
-    if busy - {row["id"] for row in waits if row["blocker"] not in clients}:
+    if busy - {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}:
         return False
-    stuck = busy & {row["id"] for row in waits if not row["blocker"]}
-    for thread in stuck:
+    for thread in busy:
         kill(connection, thread)
-    return bool(stuck)
+    return bool(busy)
 
 
 def client_sessions(connection: Connection) -> list[Row]:
