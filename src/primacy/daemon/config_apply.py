@@ -216,6 +216,8 @@ async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId
         await require_level(store, Level.V4, 'router.mode = "session"')
     if plan.after.router.allow is not None:
         await require_level(store, Level.V5, "router.allow")
+    if plan.after.router.unreplicated_writes == "strict":
+        await require_level(store, Level.V8, 'router.unreplicated_writes = "strict"')
     for name, level in _LEVELS_OF_KEYS.items():
         section, key = name.split(".")
         if key in getattr(plan.after, section).model_fields_set:
