@@ -78,6 +78,8 @@ class Faults:
     def _finish(self) -> None:
         self._heal()
         self._wait_for_writes("writes resume with all nodes up")
+        if len(self._bed.config.data_nodes) == 2:
+            self._replace_marked_node()
         if self._has_override:
             self._bed.wait_until_healed()
             self._bed.run("durability", "reset")
@@ -341,6 +343,17 @@ class Faults:
         self._bed.run(*self._bed.wait(remedy, "status says how writes can go on")[1].split())
         self._bed.report.count("Checks passed", "the remedy for blocked writes")
         self._has_override = True
+
+    def _replace_marked_node(self) -> None:
+        """A pair leaves that to the operator. An unexplained mark has raised an alarm by now."""
+        bed = self._bed
+        bed.wait_until_healed(but_for_marks=True)
+        for node in bed.view().suspects:
+            bed.wait(lambda node=node: bed.logs.primary != node, f"{node} hands over")
+            self._follow_remedy()
+            assert f"`primacy reinit {node} --yes`" in str(bed.answer("status")["findings"])
+            self.causes.reinitialised.add(node)
+            bed.run("reinit", node, "--yes")
 
     def _go_on_without(self, away: str) -> None:
         """A primary that has degraded to no replica must not be replaced."""

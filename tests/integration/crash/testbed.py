@@ -148,14 +148,14 @@ class Testbed:
             time.sleep(POLL_S)
         raise AssertionError(f"not within {within_s:.0f} s: {what}{reason}")
 
-    def wait_until_healed(self) -> None:
+    def wait_until_healed(self, *, but_for_marks: bool = False) -> None:
         """Wait until the agents report that all is well. The checks do not take their word."""
         since_s, problems = time.time(), []
 
         def is_healed() -> bool:
             view = self.view()
             problems[:] = cluster_problems(self.config, view, self.nodes, since_s)
-            problems.extend(f"{node} is suspected" for node in view.suspects)
+            problems.extend(f"{node} is suspected" for node in view.suspects if not but_for_marks)
             if view.durability and view.durability.acks != self.config.acks:
                 problems.append(f"writes wait for {view.durability.acks} replica(s)")
             return not problems

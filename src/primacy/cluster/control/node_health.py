@@ -151,6 +151,12 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
             " reported to be newer than all nodes, accept the loss of the missing writes with"
             f" `primacy failover --accept-loss {node}`, naming every node with an older copy."
         )
+    elif has_intact and _is_needed(snapshot):
+        remedy = (
+            f"{'' if mark.is_by_operator else 'Check its disk. '}Writes need this node, so it is"
+            f" not copied by itself. First {DEGRADE_ADVICE} Then run `primacy reinit {node} --yes`,"
+            " which keeps its data."
+        )
     elif has_intact:
         remedy = (
             f"{'' if mark.is_by_operator else 'Check its disk. '}The node is copied again as soon"
@@ -162,6 +168,14 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
             f" `primacy diverged dismiss {node}`."
         )
     return NodeProblem(FindingCode.DATA_SUSPECTED, describe(mark), remedy)
+
+
+def _is_needed(snapshot: ClusterStatus) -> bool:
+    """Whether the policy asks for every replica."""
+    policy = snapshot.policy or snapshot.configured
+    return (
+        policy is not None and policy.acks >= len({*snapshot.members} - snapshot.witnesses) - 1 > 0
+    )
 
 
 def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:

@@ -14,6 +14,7 @@ from tests.unit.cluster.control.statuses import (
 )
 
 from primacy.cli.commands.status import headline
+from primacy.cluster.control.node_health import node_problem
 from primacy.cluster.control.status import answer_of, problems
 from primacy.cluster.control.status_snapshot import snapshot_of
 from primacy.model import Epoch, Member, Revision
@@ -26,6 +27,7 @@ from primacy.replication.records import (
     HistoryRecord,
     encoded,
 )
+from primacy.replication.suspicion import SuspectRecord
 from primacy.web.dashboard.verdicts import is_data_safe
 
 RECORD = DivergedRecord(
@@ -156,3 +158,12 @@ def test_two_data_nodes_give_policy_note_but_no_problem() -> None:
     assert answer_of(well(witnesses=frozenset({C}), configured=lossy)).notes == []
     assert answer_of(well(configured=CONFIGURED)).notes == []
     assert problems(well(configured=CONFIGURED)) == []
+
+
+def test_a_damaged_replica_that_writes_need_is_left_to_the_operator() -> None:
+    mark = SuspectRecord(node=B, incarnation=LIFE, cause="damaged", detail="a page")
+    three = {"suspects": {B: mark}, "configured": CONFIGURED}
+    assert "copied again as soon as" in node_problem(well(**three), B).remedy
+    remedy = node_problem(well(**three, witnesses=frozenset({C})), B).remedy
+    assert "--on-timeout degrade`" in remedy
+    assert "`primacy reinit b --yes`" in remedy
