@@ -124,6 +124,9 @@ crash-test: install  ## Crash a cluster during bulk work (ENGINE=... SHAPE=... S
 	@$(INSTALL_SERVERS) network etcd $(filter-out sqlite,$(ENGINE)) >/dev/null
 	$(TESTED)/bin/python -m tests.integration.crash.run $(ENGINE) --shape $(SHAPE) --seed $(SEED) --minutes $(MINUTES) $(ARGS)
 
+suite-test: install  ## Use MariaDB's test suite as a workload (ENGINE=... SEED=... MINUTES=...; as root)
+	$(BIN)/python -m tests.integration.suite.run $(ENGINE) --seed $(SEED) --minutes $(MINUTES) $(ARGS)
+
 soak-mutants: mutants
 
 # A seed draws nearly the same setup for both engine models, so each model gets its own seeds.
@@ -137,6 +140,10 @@ soak-faults:
 
 soak-bulk-%:
 	$(MAKE) crash-test ENGINE=$* SHAPE=all MINUTES=15 ARGS="--rounds 3 --second-faults 3 $(ARGS)"
+
+# With the cluster's start and the restore, each engine takes about five minutes.
+soak-sample-%:
+	$(MAKE) suite-test ENGINE=$* MINUTES=4
 
 soak-crashes: install
 	$(BIN)/python -m tests.integration.sqlite.crashing --kills 200 --seed $(SEED)

@@ -23,7 +23,10 @@ from pathlib import Path
 
 OUTPUT = Path(".soak")
 ENGINES = ("sqlite", "postgresql", "mysql", "mariadb")
-RELEASE_TARGETS = ("faults", "seeds", "mutants", *(f"bulk-{each}" for each in ENGINES))
+RELEASE_TARGETS = (
+    *("faults", "seeds", "mutants", "sample-mariadb", "sample-mysql"),
+    *(f"bulk-{each}" for each in ENGINES),
+)
 OTHER_TARGETS = ("crashes", "growth", *(f"actions-{each}" for each in ENGINES[1:]))
 """These parts have a target `soak-NAME`. Each folder with soak tests is a part too."""
 FOLDERS = ("unit", "sim", "spec", "conformance/*", "integration/*")
@@ -173,7 +176,7 @@ def make(commands: list[list[str]], log: Path, *, is_resumed: bool = False) -> R
             has_passed &= process.returncode == 0
     output = log.read_bytes()[start:].decode(errors="replace").partition("\n== summary ==")[0]
     counts = re.findall(r"^(\d+ [a-z][\w, ]+) in [\d.]+s", output, re.M)
-    failed = re.findall(r"^(?:FAILED|ERROR) (tests/.+?|[\w+-]+)(?: - .*)?$", output, re.M)
+    failed = re.findall(r"^(?:FAILED|ERROR) (tests/.+?|[\w+./-]+)(?: - .*)?$", output, re.M)
     has_run_all = (
         len(counts) >= len(commands)
         and all("::" in each for each in failed if each.startswith("tests/"))

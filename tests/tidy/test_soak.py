@@ -11,6 +11,7 @@ import pytest
 
 SCRIPT = Path(__file__).parents[2] / "scripts/soak.py"
 BULK = ["bulk-mariadb", "bulk-mysql", "bulk-postgresql", "bulk-sqlite"]
+SAMPLES = ["sample-mariadb", "sample-mysql"]
 MAKEFILE = """
 soak-%:
 \t@echo $* $(ARGS) >> ran
@@ -55,7 +56,7 @@ def test_interrupted_check_continues_with_the_unfinished_part(soak, tmp_path):
     (tmp_path / "interrupt-faults").touch()
     assert soak("--check")[:2] == (1, [*BULK, "faults"])
     (tmp_path / "interrupt-faults").unlink()
-    assert soak("--check")[:2] == (0, ["faults", "mutants", "folder", "seeds", "ci"])
+    assert soak("--check")[:2] == (0, ["faults", "mutants", "folder", *SAMPLES, "seeds", "ci"])
     assert soak("--check")[:2] == (0, [])
     assert "CI=true MARK=release" in (tmp_path / "variables").read_text()
 

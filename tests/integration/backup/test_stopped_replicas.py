@@ -55,7 +55,6 @@ def test_writes_wait_for_one_copy_and_a_new_backup_follows(tmp_path, engine):
             stop.set()
         writer.result()
         pause_s = max(later - earlier for earlier, later in pairwise(acknowledged.values()))
-        print(f"Writes paused for {pause_s:.1f} s.")
         assert pause_s < LEASE_S
         primary = cluster.wait_until_ready()
         expected = orders_on(cluster, primary)
