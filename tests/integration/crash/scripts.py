@@ -178,11 +178,11 @@ class Script(Faults):
         return [each for each in jobs if each["kind"] == kind] if isinstance(jobs, list) else []
 
     def _await_jobs(self, kind: str) -> set[str]:
-        """Return the states in which the jobs have ended."""
+        """Return the states in which the jobs have ended. An agent resumes an interrupted one."""
 
         def ended() -> set[str]:
             states = {each["state"] for each in self._jobs(kind)}
-            return set() if "running" in states else states
+            return set() if states & {"running", "interrupted"} else states
 
         return self._bed.wait(ended, "the job ends", 3 * WITHIN_S)
 
