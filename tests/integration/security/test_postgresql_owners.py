@@ -294,7 +294,12 @@ def test_the_heartbeat_does_not_use_an_ordinary_roles_table(cluster):
           RAISE LOG 'witness ran as <%>', current_user; RETURN true; END $$;
         CREATE TABLE primacy.heartbeat (
           id int PRIMARY KEY, number bigint NOT NULL CHECK (primacy.witness()));
-        INSERT INTO primacy.heartbeat VALUES (1, 0)""",
+        INSERT INTO primacy.heartbeat VALUES (1, 0);
+        DO $$ BEGIN  -- Commit while a heartbeat waits for the old table.
+          WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP
+            ASSERT clock_timestamp() < now() + interval '20 s';
+            PERFORM pg_sleep(0.002);
+          END LOOP; END $$""",
     )
     until(lambda: "DROP SCHEMA primacy CASCADE" in findings(cluster))
     assert query(url, "SELECT number FROM primacy.heartbeat") == 0

@@ -42,9 +42,12 @@ _HEARTBEAT_OWNERS = (
 IS_HEARTBEAT_FOREIGN = f"EXISTS (SELECT {_HEARTBEAT_OWNERS} AND NOT rolsuper)"
 """Whether an ordinary role owns the table or its schema, and could have the agent run its code."""
 _REQUIRE_OWN_HEARTBEAT = (
-    f"SELECT 1 / (bool_and(rolsuper) AND count(relname) > 0)::int {_HEARTBEAT_OWNERS}"
+    "LOCK TABLE primacy.heartbeat IN ROW EXCLUSIVE MODE;"
+    f" SELECT 1 / (bool_and(rolsuper) AND count(relname) > 0)::int {_HEARTBEAT_OWNERS}"
 )
-"""Unless the table exists and is a superuser's, this fails and cancels the rest of its message."""
+"""Unless the table exists and is a superuser's, this fails and cancels the rest of its message.
+
+The lock comes first, because a statement that has waited for one looks its table up again."""
 _DEFINE_HEARTBEAT = (
     "CREATE SCHEMA IF NOT EXISTS primacy",
     "CREATE TABLE IF NOT EXISTS primacy.heartbeat (id int PRIMARY KEY, number bigint NOT NULL)"
