@@ -129,6 +129,8 @@ class Script(Faults):
             bed.report.count("Upgrades", state)
             if state == "done" and not is_rolling:
                 bed.run("upgrade", "--finish", "--yes")
+            if state == "done":
+                bed.server = NEWER[bed.server][0]
 
     # ---- the steps of a script
 

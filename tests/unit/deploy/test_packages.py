@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from primacy.daemon.adapter import adapter_for
 from primacy.deploy import remote
 from primacy.deploy.release import CONSTRAINTS, untested_note
 from primacy.engines.postgresql.programs import PROGRAMS, find_bin_dir
@@ -106,3 +107,14 @@ def test_server_that_cannot_run_is_refused_with_its_error(root, engine, key):
     section = {key: str(root / "mysqld" if engine == "mysql" else root), "user": "nobody"}
     with pytest.raises(Rejected, match=r"does not run: no libaio\.so\.1"):
         planned_config(root, ClusterOptions(engine=engine, settings={engine: section}))
+
+
+@pytest.mark.parametrize(("version", "count"), [("15.4", 1), ("18.1", 0)])
+def test_imported_data_of_another_major_version_is_pointed_out(root, version, count):
+    install(root / "bin", PROGRAMS, f"echo 'postgres (PostgreSQL) {version}'")
+    settings = {"postgresql": {"bin_dir": str(root / "bin"), "user": "nobody"}}
+    config = planned_config(root, ClusterOptions(engine="postgresql", settings=settings))
+    (root / "data").mkdir()
+    (root / "data/PG_VERSION").write_text("18\n")
+    notes = adapter_for(config).copy_seed(config, root / "data", root / "copy", lambda _: None)
+    assert sum("Install version 18" in each for each in notes) == count

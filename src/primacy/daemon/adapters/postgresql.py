@@ -21,7 +21,12 @@ from primacy.engines.directory import MARK_NAME
 from primacy.engines.installations import program_version
 from primacy.engines.postgresql.config_file import is_managed, overrides, render_parameters
 from primacy.engines.postgresql.parameters import DEFAULTS
-from primacy.engines.postgresql.programs import bin_dir_of, chosen_bin_dir, version_problem
+from primacy.engines.postgresql.programs import (
+    bin_dir_of,
+    chosen_bin_dir,
+    version_problem,
+    version_warnings,
+)
 from primacy.engines.postgresql.seed import copy_seed, take_over_settings
 from primacy.engines.postgresql.settings import (
     AGENT_ROLE,
@@ -85,7 +90,7 @@ class PostgresAdapter:
         others = [name for name in overrides(target) if not ARCHIVING.fullmatch(name)]
         if kept := [name for name in others if not is_managed(settings, name)]:
             warnings.append(f"these settings of ALTER SYSTEM stay in effect: {', '.join(kept)}")
-        return warnings + file_warnings(target)
+        return warnings + file_warnings(target) + version_warnings(settings, target)
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
         from primacy.engines.postgresql.outbound import find_outbound

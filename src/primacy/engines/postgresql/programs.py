@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO
 
-from primacy.engines.installations import read_installations
+from primacy.engines.installations import program_version, read_installations
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.engines.postgresql.settings import APPLICATION, PostgresSettings
 from primacy.engines.postgresql.settings import data_version as data_version
@@ -90,6 +90,23 @@ def bin_dir_of(settings: PostgresSettings, pgdata: Path | None = None) -> Path:
     pgdata = pgdata or settings.layout.pgdata
     chosen = chosen_bin_dir(settings, data_version(pgdata))
     return find_bin_dir(chosen or settings.bin_dir, pgdata=pgdata)
+
+
+def version_warnings(settings: PostgresSettings, pgdata: Path) -> list[str]:
+    """Say so if this host would start `pgdata` with the programs of another major version."""
+    try:
+        place = bin_dir_of(settings, pgdata)
+    except Rejected:
+        return []
+    wanted = data_version(pgdata)
+    found = program_version(place / "postgres", server_owner(settings.unix_user))
+    if found.partition(".")[0] in ("", str(wanted)):
+        return []
+    return [
+        f"the data is of PostgreSQL {wanted}, and cannot start with version {found} in {place}."
+        f" Install version {wanted}, or name its programs in postgresql.bin_dir."
+        f" {_install_hint(wanted)}"
+    ]
 
 
 class Programs:
