@@ -137,7 +137,7 @@ class Batch:
     def _await_report(self, play: Play) -> str:
         """Wait for `primacy status` to name the object, or the stop. Nothing asks it to look."""
         deadline_s = time.monotonic() + REPORT_WITHIN_S
-        names = [each.name for each in play.differences]
+        names = [each.name.replace("mysql.user", "account") for each in play.differences]
         while True:
             status = self._bed.status()
             said = (each for each in (*status["problems"], *status["notes"]) if _names(each, names))

@@ -136,6 +136,15 @@ def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness(
         assert "'unlogged'@'%' differs after a crash of the primary" in problems
 
 
+def test_an_account_that_a_failed_replacement_has_dropped_is_reported():
+    with mysql_cluster("mariadb", witness="c") as cluster:
+        assert settled(cluster, "CREATE USER clerk", "CREATE TABLE t (id int)") == ""
+        with pytest.raises(pymysql.Error, match="not loaded"):
+            as_root(cluster, "CREATE OR REPLACE USER clerk IDENTIFIED VIA missing")
+        problems = until(lambda: "".join(status(cluster)["problems"]))
+        assert "'clerk'@'%' differs after a CREATE USER or CREATE ROLE that failed" in problems
+
+
 # The remaining tests share a cluster, which lasts until the end of the module.
 
 

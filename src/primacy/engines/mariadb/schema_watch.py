@@ -31,6 +31,7 @@ from primacy.engines.mariadb.binlog.statements import (
     logged_statement,
 )
 from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.failed_creations import CREATES_ACCOUNT, FailedCreations
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
@@ -54,6 +55,7 @@ _HIDE_ROWS = (events.LOAD_DATA, events.COMPRESSED_TRANSACTION)
 _GTIDS = (events.MARIADB_GTID, events.MYSQL_GTID, events.MYSQL_TAGGED_GTID)
 _MAY_CHANGE_SCHEMA = re.compile(rb"(CREATE|ALTER|DROP|RENAME)\b", re.IGNORECASE)
 _CRASH = SchemaChange(None, "a crash of the primary")
+_FAILED_CREATION = SchemaChange(None, "a CREATE USER or CREATE ROLE that failed")
 _DEFINITION = re.compile(rb"\s*(CREATE|ALTER)\b", re.IGNORECASE)
 _MAY_BRING_ROWS = re.compile(rb"\b(SELECT|VALUES|RENAME|PARTITION|IMPORT)\b", re.IGNORECASE)
 
@@ -88,6 +90,7 @@ class LogScanner:
         self.unrecorded: dict[Named | None, SchemaChange] = {}
         self.inherited: deque[tuple[float, LoggedStatement]] = deque(maxlen=INHERITED_MAX)
         """Recent statements of another primary, each with the time at which it was read."""
+        self.created_accounts = 0
         self._now_s = 0.0
 
     def scan(self, now_s: float = 0.0) -> None:
@@ -154,6 +157,7 @@ class LogScanner:
     def _on_statement(self, statement: LoggedStatement) -> None:
         self.unreported.update(set(statement.volatile_tables()) - self._new_tables)
         self._follow_new_tables(statement)
+        self.created_accounts += bool(CREATES_ACCOUNT.match(statement.text))
         if _MAY_CHANGE_SCHEMA.search(statement.text):
             for change in statement.schema_changes():
                 named = change.named
@@ -216,10 +220,13 @@ async def watch_schema_changes(
     path = settings.layout.notes / NOTE_NAME
     saved = await asyncio.to_thread(_read_cursor, path)
     scanner = LogScanner(settings.layout.data, settings.dialect.engine, saved)
-    save_at_s, failure = clock.now_s(), ""
+    save_at_s, failure, creations = clock.now_s(), "", FailedCreations(settings)
     while True:
         try:
             await asyncio.to_thread(scanner.scan, clock.now_s())
+            is_primary, logged = scanner.cursor.is_primary, scanner.created_accounts
+            if await creations.have_grown(clock.now_s(), logged, is_primary=is_primary):
+                scanner.unrecorded.setdefault(None, _FAILED_CREATION)
             if scanner.unrecorded:
                 await record(list(scanner.unrecorded.values()))
                 scanner.unrecorded.clear()
