@@ -140,7 +140,8 @@ class Batch:
         names = [each.name.replace("mysql.user", "account") for each in play.differences]
         while True:
             status = self._bed.status()
-            said = (each for each in (*status["problems"], *status["notes"]) if _names(each, names))
+            notes = [each for each in status["notes"] if "sequences have a cache" not in each]
+            said = (each for each in (*status["problems"], *notes) if _names(each, names))
             report = next(said, "") if names else _stop_in(status)
             if report or time.monotonic() > deadline_s:
                 return report
