@@ -219,7 +219,8 @@ class Faults:
     def _kill_part(self, victims: Sequence[str], part: str) -> None:
         for node in victims:
             state_dir = self._bed.config.state_dir(node)
-            relay = relay_of(state_dir) if part == "database" else None
+            is_database = part == "database" and node in self._bed.config.data_nodes
+            relay = relay_of(state_dir) if is_database else None
             if relay is not None and self._rng.random() < 0.5:
                 self._bed.report.count("Faults", "kill-database by killing its relay")
                 send([relay], signal.SIGKILL)
