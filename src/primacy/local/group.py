@@ -20,7 +20,7 @@ import msgspec
 from primacy.backup.location import below
 from primacy.config import CONFIG_NAME
 from primacy.config.loader import FIRST_MEMBER
-from primacy.errors import Corrupt, Rejected
+from primacy.errors import Corrupt, PrimacyError, Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.options import ClusterOptions, merged
 from primacy.local.setup import GROUP_MARKER, existing, is_local, planned_config, prepared
@@ -176,13 +176,25 @@ class Group:
                 member.wait_until_ready()
                 member.resize(nodes)
             if new := [name for name in self.members if name not in self.record.joined]:
-                self.kind.join(self, new)
+                self._join(new)
                 self.record.joined += new
             if nodes is not None and (resized := getattr(self.kind, "resized", None)):
                 resized(self)
             self._save()
         finally:
             os.close(lock)
+
+    def _join(self, new: list[str]) -> None:
+        try:
+            self.kind.join(self, new)
+        except PrimacyError as error:
+            if self.record.joined:
+                error.what = (
+                    f"{', '.join(self.record.joined)} are running, but {', '.join(new)}, which this"
+                    f" or an earlier command has created, could not be added: {error.what}"
+                )
+                error.args = (f"{error.what}. {error.hint} Then run `primacy up` again.",)
+            raise
 
     def close(self) -> None:
         """Kill every process of every member. The files are kept."""

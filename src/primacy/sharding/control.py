@@ -159,7 +159,7 @@ class Control:
 
     def require_no_ddl(self) -> None:
         if self.call(self.store.range(f"{storage.PREFIX}ddl/pending")).items:
-            hint = "Wait for it, or run `primacy shard schema --resume`."
+            hint = "Wait for it, or see `primacy shard schema`."
             raise Rejected("a schema change has not finished", hint=hint)
 
     def made_progress(self) -> None:

@@ -164,6 +164,10 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
             *passwords * has_gateway,
             *(f"schema drift: {each}" for each in seen.drift),
             *(
+                f"an interrupted schema change blocks {name}; see `primacy shard schema`"
+                for name in current.blocked
+            ),
+            *(
                 f"the copy of {each.table} on {each.shard} differs from {current.first_shard} in"
                 f" {each.rows:,} of its rows; run `primacy shard repair`"
                 for each in seen.copies

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 from psycopg import errors
 from tests.integration.postgresql_gateway import support
 from tests.integration.postgresql_gateway.support import connect, value
@@ -17,6 +18,7 @@ from tests.polling import until
 import primacy
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.sharding.query.ddl.change import SchemaChanger
+from primacy.sharding.query.drift import fingerprint
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -192,7 +194,10 @@ def test_a_users_own_names_do_not_replace_those_in_primacys_statements(site, ses
 def test_an_interrupted_schema_change_runs_only_as_its_author(site, session, monkeypatch):
     sql = "CREATE TABLE clerk.by_deputy (id int)"
 
-    def die_after_one_shard(changer, *_):
+    def die_after_one_shard(changer, pending, catalogs):
+        """Release 0.6.0 committed on one shard after the other."""
+        before = {name: fingerprint(each) for name, each in catalogs.items()}
+        changer._record(replace(pending, before=before))  # noqa: SLF001 - as that release did.
         changer._sessions["s1"].execute(sql)  # noqa: SLF001 - to inject the fault.
         raise KeyboardInterrupt
 
@@ -200,7 +205,7 @@ def test_an_interrupted_schema_change_runs_only_as_its_author(site, session, mon
         return closing(primacy.connect(site.group.url, user="deputy", password="deputy"))
 
     with monkeypatch.context() as patch, deputy() as dying:
-        patch.setattr(SchemaChanger, "_in_transactions", die_after_one_shard)
+        patch.setattr(SchemaChanger, "_finish", die_after_one_shard)
         dying.execute("SET ROLE clerk")
         with pytest.raises(KeyboardInterrupt):
             dying.execute(sql)

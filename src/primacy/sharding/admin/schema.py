@@ -5,12 +5,16 @@ from functools import partial
 from msgspec.structs import replace
 
 from primacy.coordination.api import Store
+from primacy.runtime.features import Level
 from primacy.sharding.control import Control, operate
 from primacy.sharding.guards import schema_locked, update_guards
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.map.tables import with_schema
+from primacy.sharding.map.storage import level_of_store
+from primacy.sharding.map.tables import with_schema, with_tables
 from primacy.sharding.map.url import ShardedUrl
-from primacy.sharding.query.ddl.journal import read_pending
+from primacy.sharding.query.ddl.journal import Pending, read_pending
+from primacy.sharding.query.ddl.repetition import moves_rows
+from primacy.sharding.query.sql.lexer import words
 
 
 async def publish_schema(store: Store, url: ShardedUrl, *, is_in_doubt: bool = False) -> ShardMap:
@@ -36,13 +40,32 @@ def record_schema(control: Control, *, is_in_doubt: bool = False) -> ShardMap:
 
 
 def protect(control: Control) -> None:
-    """Bring the guards up to date, and publish a transaction whose client has died."""
+    """Bring the guards up to date, and deal with a schema change whose client has died."""
     with schema_locked(control) as journal:
         pending = control.call(read_pending(control.store))
         if pending is not None and pending.is_transaction:
             record_schema(control, is_in_doubt=True)
             control.call(journal.clear(control.store))
-        elif pending is None and not control.map.job:
+        elif pending is not None:
+            _block(control, pending)
+        elif not control.map.job:
             catalog = control.catalog(control.map.first_shard)
             if update_guards(control, catalog, with_schema(control.map, catalog.map_tables())):
                 record_schema(control)
+
+
+def _block(control: Control, pending: Pending) -> None:
+    """Refuse the tables whose rows differ between the shards, until the schema is published."""
+    current = control.map
+    if pending.done >= current.shards.keys() or not moves_rows(pending.sql, current.engine):
+        return
+    names = words(pending.sql, current.engine)
+    tables = [
+        replace(table, is_blocked=True)
+        for name, table in current.tables.items()
+        if name.rpartition(".")[2].lower() in names and not table.is_blocked
+    ]
+    if tables and control.call(level_of_store(control.store)) >= Level.V8:
+        control.publish_schema_change(
+            lambda old: replace(with_tables(old, tables), schema_version=old.schema_version + 1)
+        )

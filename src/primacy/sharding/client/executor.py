@@ -383,6 +383,9 @@ class Executor:
         self.transaction.commit()
         return {name: self.sessions[name] for name in self.sessions.map.shards}
 
+    def commit_schema_change(self, names: list[str]) -> None:
+        self.transaction.commit_sessions(names)
+
     def schema_transaction(self, *, begins: bool) -> SchemaTransaction | None:
         transaction = self.transaction
         if begins and transaction.is_explicit and transaction.schema_changes is None:

@@ -64,6 +64,8 @@ class Table(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     columns: tuple[Column, ...] = ()
     """Empty if the table has been declared but not created."""
     primary_key: tuple[str, ...] = ()
+    is_blocked: bool = False
+    """An interrupted schema change has moved its rows on only some shards. From feature level 8."""
 
     @property
     def is_sharded(self) -> bool:
@@ -145,6 +147,10 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def first_shard(self) -> str:
         """The shard that holds the rows of unsharded tables."""
         return next(iter(self.shards))
+
+    @cached_property
+    def blocked(self) -> list[str]:
+        return [name for name, table in self.tables.items() if table.is_blocked]
 
     def shard(self, name: str) -> Shard:
         if name not in self.shards:

@@ -17,7 +17,7 @@ REBUILD_PREFIX = "_alembic_tmp_"
 def with_schema(current: ShardMap, found: Iterable[Table]) -> ShardMap:
     """Record the columns of all existing tables. A dropped table keeps its declaration."""
     declared = {
-        name: replace(table, columns=(), primary_key=(), key_type=None)
+        name: replace(table, columns=(), primary_key=(), key_type=None, is_blocked=False)
         for name, table in current.tables.items()
         if table.scheme != "unsharded" and not name.rpartition(".")[2].startswith(REBUILD_PREFIX)
     }

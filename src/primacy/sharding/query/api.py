@@ -84,6 +84,9 @@ class Shards(Protocol):
     def ddl_sessions(self) -> dict[str, ShardSession]:
         """Commit any open transaction, and return the sessions of all shards in map order."""
 
+    def commit_schema_change(self, names: list[str]) -> None:
+        """Commit the open transactions of these `ddl_sessions` together or not at all."""
+
     def check_may_change_schema(self) -> None:
         """Raises `NotSchemaOwner` unless the user has the rights of the registered one."""
 

@@ -136,6 +136,7 @@ def plan_statement(context: Context, text: str) -> Plan:
         return _plan_postgresql_command(context, text, found)
     if verb in _DDL or (not found and text.strip()):  # MySQL executes some comments.
         return SchemaChange(text)
+    _check_not_blocked(context, text)
     if verb == "EXPLAIN" and main < len(found):
         if find(found[:main], *_DDL, "DECLARE", "EXECUTE") < main:
             raise refused("only a query or a change of rows can be explained", "Explain its query.")
@@ -147,6 +148,16 @@ def plan_statement(context: Context, text: str) -> Plan:
     if verb in ("WITH", ""):
         verb = found[main].keyword if main < len(found) else "SELECT"
     return _plan_data_access(context, text, found, verb)
+
+
+def _check_not_blocked(context: Context, text: str) -> None:
+    for relation in reach(context.catalog, text).reads.values() if context.map.blocked else ():
+        if context.table_of(relation).is_blocked:
+            raise StatementRefused(
+                f"the table {relation.name} is blocked, because an interrupted schema change may"
+                " have changed its rows on only some shards",
+                hint="`primacy shard schema` says how to finish that change.",
+            )
 
 
 def _check_single(found: list[Token]) -> None:

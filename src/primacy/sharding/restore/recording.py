@@ -34,7 +34,7 @@ def take_point(control: Control) -> RestorePoint:
     # Counters only grow, so values that are read later cover every id in the restored rows.
     items = control.call(read_all(control.store, PREFIX)).items
     if any(each.key == PENDING_KEY for each in items):
-        hint = "Wait for it, or run `primacy shard schema --resume`."
+        hint = "Wait for it, or see `primacy shard schema`."
         raise Unavailable("a schema change has not finished", hint=hint)
     declaring = _declaring(control)
     if control.refresh().version != current.version:

@@ -331,8 +331,13 @@ class ShardSession(ABC):
 
         Raises `IntegrityError` if that id already has an abort row.
         """
-        insert = f"INSERT INTO {self.decisions_table} VALUES ('{decision}', 1, {self._now})"
-        self._end(partial(self._commit, insert if decision else ""))
+        self._end(partial(self._commit, self._commit_row(decision) if decision else ""))
+
+    def insert_commit_row(self, decision: str) -> None:
+        self.execute(self._commit_row(decision))
+
+    def _commit_row(self, decision: str) -> str:
+        return f"INSERT INTO {self.decisions_table} VALUES ('{decision}', 1, {self._now})"
 
     def prepare(self, branch: Branch | None = None) -> None:
         """End the transaction so that it survives a failover and `resolve` can still commit it.
@@ -419,6 +424,10 @@ class ShardSession(ABC):
             raise LockTimeout(f"open transactions did not end in {wait_s:g} s") from error
         finally:
             self.lock_timeout_s = 0.0
+
+    def changing_schema(self) -> AbstractContextManager[None]:
+        """Where DDL commits by itself, keep out of a block any that another client has sent."""
+        return nullcontext()
 
     def may_raise_fence(self) -> bool:
         """Whether the user has the privileges for `raise_fence`, as far as the engine tells."""

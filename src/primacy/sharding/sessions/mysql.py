@@ -10,8 +10,8 @@ import math
 import re
 import socket
 import zlib
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -20,7 +20,7 @@ from pymysql.constants import CLIENT
 from pymysql.cursors import Cursor, SSCursor
 
 from primacy.driver.connection import monotonic_s
-from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError, Unavailable
+from primacy.driver.exceptions import Conflict, Error, InterfaceError, ProgrammingError, Unavailable
 from primacy.engines.mariadb.server_text import accept_any_text
 from primacy.model import Address
 from primacy.net.keepalive import Keepalive, set_keepalive
@@ -55,6 +55,8 @@ _LOCK_FAILED = {1205, 1213, 1613, 1614}
 _TIMED_OUT = {1969, 3024}
 _ROUTER_LOCK = "primacy_router_"
 """The prefix of the user locks by which eviction and the resolver find a client's connection."""
+_SCHEMA_LOCK = "primacy_schema_"
+SCHEMA_LOCK_WAIT_S = 15
 
 
 class MySqlSession(ServerSession):
@@ -288,6 +290,25 @@ class MySqlSession(ServerSession):
         with suppress(pymysql.OperationalError):  # A deadlock has ended it already.
             self._run(f"XA END {self._xid(self._branch)}")
         self._run(f"XA ROLLBACK {self._xid(self._branch)}")
+
+    @contextmanager
+    def changing_schema(self) -> Iterator[None]:
+        """A connection keeps the lock until its statement has ended, also if its client is dead."""
+        name = f"'{_SCHEMA_LOCK}{self._format}'"
+        if not self.query(f"SELECT GET_LOCK({name}, {SCHEMA_LOCK_WAIT_S})")[0][0]:
+            [(thread,)] = self.query(f"SELECT IS_USED_LOCK({name})")
+            raise Conflict(
+                f"connection {thread} of a shard's server is still in an earlier schema change",
+                hint="Wait for its statement to end. If its client is frozen, end that process.",
+            )
+        try:
+            yield
+        finally:
+            try:
+                if self._is_connected:
+                    self._run(f"DO RELEASE_LOCK({name})")
+            except (pymysql.Error, OSError):
+                self.close()
 
     def fence(self) -> int:
         return int(self.query(f"SELECT MAX(version) FROM {self._fence_table}")[0][0])

@@ -66,13 +66,18 @@ class Committer:
                 )
             self._synchronous_until_s[name] = now_s + DURABILITY_CHECK_S
 
-    def commit(self, branch: Branch, others: list[str]) -> None:
-        """Commit on the decider and `others`. Any error but `InDoubt` means a rollback."""
+    def commit(self, branch: Branch, others: list[str], *, is_slow: bool = False) -> None:
+        """Commit on the decider and `others`. Any error but `InDoubt` means a rollback.
+
+        If preparing `is_slow`, the commit row is inserted first, which makes the resolver wait.
+        """
         sessions = self._sessions
         try:
             try:
+                if is_slow:
+                    sessions[branch.decider].insert_commit_row(branch.id)
                 sessions.in_parallel(partial(self._prepare, branch), others)
-                self._decide(branch)
+                self._decide(branch, has_row=is_slow)
             except InDoubt:
                 raise
             except Error:
@@ -99,11 +104,11 @@ class Committer:
         except OutcomeUnknown as error:  # Without a commit row it can only be rolled back.
             raise _rolled_back(name) from error
 
-    def _decide(self, branch: Branch) -> None:
+    def _decide(self, branch: Branch, *, has_row: bool) -> None:
         decider = self._sessions[branch.decider]
         sent_s = _clock.wall_s()
         try:
-            decider.commit(branch.id)
+            decider.commit("" if has_row else branch.id)
         except Error as error:
             if isinstance(error, Rejected) and (
                 branch.id in error.what or "decisions" in error.what

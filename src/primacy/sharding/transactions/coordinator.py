@@ -118,12 +118,15 @@ class Coordinator:
             session = self._sessions[shard]
             if not self.participants:
                 self.schema_version = self._sessions.map.schema_version
-                now_ms = int(SystemClock().wall_s() * 1000)
-                number = next(self._numbers) % 2**32
-                self._branch = Branch(f"{now_ms:012x}{self.name}{number:08x}", shard)
+                self._branch = self._new_branch(shard)
             session.begin(self._branch if self.participants else None, self.modes)
             participant = self.participants[shard] = Participant(session)
         return participant
+
+    def _new_branch(self, decider: str) -> Branch:
+        now_ms = int(SystemClock().wall_s() * 1000)
+        number = next(self._numbers) % 2**32
+        return Branch(f"{now_ms:012x}{self.name}{number:08x}", decider)
 
     def leave_unstarted(self) -> None:
         """Remove the shards that have refused the first statement that was sent to them."""
@@ -291,6 +294,14 @@ class Coordinator:
             with suppress(Error):  # The commit stands, and a failover ends all listening anyway.
                 self._sessions[self._sessions.map.first_shard].execute(late)
 
+    def commit_sessions(self, shards: list[str]) -> None:
+        """Commit a schema change that has been run on the sessions themselves."""
+        first, *others = shards
+        if others:
+            self._committer.commit(self._new_branch(first), others, is_slow=True)
+        else:
+            self._sessions[first].commit()
+
     def _send_notifications(self) -> str:
         """Notify in the transaction if only the first shard writes. Returns what has to wait.
 
@@ -322,7 +333,8 @@ class Coordinator:
             if name not in voters:  # First, which confirms that it has kept its locks until now.
                 _end_reader(each.session)
         if len(voters) > 1 or (voters and self._receipt):
-            self._committer.commit(Branch(branch.id, voters[0]), voters[1:])
+            is_slow = self.schema_changes is not None
+            self._committer.commit(Branch(branch.id, voters[0]), voters[1:], is_slow=is_slow)
         elif voters:
             participants[voters[0]].session.commit()
         return late

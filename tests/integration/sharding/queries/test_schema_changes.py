@@ -86,33 +86,6 @@ def test_change_that_one_shard_rejects(group, db):
     assert command(group, "schema") == CLEAN
 
 
-@pytest.mark.parametrize("how", ["repeat", "resume"])
-def test_interrupted_change_is_finished(group, db, monkeypatch, how):
-    sql = f"ALTER TABLE users ADD COLUMN by_{how} int"
-
-    def die_after_one_shard(*_):
-        on_second_shard(group, sql)
-        raise KeyboardInterrupt
-
-    with monkeypatch.context() as patch, connect(group) as dying:
-        for method in ("_in_transactions", "_one_then_all"):
-            patch.setattr(SchemaChanger, method, die_after_one_shard)
-        with pytest.raises(KeyboardInterrupt):
-            dying.execute(sql)
-    assert command(group, "schema") == {
-        "pending": sql,
-        "drift": ["table users differs between s1 and s2"],
-    }
-    with pytest.raises(Error, match="has reached only some shards"):
-        db.execute("CREATE INDEX by_n ON users (n)")
-    if how == "resume":
-        command(group, "schema", "--resume")
-    else:
-        db.execute(sql)
-    assert command(group, "schema") == CLEAN
-    assert db.execute(f"SELECT count(by_{how}) FROM users").fetchall() == [(0,)]
-
-
 @pytest.mark.parametrize("claims_next_statement", [False, True])
 def test_a_recorded_change_is_not_run_unasked(group, db, monkeypatch, claims_next_statement):
     """Whoever may write below `sharding/` can leave such a record."""

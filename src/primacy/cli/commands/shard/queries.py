@@ -2,7 +2,7 @@
 
 from contextlib import closing
 from dataclasses import asdict
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -64,11 +64,16 @@ def schema(
         database_url(url, config).render(), resume=resume, abandon=abandon
     )
     if as_json:
-        echo_json({"pending": pending, "drift": drift})
+        facts: dict[str, Any] = {"pending": None, "drift": drift}
+        if pending:
+            facts |= {"pending": pending.sql, "shards": pending.shards, "remedy": pending.remedy}
+        echo_json(facts)
     else:
         for line in drift or ["All shards have the same schema."]:
             echo(printable(line))
         if pending:
-            echo(f"Unfinished: {printable(pending)}")
-            echo("Finish it with `primacy shard schema --resume`.")
+            echo(f"Unfinished: {printable(pending.sql)}")
+            for name, progress in pending.shards.items():
+                echo(f"  {name}: {progress}")
+            echo(pending.remedy)
     raise typer.Exit(1 if pending or drift else 0)

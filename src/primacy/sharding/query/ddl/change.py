@@ -1,9 +1,11 @@
 """Runs one schema change on all shards, and resumes one that was interrupted.
 
-Where DDL is transactional, no shard commits until all have accepted the change. Otherwise the
-first shard goes first, so that most mistakes change nothing.
+On PostgreSQL it commits in two phases. SQLite cannot prepare it, but no shard commits until all
+have accepted it, and its schema shows every change. Otherwise the first shard goes first, so that
+most mistakes change nothing, and the journal records each shard's start and completion.
 """
 
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ALL_COMPLETED, FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager, suppress
@@ -13,7 +15,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from primacy.driver.exceptions import NotSupportedError, OutcomeUnknown, StatementRefused
+from primacy.driver.exceptions import NotSupportedError, OutcomeUnknown
 from primacy.errors import PrimacyError, Rejected
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map.model import ShardMap, Table
@@ -21,15 +23,17 @@ from primacy.sharding.map.tables import REBUILD_PREFIX
 from primacy.sharding.query.api import Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
 from primacy.sharding.query.ddl.concurrent_index import is_concurrent_build, undoing_statements
-from primacy.sharding.query.ddl.journal import Journal, Pending, read_pending
+from primacy.sharding.query.ddl.journal import TRANSACTION, Journal, Pending, Progress, read_pending
 from primacy.sharding.query.ddl.placement import announce, declaration
+from primacy.sharding.query.ddl.remedies import remedy, unfinished
+from primacy.sharding.query.ddl.repetition import empties, moves_rows
 from primacy.sharding.query.ddl.validation import check_result, renamed_tables
 from primacy.sharding.query.drift import find_drift, fingerprint
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import quote, words
 from primacy.sharding.query.writes.determinism import clock_reads
 from primacy.sharding.sessions.base import ShardSession
-from primacy.sharding.sessions.errors import LockTimeout
+from primacy.sharding.sessions.errors import LockTimeout, StaleMap
 from primacy.sqlwire.lexer import first_word
 
 T = TypeVar("T")
@@ -54,18 +58,12 @@ def schema_lock(shards: Shards, engine: str) -> Iterator["SchemaChanger"]:
     journal = shards.with_store(Journal.acquire)
     try:
         shards.with_store(journal.keep)
-        yield SchemaChanger(shards, engine, sessions, journal)
+        with ExitStack() as locks:
+            for session in sessions.values():
+                locks.enter_context(session.changing_schema())
+            yield SchemaChanger(shards, engine, sessions, journal)
     finally:
         shards.with_store(journal.release)
-
-
-def _unfinished(pending: Pending) -> StatementRefused:
-    author = "the registered user" if pending.author == "" else pending.author or "an unknown user"
-    resume = "check it, and run" if pending.author is None else "as that user, run"
-    return StatementRefused(
-        f"a schema change of {author} has reached only some shards",
-        hint=f"See `primacy shard schema`. Then {resume} it with --resume, or use --abandon.",
-    )
 
 
 class _LocksBusy(Exception):
@@ -81,7 +79,10 @@ class SchemaChanger:
         self._sessions = sessions
         self._journal = journal
         self._may_have_changed = False
-        self._rejecting: set[str] = set()
+        self._version = 0
+        """Passing the fence with it makes whoever publishes after a crash wait for the outcome."""
+        self._pending = Pending("", {})
+        self._updating = threading.Lock()
 
     def apply(self, sql: str, given: str = "") -> None:
         """Call `resume` first. `given` is the statement from which `sql` was derived."""
@@ -109,15 +110,26 @@ class SchemaChanger:
         if is_undone:
             self.publish()
             return None
-        lacking = {name: each for name, each in catalogs.items() if pending.is_due(name, each)}
-        if lacking and not self._is_asked_for(pending, again):
-            if len(lacking) == len(self._sessions):  # It has had no effect, so drop it.
-                self.publish()
-                return None
-            raise _unfinished(pending)
+        progress = pending.progress(catalogs, self._engine)
+        lacking = {name: each for name, each in catalogs.items() if progress[name] != "applied"}
+        is_asked_for = self._is_asked_for(pending, again)
+        if is_asked_for and again and empties(again, self._engine):
+            lacking = catalogs  # It also applies to the rows that were written since.
+        elif not is_asked_for and set(progress.values()) == {"lacking"}:
+            self.publish()  # It has had no effect, so drop it.
+            return None
+        elif lacking and not (is_asked_for and self._may_continue(pending, progress, again)):
+            raise unfinished(pending, progress, self._engine)
         with self._as_recorded(pending if lacking else Pending("", {})):
             self._finish(pending, lacking)
         return pending.given or pending.sql
+
+    def _may_continue(
+        self, pending: Pending, progress: dict[str, Progress], again: str | None
+    ) -> bool:
+        """Only a statement that is sent after a write may delete or convert its rows."""
+        is_late = again is None and moves_rows(pending.sql, self._engine)
+        return not is_late and "unknown" not in progress.values()
 
     def _is_asked_for(self, pending: Pending, again: str | None) -> bool:
         """Anyone with a grant on `sharding/` can write the record, and name any author in it."""
@@ -137,25 +149,30 @@ class SchemaChanger:
     def _finish(self, pending: Pending, lacking: dict[str, Catalog]) -> None:
         sql = pending.sql
         before = pending.before | {name: fingerprint(each) for name, each in lacking.items()}
-        shard_map = self._record(replace(pending, before=before, rejecting=frozenset()))
-        self._may_have_changed = len(lacking) < len(self._sessions)
+        done = frozenset(self._sessions.keys() - lacking.keys())
+        pending = replace(pending, before=before, rejecting=frozenset(), started=done, done=done)
+        can_be_undone = is_transactional(sql, self._engine)
+        if can_be_undone and self._engine == "postgresql" and not done:
+            pending = Pending(TRANSACTION, dict.fromkeys(before, ""), started=done)
+        shard_map = self._record(pending)
+        self._may_have_changed, self._version = bool(done), 0
         try:
-            if lacking and is_transactional(sql, self._engine):
-                self._in_transactions(sql, shard_map, lacking)
-            elif lacking:
-                self._one_then_all(sql, shard_map, lacking)
+            if lacking:
+                run = self._in_transactions if can_be_undone else self._one_then_all
+                run(sql, shard_map, lacking)
         except PrimacyError as error:
-            if is_concurrent_build(sql, self._engine) and not isinstance(error, OutcomeUnknown):
-                self._undo_failed_build(replace(pending, before=before))
+            is_certain = not isinstance(error, OutcomeUnknown)
+            if is_concurrent_build(sql, self._engine) and is_certain:
+                self._undo_failed_build(pending)
                 raise
-            if not self._may_have_changed:
+            if pending.is_transaction and self._pending.started:
+                raise  # Its commit has begun, so an agent publishes whatever the outcome is.
+            if pending.is_transaction or (is_certain and not self._may_have_changed):
                 self._shards.with_store(self._journal.clear)
                 raise
-            self._record(replace(pending, before=before, rejecting=frozenset(self._rejecting)))
             raise OutcomeUnknown(
                 f"the schema change `{sql[:80]}` has not reached every shard: {error.what}",
-                hint="Remove the cause, then run it again or use `primacy shard schema --resume`."
-                " With --abandon, the shards stay as they are.",
+                hint=f"Remove the cause. {remedy(pending, {}, self._engine)}",
             ) from error
         try:
             self.publish()
@@ -184,10 +201,19 @@ class SchemaChanger:
             self.publish()
 
     def _record(self, pending: Pending) -> ShardMap:
+        self._pending = pending
         return self._shards.with_store(lambda store: self._journal.record(store, pending))
+
+    def _note(self, field: str, shards: Iterable[str]) -> None:
+        """Add shards to a set of the record. This fails if the lock has been lost."""
+        with self._updating:
+            members = getattr(self._pending, field) | set(shards)
+            self._pending = pending = replace(self._pending, **{field: members})
+            self._shards.with_store(lambda store: self._journal.update(store, pending))
 
     def _in_transactions(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
         """Locking shards in parallel can deadlock with a write, which takes them in name order."""
+        self._version = shard_map.version if self._pending.is_transaction else 0
         attempt = partial(self._attempt, sql, shard_map, lacking)
         if self._engine == "sqlite":
             return attempt(self._after_taking_writers)
@@ -211,9 +237,11 @@ class SchemaChanger:
             if first_word(sql, self._engine) == "DO":
                 self._check_same_effect(lacking)
             tables = self._check(sql, shard_map, lacking[first], self._catalog(first))
-            self._shards.with_store(self._journal.confirm)
+            self._note("started", lacking)
             self._may_have_changed = True
             self._shards.with_store(partial(announce, tables))
+            if self._pending.is_transaction:
+                self._shards.commit_schema_change(list(lacking))
 
     def _after_taking_writers(self, sql: str, names: list[str]) -> None:
         self._in_name_order("SELECT 1", names)
@@ -251,19 +279,31 @@ class SchemaChanger:
     def _one_then_all(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
         first, *others = lacking
         renamed = renamed_tables(shard_map, lacking[first], sql)
-        had_changed, self._may_have_changed = self._may_have_changed, True
+        had_changed = self._may_have_changed
+        self._note("started", [first])
+        self._may_have_changed = True
         self._shards.with_store(partial(announce, renamed))
         try:
-            self._on_each([first], partial(self._execute, sql))
+            self._on_each([first], partial(self._execute_and_note, sql))
             self._check_new_tables(sql, first, shard_map, lacking[first])
-        except Rejected:
-            self._may_have_changed = had_changed
-            if not had_changed:
+        except PrimacyError as error:
+            if isinstance(error, Rejected) or first in self._pending.rejecting:
+                self._may_have_changed = had_changed
+            if not self._may_have_changed:
                 earlier = [declaration(shard_map, each.name) for each in renamed]
                 self._shards.with_store(partial(announce, earlier))
             raise
-        self._shards.with_store(self._journal.confirm)
-        self._on_each(others, partial(self._execute, sql))
+        self._note("started", others)
+        self._on_each(others, partial(self._execute_and_note, sql))
+
+    def _execute_and_note(self, sql: str, shard: str) -> None:
+        try:
+            self._execute(sql, shard)
+        except PrimacyError as error:
+            if not isinstance(error, OutcomeUnknown):
+                self._note("rejecting", [shard])
+            raise
+        self._note("done", [shard])
 
     def _check_new_tables(self, sql: str, shard: str, shard_map: ShardMap, before: Catalog) -> None:
         """A new table is still empty, so dropping it undoes the change."""
@@ -282,9 +322,11 @@ class SchemaChanger:
 
     def _execute(self, sql: str, shard: str) -> None:
         try:
-            self._sessions[shard].execute(sql)
+            self._sessions[shard].execute(sql, version=self._version)
+        except StaleMap as error:
+            error.shard = shard
+            raise
         except Rejected as error:
-            self._rejecting.add(shard)
             error.what = f"shard {shard}: {error.what}"
             error.args = (f"{error.what}. {error.hint}",)
             raise

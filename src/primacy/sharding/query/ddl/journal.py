@@ -2,7 +2,9 @@
 
 import asyncio
 import weakref
+from collections.abc import Mapping
 from contextlib import suppress
+from typing import Literal
 
 import msgspec
 
@@ -25,6 +27,7 @@ from primacy.runtime.decoding import from_json
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.storage import MAP_KEY, PREFIX, read_for_swap
 from primacy.sharding.query.catalog import Catalog
+from primacy.sharding.query.ddl.repetition import shows_in_schema
 from primacy.sharding.query.drift import fingerprint
 
 PENDING_KEY = f"{PREFIX}ddl/pending"
@@ -32,13 +35,15 @@ _OWNER_KEY = f"{PREFIX}ddl/owner"
 LEASE_S = 15.0
 WAIT_S = 60.0
 TRANSACTION = "BEGIN ... COMMIT"
-"""Recorded in place of the statements of a transaction, with fingerprints that no shard has."""
+"""Recorded in place of a change that commits atomically, with fingerprints that no shard has."""
+
+Progress = Literal["applied", "lacking", "unknown"]
 
 
 class Pending(msgspec.Struct, frozen=True):
     sql: str
     before: dict[str, str]
-    """The fingerprint of each shard's schema. A shard that still has it lacks the change."""
+    """The fingerprint of each shard's schema."""
     search_path: str = ""
     rejecting: frozenset[str] = frozenset()
     """The shards that refused the statement. Removing the cause may change their fingerprints."""
@@ -50,14 +55,28 @@ class Pending(msgspec.Struct, frozen=True):
     """The statement as it was sent, if `sql` has values in place of its expressions."""
     timestamp: str = ""
     """On MariaDB and MySQL, the Unix time that every shard uses for it."""
+    started: frozenset[str] | None = None
+    """The shards that may have run it. Releases before 0.7.0 record none, so that any may have."""
+    done: frozenset[str] = frozenset()
+    """The shards that have confirmed it."""
 
     @property
     def is_transaction(self) -> bool:
         """Whether it commits on all shards or on none, so that it only has to be published."""
         return self.sql == TRANSACTION
 
-    def is_due(self, shard: str, catalog: Catalog) -> bool:
-        return shard in self.rejecting or fingerprint(catalog) == self.before.get(shard)
+    def progress(self, catalogs: Mapping[str, Catalog], engine: str) -> dict[str, Progress]:
+        """An unchanged schema tells something only if the statement is known to change it."""
+        changed = {n for n, each in catalogs.items() if fingerprint(each) != self.before.get(n)}
+        started = (catalogs.keys() if self.started is None else self.started) - self.rejecting
+        is_visible = bool(changed & started) or shows_in_schema(self.sql, engine)
+
+        def of(shard: str) -> Progress:
+            if shard in self.done or shard in changed & started:
+                return "applied"
+            return "unknown" if shard in started and not is_visible else "lacking"
+
+        return {shard: of(shard) for shard in catalogs}
 
 
 async def read_pending(store: Store) -> Pending | None:
@@ -138,6 +157,9 @@ class Journal:
             ).is_success:
                 return current
             await self.confirm(store)
+
+    async def update(self, store: Store, pending: Pending) -> None:
+        await self.confirm(store, Put(PENDING_KEY, msgspec.json.encode(pending)))
 
     async def clear(self, store: Store) -> None:
         await self.confirm(store, Delete(PENDING_KEY))

@@ -54,7 +54,7 @@ class SchemaTransaction:
         if has_begun or not pending.is_transaction:
             raise Conflict(
                 "an earlier schema change has not finished",
-                hint="Run `primacy shard schema --resume`, and try again.",
+                hint="`primacy shard schema` says how to finish it.",
             )
         self._shards.schema_changed(is_in_doubt=True)
 

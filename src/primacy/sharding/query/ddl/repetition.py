@@ -1,0 +1,70 @@
+"""What the text of a schema change says about repeating it, or finishing it late. No I/O."""
+
+from primacy.sharding.query.ddl import forms
+from primacy.sharding.query.sql.lexer import find, qualified_name, split_list, top_level
+from primacy.sqlwire.lexer import Token
+
+_VISIBLE_ACTIONS = {"ADD", "DROP", "MODIFY", "CHANGE", "ALTER", "RENAME", "CONVERT"}
+_MODIFIERS = {"ALGORITHM", "LOCK"}
+_PARTITION_ROWS = tuple(f"{verb} PARTITION" for verb in ("TRUNCATE", "DROP", "EXCHANGE", "CONVERT"))
+_REPLACES_TABLE = "CREATE OR REPLACE TABLE"
+
+
+def shows_in_schema(sql: str, engine: str) -> bool:
+    """Whether a shard with an unchanged schema lacks the change, or can safely get it again."""
+    if engine == "sqlite":
+        return True
+    found, actions = _parts(sql, engine)
+    start = " ".join(each.keyword for each in found[:4])
+    if moves_rows(sql, engine) and not start.startswith("DROP "):
+        return False
+    if not actions:
+        is_plain = start.startswith(("CREATE ", "DROP ", "COMMENT ", "RENAME ", "ALTER VIEW"))
+        return is_plain and start != "CREATE OR REPLACE SEQUENCE"
+    verbs = {each[0].keyword for each in actions} - _MODIFIERS
+    has_hidden = any(find(each, "PARTITION", "PARTITIONING") < len(each) for each in actions)
+    return verbs <= _VISIBLE_ACTIONS and not has_hidden and not _may_cancel_out(actions)
+
+
+def moves_rows(sql: str, engine: str) -> bool:
+    """Whether it deletes, converts or swaps the rows that its tables have when it runs."""
+    found, actions = _parts(sql, engine)
+    if (
+        not found
+        or find(found, "TRUNCATE", "DROP TABLE", "DROP TABLES", _REPLACES_TABLE, "DO") == 0
+    ):
+        return bool(found)
+    if find(found, "RENAME") == 0:
+        return len(forms.renames(sql, engine)) > 1
+    if find(found, "DROP") == 0:
+        return found[-1].keyword == "CASCADE"
+    return any(
+        find(each, *_PARTITION_ROWS, "CONVERT TABLE") == 0
+        or (each[0].keyword == "ALTER" and find(each, "USING") < len(each))
+        for each in actions
+    )
+
+
+def empties(sql: str, engine: str) -> bool:
+    """Whether its result is the same on a shard that has run it before."""
+    found, actions = _parts(sql, engine)
+    if actions:
+        return find(actions[0], "TRUNCATE PARTITION") == 0
+    return bool(found) and find(found, "TRUNCATE", _REPLACES_TABLE) == 0
+
+
+def _may_cancel_out(actions: list[list[Token]]) -> bool:
+    """A column can be dropped and added again, and two can trade their names."""
+    verbs = [each[0].keyword for each in actions]
+    return {"ADD", "DROP"} <= set(verbs) or verbs.count("CHANGE") + verbs.count("RENAME") > 1
+
+
+def _parts(sql: str, engine: str) -> tuple[list[Token], list[list[Token]]]:
+    """The statement's tokens, and those of each action if it is ALTER TABLE."""
+    sql = forms.executed_text(sql, engine)
+    found = forms.significant(sql, engine)
+    if find(found[:3], "ALTER TABLE", "ALTER ONLINE TABLE") != 0 or len(found) < 4:
+        return found, []
+    end = qualified_name(found, forms.table_position(found), engine)[2]
+    items = split_list(sql[found[end - 1].end :], engine)
+    return found, [action for each in items if (action := top_level(each, engine))]
