@@ -2,11 +2,20 @@
 
 import re
 
+from pymysql.constants import ER
+
 from primacy.clock import Clock
 from primacy.engines.mariadb.connection import Connection, Row
 from primacy.engines.mariadb.errors import DEADLOCK, LOCK_WAIT_TIMEOUT, LOG_REFUSED
 from primacy.engines.mariadb.observe import upstream_of
-from primacy.engines.mariadb.sites import catalog, channels, conflicts, detection, resolution
+from primacy.engines.mariadb.sites import (
+    catalog,
+    channels,
+    conflicts,
+    detection,
+    recovery,
+    resolution,
+)
 from primacy.engines.mariadb.sites.log_stream import Server
 from primacy.errors import Unavailable
 from primacy.multiprimary.api import LinkRun, LinkStopped, PausedByPeer
@@ -103,7 +112,10 @@ class NativeLink:
     def _watch(self, channel: Row) -> None:
         run = self._run
         seen = upstream_of(channel)
-        if seen.is_sql_stopped and seen.sql_error_code not in (0, DEADLOCK, LOCK_WAIT_TIMEOUT):
+        is_in_the_way = seen.is_sql_stopped and seen.sql_error_code == ER.TABLE_EXISTS_ERROR
+        if is_in_the_way and recovery.drop_unfinished_table(self._own, run.peer):
+            channels.remove(self._own, run.peer)
+        elif seen.is_sql_stopped and seen.sql_error_code not in (0, DEADLOCK, LOCK_WAIT_TIMEOUT):
             self._hold_at_conflict(channel, seen.sql_error)
         elif seen.io_error_code:
             raise self._refusal(seen.io_error_code, seen.io_error)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from primacy.clock import Clock
 from primacy.codes import FindingCode
@@ -29,7 +30,9 @@ from primacy.engines.mariadb.recovery.unfinished_table import Creation, Unfinish
 from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery
 from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
+from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites import recovery as site_recovery
 from primacy.engines.mariadb.sites.identity import read_identity
 from primacy.errors import Conflict, Corrupt, PrimacyError, Unavailable
 from primacy.model import Epoch, Finding, NodeId
@@ -141,7 +144,20 @@ class MariaDbEngine(BinlogEngine):
     async def start(self, *, as_primary: bool) -> None:
         await super().start(as_primary=as_primary)
         self.damage.report(await self.damage.check_definitions())
+        await self._finish_links()
         await self._checks.run()
+
+    async def _finish_links(self) -> None:
+        """Let the links of a site continue with the statements that a crash has interrupted."""
+        data = self._settings.layout.data
+        if read_identity(data) is None:
+            return
+        find = partial(site_recovery.interrupted_transactions, data=data)
+        for each in await run_as_maintenance(self._settings, find):
+            await self._unfinished.remove_orphans(each)
+            complete = partial(site_recovery.complete_drop, transaction=each)
+            await self._unfinished.run(complete)
+        await to_its_end(site_recovery.remove_former_logs, data)
 
     def _has_unchecked_crash(self) -> bool:
         return self._checks.are_due

@@ -43,6 +43,7 @@ from primacy.engines.mariadb.recovery.position_table import is_missing, note_sta
 from primacy.engines.mariadb.recovery.salvage import forget_salvage
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites import recovery as site_recovery
 from primacy.engines.mariadb.sites.identity import read_identity, write_identity
 from primacy.engines.mariadb.system_tables import RELOAD_ACCOUNTS, recreating_statements
 from primacy.engines.mariadb.upgrade_step import upgrade_tables
@@ -157,11 +158,13 @@ class Lifecycle:
         return (status is None or status.may_end_falsely) and await self._correction() is not None
 
     async def _correction(self) -> Correction | None:
-        notes = self._notes.notes
+        notes, data = self._notes.notes, self._settings.layout.data
+        if read_identity(data) is not None:
+            return await asyncio.to_thread(site_recovery.find_site_correction, data)
         if self._settings.dialect.engine != "mariadb" or (notes.led_epoch and not notes.is_cut):
             return None
         find = find_false_position if notes.led_epoch else find_correction
-        return await asyncio.to_thread(find, self._settings.layout.data)
+        return await asyncio.to_thread(find, data)
 
     @property
     def has_exited_for_outside_cause(self) -> bool:
@@ -239,6 +242,8 @@ class Lifecycle:
         await to_its_end(self._directory.prepare, settings)
         await to_its_end(lambda: self._directory.begin_start_file_with(position_sql(settings)))
         await to_its_end(forget_salvage, settings)
+        if site is not None:
+            await to_its_end(site_recovery.set_channels_aside, settings.layout.data, settings.owner)
         await self.correct_log()
         if settings.dialect.engine == "mariadb":
             await to_its_end(cut_torn_transaction, settings.layout.data)
@@ -265,7 +270,7 @@ class Lifecycle:
         except (Rejected, Conflict) as error:
             if is_to_be_cut and _REFUSES_CUT in error.what:
                 argv = uncut  # It has changed nothing. The data then matches the whole log.
-            elif have_prevented_start(error) and self._directory.is_clone_pending:
+            elif have_prevented_start(error) and self._is_new_copy():
                 await self._roll_back_orphans(argv)
             elif _LACKS_GRANT_TABLES.search(error.what) or is_about_the_account(error):
                 await self._recreate_grant_tables(argv)
@@ -274,6 +279,10 @@ class Lifecycle:
             await self._process.start(argv)
             await self._ready()
         await to_its_end(note_start, settings.layout)
+
+    def _is_new_copy(self) -> bool:
+        site = read_identity(self._settings.layout.data)
+        return self._directory.is_clone_pending or (site is not None and site.copied_at is not None)
 
     async def _roll_back_orphans(self, argv: list[str]) -> None:
         try:

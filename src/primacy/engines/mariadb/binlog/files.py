@@ -16,9 +16,9 @@ def binary_logs(data: Path) -> list[Path]:
     return _numbered_files(data, "binlog")
 
 
-def relay_logs(data: Path) -> list[Path]:
-    """Return the relay log files, oldest first."""
-    return _numbered_files(data, "relay")
+def relay_logs(data: Path, stem: str = "relay") -> list[Path]:
+    """Return the relay log files of a channel, oldest first."""
+    return _numbered_files(data, stem)
 
 
 def log_number(path: Path) -> int:

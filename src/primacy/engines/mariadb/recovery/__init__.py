@@ -8,6 +8,8 @@ Before each launch, while the server is stopped (`Lifecycle._launch`):
 3. `log_correction` removes false entries and a torn transaction from the binary log.
 4. `ddl_log` keeps the server from dropping a table whose creation is in the log.
 
+A linked site also sets its channels aside, and gets its correction from `sites/recovery`.
+
 The server then recovers, without its port if it has a schema change to finish, and is launched
 again if its log needs another correction. A new copy may need `orphaned_transactions` rolled back.
 

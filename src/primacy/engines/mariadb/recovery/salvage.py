@@ -24,6 +24,7 @@ from primacy.engines.mariadb.recovery.backlog import BacklogReader
 from primacy.engines.mariadb.recovery.position_table import changes_only_table, ensuring_table
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.programs import Owner
 from primacy.errors import Unavailable
 from primacy.runtime.files import new_file, replace_file
 from primacy.runtime.threads import to_its_end
@@ -123,12 +124,16 @@ class Salvage:
 
 def forget_salvage(settings: MariaDbSettings) -> None:
     """Remove an interrupted salvage from a stopped server, since its files were never synced."""
-    channels = settings.layout.data / _LIST_OF_CHANNELS
-    lines = channels.read_bytes().splitlines(keepends=True) if channels.exists() else []
-    others = [line for line in lines if line.strip() != CHANNEL.encode()]
-    if others != lines:
-        replace_file(channels, others, owner=settings.owner)
+    forget_channels(settings.layout.data, CHANNEL, settings.owner)
     _remove_files(settings.layout.data)
+
+
+def forget_channels(data: Path, prefix: str, owner: Owner) -> None:
+    channels = data / _LIST_OF_CHANNELS
+    lines = channels.read_bytes().splitlines(keepends=True) if channels.exists() else []
+    others = [line for line in lines if not line.startswith((prefix.encode(), b"\0"))]
+    if others != lines:
+        replace_file(channels, others, owner=owner)
 
 
 def _failure(applier: Upstream | None) -> Unavailable:

@@ -115,7 +115,7 @@ class UnfinishedTable:
                 orphan = TableName(table.schema, f"#mysql50#{str(row['NAME']).partition('/')[2]}")
                 rows(connection, f"DROP TABLE IF EXISTS {orphan.quoted}")
 
-        await self._run(drop)
+        await self.run(drop)
 
     async def log_loss(self, loss: Creation) -> None:
         """As the new primary, drop a lost table through the log, so that a restore lacks it too."""
@@ -126,16 +126,16 @@ class UnfinishedTable:
     async def _first_row(self, table: TableName) -> list[Row] | None:
         """Return None if the table does not exist."""
         query = f"SELECT 1 FROM {table.quoted} LIMIT 1"
-        return await self._run(lambda connection: unless_missing(lambda: rows(connection, query)))
+        return await self.run(lambda connection: unless_missing(lambda: rows(connection, query)))
 
     async def _drop(self, table: TableName, *, is_logged: bool) -> None:
         def drop(connection: Connection) -> None:
             rows(connection, f"SET SESSION foreign_key_checks = 0, sql_log_bin = {int(is_logged)}")
             rows(connection, f"DROP TABLE IF EXISTS {table.quoted}")
 
-        await self._run(drop)
+        await self.run(drop)
 
-    async def _run(self, query: Query[T]) -> T:
+    async def run(self, query: Query[T]) -> T:
         """After a crash, the server may still be rolling the table's rows back."""
         within_s = self._settings.timing.start_s
         session = maintenance_session(self._settings, "unfinished table", read_s=within_s)

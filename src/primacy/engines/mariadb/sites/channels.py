@@ -19,7 +19,7 @@ from primacy.model import Address
 LOCK_WAIT_S = 60
 EVENTS_PER_READ = 1000
 
-_PREFIX = "site_"
+PREFIX = "site_"
 
 
 @contextmanager
@@ -36,7 +36,7 @@ def exclusive(sql: Connection) -> Iterator[None]:
 def channels(sql: Connection) -> dict[str, Row]:
     """The row of SHOW ALL SLAVES STATUS for each site."""
     found = {str(row["Connection_name"]): row for row in rows(sql, "SHOW ALL SLAVES STATUS")}
-    return {key.removeprefix(_PREFIX): row for key, row in found.items() if key.startswith(_PREFIX)}
+    return {key.removeprefix(PREFIX): row for key, row in found.items() if key.startswith(PREFIX)}
 
 
 def skips_domain_0(sql: Connection) -> bool:
@@ -45,11 +45,13 @@ def skips_domain_0(sql: Connection) -> bool:
 
 def start(sql: Connection, site: str, source: Address, account: Login, ca: Path | None) -> None:
     """Transactions are applied one at a time, so that a conflict names exactly one."""
+    if integer(sql, "SELECT @@global.read_only + 0"):  # Its log may still need a correction.
+        raise Unavailable("this site does not accept writes yet", hint="See `primacy status`.")
     if not skips_domain_0(sql):
         _advance(sql, parse(SKIP_DOMAIN_0))
     if not channels(sql):
         _recover(sql)
-    name = _PREFIX + site
+    name = PREFIX + site
     has_tls = int(ca is not None)
     rows(
         sql,
@@ -86,8 +88,8 @@ def ignoring_conflicts(sql: Connection) -> Iterator[None]:
 
 def remove(sql: Connection, *sites: str) -> None:
     for site in channels(sql).keys() & sites:
-        rows(sql, "STOP SLAVE %s", _PREFIX + site)
-        rows(sql, "RESET SLAVE %s ALL", _PREFIX + site)
+        rows(sql, "STOP SLAVE %s", PREFIX + site)
+        rows(sql, "RESET SLAVE %s ALL", PREFIX + site)
 
 
 def remove_all(sql: Connection) -> None:
@@ -95,7 +97,7 @@ def remove_all(sql: Connection) -> None:
 
 
 def stop_receiving(sql: Connection, site: str) -> None:
-    rows(sql, "STOP SLAVE %s IO_THREAD", _PREFIX + site)
+    rows(sql, "STOP SLAVE %s IO_THREAD", PREFIX + site)
 
 
 def is_applied(sql: Connection, gtid: Gtid) -> bool:

@@ -1,0 +1,144 @@
+"""Gives a crashed site the repairs of a replica, for the transactions that its links were applying.
+
+The server does not sync the files of a channel, so they are removed before each start, and each
+link creates its channel again. The relay logs are set aside until the start has ended, because they
+show which of the statements that recovery logs belong to another site. All functions block.
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+import pymysql
+
+from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.files import relay_logs
+from primacy.engines.mariadb.binlog.spans import BinlogFile
+from primacy.engines.mariadb.binlog.statements import LoggedStatement
+from primacy.engines.mariadb.binlog.transactions import Transaction, transactions
+from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.gtid import DOMAIN
+from primacy.engines.mariadb.observe import unless_missing
+from primacy.engines.mariadb.recovery.log_correction import (
+    PARTIAL,
+    Correction,
+    ending_from_recovery,
+)
+from primacy.engines.mariadb.recovery.salvage import forget_channels
+from primacy.engines.mariadb.recovery.unfinished_table import creation_in
+from primacy.engines.mariadb.sites import catalog
+from primacy.engines.mariadb.sites.channels import PREFIX, log_next_as
+from primacy.engines.programs import Owner
+from primacy.runtime.files import sync_directory
+from primacy.sqlwire.volatile_defaults import TableName, leading_name
+
+_RELAY, _FORMER = f"relay-{PREFIX}", f"former-{PREFIX}"
+_DROP = re.compile(r"\s*(DROP\s+(?:TABLE|VIEW|SEQUENCE))\s+(?!IF\s)", re.IGNORECASE)
+
+
+def set_channels_aside(data: Path, owner: Owner) -> None:
+    """The server must be stopped."""
+    forget_channels(data, PREFIX, owner)
+    for path in data.glob(f"{_RELAY}*"):
+        path.rename(path.with_name(path.name.replace(_RELAY, _FORMER, 1)))
+    for path in data.glob(f"*-{PREFIX}*.info"):
+        path.unlink()
+    sync_directory(data)
+
+
+def remove_former_logs(data: Path) -> None:
+    for path in data.glob(f"{_FORMER}*"):
+        path.unlink()
+    sync_directory(data)
+
+
+def find_site_correction(data: Path) -> Correction | None:
+    """Take out what recovery has logged for other sites, and keep what it has for local clients.
+
+    A statement that it has completed is logged under its own GTID instead.
+    """
+    if not any(data.glob(f"{_FORMER}*")) or not (entries := ending_from_recovery(data)):
+        return None
+    with entries[0].place.path.open("rb") as file:
+        before = BinlogFile(file).previous
+    received = list(_next_ones(data, _FORMER, lambda it: events.listed_sequence(before, it) or 0))
+    local, completed = [], {}
+    for entry in entries:
+        cause = next((each for each in received if _explains(each, entry)), None)
+        if cause is None:
+            local.append(entry)
+        elif entry.statement is not None and PARTIAL not in entry.statement.text:
+            completed[cause.gtid] = cause
+    if len(local) == len(entries):
+        return None
+    numbered = zip(local, count(entries[0].gtid.sequence))
+    kept = [replace(each, gtid=each.gtid._replace(sequence=number)) for each, number in numbered]
+    return Correction(entries[0].place, (*kept, *completed.values()))
+
+
+def interrupted_transactions(sql: Connection, data: Path) -> list[Transaction]:
+    """Return what each link was to apply next when the server stopped."""
+    positions = catalog.positions(sql)
+    return list(_next_ones(data, _FORMER, lambda domain: positions.get(domain, 0)))
+
+
+def complete_drop(sql: Connection, transaction: Transaction) -> None:
+    """A link would stop at a `DROP` whose first table is already gone."""
+    if (statement := transaction.statement) is None or not transaction.is_standalone:
+        return
+    text = statement.text.decode(errors="replace")
+    if (found := _DROP.match(text)) is None:
+        return
+    first = leading_name(statement.head()[2:]).within(statement.schema)
+    with suppress(pymysql.OperationalError, pymysql.ProgrammingError):  # The link reports it.
+        if unless_missing(lambda: rows(sql, f"SELECT 1 FROM {first.quoted} LIMIT 0")) is None:
+            if statement.schema:
+                sql.select_db(statement.schema)
+            rows(sql, "SET SESSION foreign_key_checks = 0")
+            log_next_as(sql, transaction.gtid)
+            rows(sql, f"{found[1]} IF EXISTS {text[found.end() :]}")
+
+
+def drop_unfinished_table(sql: Connection, site: str) -> bool:
+    """Remove the empty table of a `CREATE TABLE ... SELECT` that a stopped channel had begun."""
+    data, positions = Path(str(value(sql, "SELECT @@datadir"))), catalog.positions(sql)
+    for each in _next_ones(data, f"{_RELAY}{site.lower()}.", lambda it: positions.get(it, 0)):
+        if (creation := creation_in(each)) is not None:
+            return _drop_if_empty(sql, creation.table)
+    return False
+
+
+def _drop_if_empty(sql: Connection, table: TableName) -> bool:
+    rows(sql, f"LOCK TABLES {table.quoted} WRITE")
+    try:
+        if is_empty := not rows(sql, f"SELECT 1 FROM {table.quoted} LIMIT 1"):
+            rows(sql, f"DROP TABLE {table.quoted}")
+    finally:
+        rows(sql, "UNLOCK TABLES")
+    return is_empty
+
+
+def _next_ones(data: Path, prefix: str, last_logged: Callable[[int], int]) -> Iterator[Transaction]:
+    """Yield the first transaction of each channel that the binary log lacks."""
+    for stem in sorted({path.stem for path in data.glob(f"{prefix}*")}):
+        for each in transactions(relay_logs(data, stem)):
+            if each.gtid.domain != DOMAIN and each.gtid.sequence > last_logged(each.gtid.domain):
+                yield each
+                break
+
+
+def _explains(received: Transaction, entry: Transaction) -> bool:
+    if received.statement is None or entry.statement is None:
+        return False
+    if PARTIAL not in entry.statement.text:
+        return received.is_standalone and entry.statement.text == received.statement.text
+    ours, theirs = _names(entry.statement), _names(received.statement)
+    return None in theirs or all(it and (it in theirs or (it[0], "") in theirs) for it in ours)
+
+
+def _names(statement: LoggedStatement) -> set[tuple[str, str] | None]:
+    """None stands for names that cannot be read, and an empty name for a whole database."""
+    return {it.named and (it.named.schema, it.named.name) for it in statement.schema_changes()}

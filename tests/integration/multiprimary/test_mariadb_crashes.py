@@ -1,0 +1,80 @@
+"""A MariaDB site that crashes while it applies another site's statement continues with it."""
+
+import time
+
+import pytest
+from tests.integration.multiprimary.mariadb_sql import run
+from tests.integration.multiprimary.sites import DEADLINE_S, links, verify, wait_for
+
+from primacy.local.group import local_group
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
+
+
+@pytest.fixture(scope="module")
+def sites():
+    settings = {"cluster": {"lease_ttl_s": 6}}
+    with local_group("sites", 2, engine="mariadb", partitions=False, settings=settings) as group:
+        yield list(group.members.values())
+
+
+def data_of(site):
+    return site.config.state_dir("a") / "data"
+
+
+def crash_when(site, condition):
+    deadline_s = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.0005)
+    site.processes.kill_host("a")
+
+
+def own_position(site):
+    [domain], [position] = (
+        run(site, "SELECT @@gtid_domain_id"),
+        run(site, "SELECT @@gtid_binlog_pos"),
+    )
+    return [each for each in position.split(",") if each.startswith(f"{domain}-")]
+
+
+def test_an_interrupted_drop_is_not_sent_back(sites):
+    one, two = sites
+    names = [f"t{number}" for number in range(100)]
+    for name in names:
+        run(one, f"CREATE TABLE {name} (id int PRIMARY KEY)")
+    verify(one)
+    before = own_position(two)
+    run(one, f"DROP TABLE {', '.join(names)}")
+    crash_when(two, lambda: not (data_of(two) / "app/t1.frm").exists())
+    assert (data_of(two) / "app/t99.frm").exists()
+    run(one, "CREATE TABLE t0 (id int PRIMARY KEY)")
+    run(one, "INSERT INTO t0 SELECT seq FROM seq_1_to_1000")
+    two.start()
+    verify(one)
+    assert [run(each, "SELECT count(*) FROM t0") for each in sites] == [[1000]] * 2
+    assert own_position(two) == before
+
+
+def test_a_table_whose_rows_were_being_applied_arrives_whole(sites):
+    one, two = sites
+    run(one, "CREATE TABLE copied (PRIMARY KEY (seq)) SELECT seq FROM seq_1_to_300000")
+    rows = data_of(two) / "app/copied.ibd"
+    crash_when(two, lambda: rows.exists() and rows.stat().st_size > 1 << 20)
+    two.start()
+    verify(one)
+    assert run(two, "SELECT count(*) FROM copied") == [300_000]
+
+
+def test_a_site_starts_with_empty_files_of_its_channels(sites):
+    one, two = sites
+    two.kill()
+    files = list(data_of(two).glob("*-site_*.info"))
+    assert len(files) == 2
+    for path in files:
+        path.write_bytes(b"")
+    two.start()
+    run(one, "CREATE TABLE later (id int PRIMARY KEY)")
+    verify(one)
+    assert "later" in run(two, "SHOW TABLES")
+    wait_for(lambda: links(two), {"site1": "running"})
