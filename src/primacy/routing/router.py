@@ -112,6 +112,8 @@ class Router:
         self._permits = permits
         self._events = events
         self._view = RouterView()
+        self._watching: asyncio.Timeout | None = None
+        self._read_revision = Revision(0)
         self._turn = 0
         self._listeners: Listeners | None = None
         self._peer_hosts: dict[NodeId, frozenset[str]] = {}
@@ -252,7 +254,8 @@ class Router:
     async def _drain(self, listeners: Listeners) -> None:
         """Tell the agents when no movable session is left on this node's database.
 
-        The view notes it first, so that the router admits no session after it has reported.
+        On the primary the view notes it first, so that the router admits no session after it has
+        reported. Other routers go on letting held requests through now and then.
         """
         node, policy = self._settings.node, self._settings.policy
         reported = Revision(0)
@@ -263,7 +266,8 @@ class Router:
                 self._set_view(self._view)
             request = draining_nodes(self._view, policy, now_s=now_s).get(node, reported)
             if request != reported and listeners.is_drained():
-                self._view = replace(self._view, drained_mod=request)
+                if self._view.primary and self._view.primary.node == node:
+                    self._view = replace(self._view, drained_mod=request)
                 with suppress(PrimacyError):
                     put = Put(DRAINED_PREFIX + node, msgspec.msgpack.encode(request))
                     await self._store.txn(Txn(then=(put,)))
@@ -333,9 +337,21 @@ class Router:
         following = self._store.watch(
             PREFIX, is_prefix=True, from_revision=type(found.revision)(found.revision + 1)
         )
-        async with following as batches:
-            async for batch in batches:
-                self._set_view(followed(self._view, batch, now_s=self._clock.boottime_s()))
+        try:
+            async with asyncio.timeout(None) as self._watching, following as batches:
+                async for batch in batches:
+                    self._set_view(followed(self._view, batch, now_s=self._clock.boottime_s()))
+        except TimeoutError:
+            self._events(Event("router-watch-restarted", {"why": "it is behind the store"}))
+        finally:
+            self._watching = None
+
+    def _bound_lag(self, revision: Revision) -> None:
+        """While clients wait for a primary, a watch must reach each read before the next one."""
+        earlier, self._read_revision = self._read_revision, revision
+        is_behind = self._view.revision < earlier and self._view.open_epoch is None
+        if is_behind and self._watching is not None and not self._watching.expired():
+            self._watching.reschedule(0)
 
     async def _confirm(self, tasks: asyncio.TaskGroup) -> None:
         """Confirm the view with a linearizable read in every quarter of the TTL.
@@ -365,6 +381,7 @@ class Router:
             self._set_view(self._view)
         else:
             self._set_view(confirmed(self._view, primary, sent_at_s=sent_at_s))
+            self._bound_lag(primary.revision)
 
     def _set_view(self, view: RouterView) -> None:
         for key in view.unreadable if view is not self._view else ():

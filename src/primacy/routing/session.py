@@ -208,6 +208,7 @@ class BaseSession(ABC, Generic[ClientT]):
                     pause_s = min(pause_s * 2, RETRY_MAX_S)
                 case _:
                     assert_never(found)
+            deadline_s = self._hold_until_s(deadline_s)  # An attempt can be held beyond it.
             if loop.time() >= deadline_s:
                 return self._last_problem
             await self._wait_for_wake(min(wait_until_s, deadline_s))

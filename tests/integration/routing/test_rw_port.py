@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
@@ -224,6 +225,22 @@ async def test_routers_with_stale_views_never_send_a_connection_round_in_a_loop(
         client = await world.connect(A)  # A and B each route to the other.
         assert b"no database for 0.5 s" in await client.rest()
         assert world.databases[A].accepted == world.databases[B].accepted == 0
+
+
+async def test_a_watch_that_lags_does_not_keep_a_new_primary_closed(world, monkeypatch) -> None:
+    @asynccontextmanager
+    async def silent(*_, **__):
+        async def batches():
+            yield await asyncio.Event().wait()
+
+        yield batches()
+
+    async with world:
+        monkeypatch.setattr(world.lines[A], "watch", silent)
+        await world.start(A)
+        await eventually(lambda: world.routers[A].status().confirmed_age_s is not None)
+        await world.lead(A, 1)
+        await eventually(lambda: world.routers[A].view.open_epoch == 1, "A is open")
 
 
 async def test_connection_returned_by_non_primary_peer_is_rerouted(

@@ -31,7 +31,7 @@ def database(world):
     return world.databases[A]
 
 
-async def start(world, drain_s=5.0):
+async def start(world, drain_s=5.0, **settings):
     await world.lead(A, 1)
     modes = {node: PostgresMode.for_node(b"", PLAIN, None, Path()) for node in (A, B)}
     for node, mode in modes.items():
@@ -42,6 +42,7 @@ async def start(world, drain_s=5.0):
             session_type=PostgresSession,
             encode_refusal=error_response,
             send_proxy_header=False,
+            **settings,
         )
     return modes
 
@@ -131,11 +132,31 @@ async def test_a_request_that_a_drain_lets_through_passes_after_a_slow_login(
         received_bytes = sum(each.byte_counts[0] for each in sessions)
         busy.writer.write(QUERY[:-1])
         await eventually(lambda: sum(each.byte_counts[0] for each in sessions) > received_bytes)
-        request = SwitchoverRequest(request_id="x", is_begun=True)
+        request = SwitchoverRequest(request_id="x", target=B, is_begun=True)
         await world.put(SWITCHOVER_KEY, encoded(request))
         await eventually(lambda: database.left_count == 1)
         client.writer.write(QUERY)
         assert await asyncio.wait_for(client.reader.readexactly(len(answer)), 25) == answer
+
+
+async def test_a_held_session_gets_its_whole_wait_after_the_pause(world, database, monkeypatch):
+    monkeypatch.setattr("primacy.routing.moving.session.AFTER_PAUSE_S", 4.0)
+    monkeypatch.setattr(PostgresMovableSession, "_restore", AsyncMock())
+    monkeypatch.setattr(PostgresMovableSession, "_save", AsyncMock(return_value=True))
+    answer = message(b"D") + READY
+    async with world:
+        await start(world, drain_s=60.0, hold_s=3.0)
+        client = await querying(world, A)
+        assert await client.reader.readexactly(len(answer)) == answer
+        await world.put(SWITCHOVER_KEY, encoded(SwitchoverRequest(request_id="x", is_begun=True)))
+        await eventually(lambda: world.routers[A].view.drained_mod)
+        client.writer.write(QUERY)
+        await asyncio.sleep(3.5)
+        world.pages[A].open_epoch = None
+        await world.delete(SWITCHOVER_KEY)
+        await asyncio.sleep(1.0)
+        world.pages[A].open_epoch = 1
+        assert await client.reader.readexactly(len(answer)) == answer
 
 
 async def test_a_client_gets_the_servers_last_word_although_its_state_was_being_read(

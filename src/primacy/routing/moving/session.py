@@ -69,6 +69,7 @@ class MovableSession(ConnectingSession):
         """The data that the session has seen belongs to this epoch or an earlier one."""
         self._saved = SavedState()
         self._upkeep: asyncio.Event | None = None
+        self._is_paused = False
         self._is_released = False
         """The upkeep is to leave the server ahead of a switchover."""
         self._client.take_over(side, side.take_early())
@@ -473,11 +474,12 @@ class MovableSession(ConnectingSession):
         return None
 
     def _hold_until_s(self, deadline_s: float) -> float:
-        """An established session waits for as long as a planned pause lasts."""
+        """An established session waits for as long as a planned pause lasts, and then anew."""
         if not self._is_started:
             return deadline_s
         self._check_history()
-        if not self._is_switching():
+        was_paused, self._is_paused = self._is_paused, self._is_switching()
+        if not (was_paused or self._is_paused):
             return deadline_s
         return asyncio.get_running_loop().time() + max(self._context.hold_s, AFTER_PAUSE_S)
 
