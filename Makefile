@@ -141,6 +141,11 @@ soak-faults:
 soak-bulk-%:
 	$(MAKE) crash-test ENGINE=$* SHAPE=all MINUTES=15 ARGS="--rounds 3 --second-faults 3 $(ARGS)"
 
+# With the starts and the restores, the four engines take about ten minutes.
+soak-groups:
+	for engine in sqlite postgresql mariadb mysql; do \
+		$(MAKE) crash-test ENGINE=$$engine SHAPE=groups MINUTES=1.7 ARGS="--rounds 3 $(ARGS)" || exit; done
+
 # With the cluster's start and the restore, each engine takes about five minutes.
 soak-sample-%:
 	$(MAKE) suite-test ENGINE=$* MINUTES=4

@@ -24,7 +24,7 @@ from pathlib import Path
 OUTPUT = Path(".soak")
 ENGINES = ("sqlite", "postgresql", "mysql", "mariadb")
 RELEASE_TARGETS = (
-    *("faults", "seeds", "mutants", "sample-mariadb", "sample-mysql"),
+    *("faults", "seeds", "mutants", "sample-mariadb", "sample-mysql", "groups"),
     *(f"bulk-{each}" for each in ENGINES),
 )
 OTHER_TARGETS = ("crashes", "growth", *(f"actions-{each}" for each in ENGINES[1:]))

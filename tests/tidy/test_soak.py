@@ -56,7 +56,8 @@ def test_interrupted_check_continues_with_the_unfinished_part(soak, tmp_path):
     (tmp_path / "interrupt-faults").touch()
     assert soak("--check")[:2] == (1, [*BULK, "faults"])
     (tmp_path / "interrupt-faults").unlink()
-    assert soak("--check")[:2] == (0, ["faults", "mutants", "folder", *SAMPLES, "seeds", "ci"])
+    rest = ["faults", "groups", "mutants", "folder", *SAMPLES, "seeds", "ci"]
+    assert soak("--check")[:2] == (0, rest)
     assert soak("--check")[:2] == (0, [])
     assert "CI=true MARK=release" in (tmp_path / "variables").read_text()
 

@@ -13,13 +13,15 @@ ACCOUNT_COUNT = 12
 INDEXES = {"by_balance": "balance", "by_stamp": "stamp"}
 
 
-def create(connection) -> None:
+def create(connection, indexes: dict[str, str] = INDEXES) -> None:
     accounts = ", ".join(f"({key}, 0, {-1 - key})" for key in range(ACCOUNT_COUNT))
     query(
         connection,
         "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER, stamp INTEGER)",
-        "CREATE INDEX by_balance ON accounts (balance)",
-        "CREATE UNIQUE INDEX by_stamp ON accounts (stamp)",
+        *(
+            f"CREATE {'UNIQUE ' * (column == 'stamp')}INDEX {name} ON accounts ({column})"
+            for name, column in indexes.items()
+        ),
         "CREATE TABLE transfers (id INTEGER PRIMARY KEY, source INTEGER, target INTEGER)",
         f"INSERT INTO accounts VALUES {accounts}",
     )
@@ -39,7 +41,9 @@ def transfer(connection, ledger: Ledger, key: int, rng: random.Random) -> None:
         query(connection, "COMMIT")
 
 
-def check(connection, dialect: Sqlite, ledger: Ledger, where: str) -> list[tuple]:
+def check(
+    connection, dialect: Sqlite, ledger: Ledger, where: str, indexes: dict[str, str] = INDEXES
+) -> list[tuple]:
     """Return the accounts, so that the copies can be compared."""
     transfers = {key: tuple(ends) for key, *ends in query(connection, "SELECT * FROM transfers")}
     ledger.transfers.decide(transfers)
@@ -56,7 +60,7 @@ def check(connection, dialect: Sqlite, ledger: Ledger, where: str) -> list[tuple
         }
         assert balance == sum(stamps.values()), f"{where}, account {account} has a wrong balance"
         assert stamp in (stamps or [-1 - account]), f"{where}, account {account} has a wrong stamp"
-    for position, (index, column) in enumerate(INDEXES.items(), 1):
+    for position, (index, column) in enumerate(indexes.items(), 1):
         found = dialect.read_through(connection, "accounts", index, column)
         expected = [(row[position], row[0]) for row in accounts]
         assert sorted(found) == sorted(expected), f"{where}, {index} differs from its table"

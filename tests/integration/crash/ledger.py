@@ -16,6 +16,7 @@ from primacy.driver import Unavailable
 COMMITS = "commits"
 """The table of small commits. It has several writers, and each row is a transaction."""
 CONTENDED = ("accounts", "transfers")
+OWN = ("_primacy", "sqlite_")
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,8 @@ def checksum(body: str) -> int:
 
 def read_tables(connection, dialect: Sqlite) -> dict[str, Table]:
     tables = {}
-    for name in set(column(connection, dialect.tables)) - {*dialect.numbered, *CONTENDED}:
+    names = {each for each in column(connection, dialect.tables) if not each.startswith(OWN)}
+    for name in names - {*dialect.numbered, *CONTENDED}:
         indexes = column(connection, dialect.indexes.format(table=name))
         partitions = dialect.partitions and column(
             connection, dialect.partitions.format(table=name)

@@ -19,6 +19,8 @@ from tests import servers
 from tests.integration.crash import checks, testbed
 from tests.integration.crash.dialects import DIALECTS
 from tests.integration.crash.faults import Faults
+from tests.integration.crash.groups.shards import Shards
+from tests.integration.crash.groups.sites import Sites
 from tests.integration.crash.report import Report, say
 from tests.integration.crash.schedule import PHASES, Fault, Setup, draw_round, draw_setup
 from tests.integration.crash.scripts import SCRIPTS, Script, is_supported
@@ -31,6 +33,10 @@ from primacy.local.network import why_no_namespaces
 
 ROUNDS_PER_SEED = 8
 LEASE_S = 6.0
+GROUPS = {
+    **dict.fromkeys(("shards", "shards-of-three"), Shards),
+    **dict.fromkeys(("sites", "ring", "sites-of-three"), Sites),
+}
 
 
 def play(
@@ -49,19 +55,37 @@ def play(
     root = Path(tempfile.mkdtemp(prefix=f"crash-{setup.seed}-"))
     root.chmod(0o755)  # The servers run as other users.
     try:
-        with testbed.running(root, server, setup, report, lease_s) as bed:
-            for number, planned in enumerate(rounds, 1):
-                faults = _play_round(bed, number, planned)
-                checks.check_copies(bed)
-                checks.check_explained(bed, faults.causes)
-                report.count("Rounds passed", f"seed {setup.seed} ({setup.shape}):")
-            if restores:
-                bed.say("restoring the archive")
-                checks.check_restore(bed)
+        if setup.shape in GROUPS:
+            _play_group(GROUPS[setup.shape](root, server, setup, report, lease_s), rounds)
+        else:
+            with testbed.running(root, server, setup, report, lease_s) as bed:
+                _play_cluster(bed, rounds, restores=restores)
     except BaseException as error:
         error.add_note(f"The logs are in {root}/logs, and the disks' images beside them.")
         raise
     shutil.rmtree(root)
+
+
+def _play_cluster(
+    bed: testbed.Testbed, rounds: Iterable[Sequence[Fault] | str], *, restores: bool
+) -> None:
+    for number, planned in enumerate(rounds, 1):
+        faults = _play_round(bed, number, planned)
+        checks.check_copies(bed)
+        checks.check_explained(bed, faults.causes)
+        bed.report.count("Rounds passed", f"seed {bed.setup.seed} ({bed.setup.shape}):")
+    if restores:
+        bed.say("restoring the archive")
+        checks.check_restore(bed)
+
+
+def _play_group(bed: Shards | Sites, rounds: Iterable[object]) -> None:
+    """These shapes draw their own faults."""
+    with bed.running():
+        for number, _ in enumerate(rounds, 1):
+            bed.play(number)
+            bed.report.count("Rounds passed", f"seed {bed.setup.seed} ({bed.setup.shape}):")
+        bed.finish()
 
 
 def _play_round(bed: testbed.Testbed, number: int, planned: Sequence[Fault] | str) -> Faults:
@@ -95,16 +119,16 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--lease", type=float, default=LEASE_S, help="in seconds")
     parser.add_argument(
         "--shape",
-        choices=[*SHAPES, *SCRIPTS, "all"],
+        choices=[*SHAPES, *SCRIPTS, *GROUPS, "all", "groups"],
         default="three",
-        help="a shape, a scripted round, or each of both in turn",
+        help="a shape or a scripted round; all and groups take several in turn",
     )
     parser.add_argument(
         "--second-faults", type=int, default=0, help="go on until so many have reached their moment"
     )
     options = parser.parse_intermixed_args()
     if not is_supported(options.shape, options.server):
-        parser.error(f"{options.server} has no later version to upgrade to")
+        parser.error(f"{options.server} cannot run {options.shape}")
     if options.rounds < 1 or not options.minutes >= 0 or not 1 <= options.lease <= 60:
         parser.error("give at least 1 round, 0 or more minutes, and a lease of 1 to 60 seconds")
     if reason := why_no_loop() or why_no_namespaces():
@@ -114,9 +138,10 @@ def _options() -> argparse.Namespace:
 
 def _shape_of(seed: int, wanted: str, server: str) -> str:
     """Successive seeds take the shapes in turn, and each engine begins with another."""
-    turns = [each for each in (*SHAPES, *SCRIPTS) if is_supported(each, server)]
+    among = ("shards", "sites", "ring") if wanted == "groups" else (*SHAPES, *SCRIPTS)
+    turns = [each for each in among if is_supported(each, server) and each != "disaster"]
     first = 3 * list(DIALECTS).index(server.partition("-")[0])
-    return turns[(first + seed) % len(turns)] if wanted == "all" else wanted
+    return turns[(first + seed) % len(turns)] if wanted in ("all", "groups") else wanted
 
 
 def main() -> int:

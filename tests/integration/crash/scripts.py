@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 
+import tomlkit
 from tests.integration.crash.dialects import column
 from tests.integration.crash.faults import Faults
 from tests.integration.crash.schedule import Fault
@@ -29,13 +30,17 @@ SCRIPTS = {
     "change_policy": "pair",
     "restore_in_place": "three",
     "upgrade": "three",
+    "promote_and_return": "disaster",
 }
 """The shape that each script needs."""
 POLL_S = 0.02
 
 
-def is_supported(script: str, server: str) -> bool:
-    return script != "upgrade" or server in NEWER
+def is_supported(name: str, server: str) -> bool:
+    """Take the name of a script or a shape."""
+    linked = {"sites": ("sqlite", "mariadb"), "sites-of-three": ("sqlite",)}
+    engines = linked.get("sites" if name == "ring" else name)
+    return server.startswith(engines) if engines else name != "upgrade" or server in NEWER
 
 
 class Script(Faults):
@@ -131,6 +136,31 @@ class Script(Faults):
                 bed.run("upgrade", "--finish", "--yes")
             if state == "done":
                 bed.server = NEWER[bed.server][0]
+
+    def promote_and_return(self) -> None:
+        """Promote the disaster-recovery site while the main one runs, and move back."""
+        bed = self._bed
+        promote = ("promote", "--site", "far", "--yes")
+        self.causes.elections += 4
+        with self._working():
+            self._begin(*promote)
+            self._blink(self._rng.choice([[self._await("n4 Claim")], bed.nodes]))
+            self._reload()
+            bed.wait_until_healed()
+            if bed.logs.primary != "n4":
+                bed.run("switchover", "--to", "n4")
+            self._pause()
+            self._begin("switchover", "--to", "n1")
+            self._blink(self._rng.choice([[self._await("n1 Claim")], bed.nodes]))
+            bed.wait_until_healed()
+            earlier = tomlkit.parse(bed.config_path.read_text())
+            earlier["cluster"]["dr_site"] = "far"
+            del earlier["cluster"]["preferred_site"]
+            (path := bed.config_path.with_name("back.toml")).write_text(tomlkit.dumps(earlier))
+            if bed.logs.primary == "n4":
+                bed.run("switchover", "--to", "n1")
+            bed.run("config", "apply", path)
+            self._reload()
 
     # ---- the steps of a script
 

@@ -13,6 +13,7 @@ class Shape:
     count: int = 3
     nodes: Settings = field(default_factory=dict)
     durability: Settings = field(default_factory=dict)
+    cluster: Settings = field(default_factory=dict)
     has_etcd: bool = False
     """Each host then also has a member of etcd, which is the cluster's store."""
 
@@ -23,7 +24,8 @@ class Shape:
     def settings(self, engine: str) -> Settings:
         """MariaDB cannot wait for more than one replica."""
         limit = {"durability": {"acks": 1}} if engine == "mariadb" else {}
-        return merged({"nodes": self.nodes, "durability": self.durability}, limit)
+        own = {"nodes": self.nodes, "durability": self.durability, "cluster": self.cluster}
+        return merged(own, limit)
 
 
 EAST, WEST = {"site": "east"}, {"site": "west"}
@@ -39,4 +41,5 @@ SHAPES = {
         {"ack_from": "other-site"},
     ),
     "etcd": Shape(has_etcd=True),
+    "disaster": Shape(4, {"n4": {"site": "far", "voter": False}}, cluster={"dr_site": "far"}),
 }

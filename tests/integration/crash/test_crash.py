@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tests.integration.crash.groups.shards import Shards
 from tests.integration.crash.report import Report
 from tests.integration.crash.run import play
 from tests.integration.crash.schedule import FREQUENT_WORK, Fault, Setup
@@ -69,4 +70,25 @@ def test_replica_that_acknowledges_without_syncing_is_noticed() -> None:
         patch.setattr(tempfile, "tempdir", kept)
         run = thread.submit(play, "mariadb", setup, [ONLY_REPLICAS_RETURN] * 10, Report(), LEASE_S)
         with pytest.raises(AssertionError, match=r"missing rows|is missing"):
+            run.result()
+
+
+@pytest.mark.soak
+@pytest.mark.release
+def test_shard_that_decides_without_syncing_is_noticed() -> None:
+    syncs = Syncs()
+    syncs.skipped = "s1/a/data/log/*"
+    with (
+        tempfile.TemporaryDirectory() as kept,
+        pytest.MonkeyPatch.context() as patch,
+        ThreadPoolExecutor(1, initializer=syncs.intercept) as thread,
+    ):
+        Path(kept).chmod(0o755)
+        patch.setattr(tempfile, "tempdir", kept)
+        patch.setattr("tests.integration.crash.groups.bed.FAULTS", {"power-cut": 1})
+        patch.setattr(Shards, "draw_victims", lambda *_: ["s1.a"])
+        patch.setattr(Shards, "_draw_operation", lambda *_: ())
+        setup = replace(SETUP, shape="shards")
+        run = thread.submit(play, "sqlite", setup, [[]] * 5, Report(), LEASE_S)
+        with pytest.raises(AssertionError, match=r"lost or torn|missing|wrong balance"):
             run.result()

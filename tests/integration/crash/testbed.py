@@ -36,12 +36,71 @@ POLL_S = 0.2
 INTERNAL_ERROR = 70
 
 
-class Testbed:
+class Bed:
+    """Runs commands and waits. A subclass has `root`, `config_path`, `logs` and `watch`."""
+
+    def say(self, text: str) -> None:
+        self.logs.note(text)
+        say(text)
+
+    @contextmanager
+    def command(self, *arguments: object) -> Iterator[subprocess.Popen]:
+        """Run a command of primacy in the background, at most until the block ends."""
+        words = [sys.executable, "-m", "primacy.cli.main", *map(str, arguments)]
+        with (
+            (self.root / "logs/commands.log").open("ab") as log,
+            subprocess.Popen(
+                [*words, "--config", self.config_path],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            ) as process,
+        ):
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    def exit_code(self, process: subprocess.Popen, within_s: float = 2 * WITHIN_S) -> int:
+        self.wait(lambda: process.poll() is not None, f"{process.args[3]} ends", within_s)
+        assert process.returncode != INTERNAL_ERROR, f"{process.args[3]} has crashed"
+        return process.returncode
+
+    def run(self, *arguments: object) -> None:
+        self.say(f"  primacy {' '.join(map(str, arguments))}")
+        with self.command(*arguments) as process:
+            assert self.exit_code(process) == 0, f"{arguments[0]} has failed; see commands.log"
+
+    def answer(self, *arguments: str):
+        words = [sys.executable, "-m", "primacy.cli.main", *arguments, "--json"]
+        done = subprocess.run(
+            [*words, "--config", self.config_path], capture_output=True, timeout=WITHIN_S
+        )
+        return json.loads(done.stdout)
+
+    def wait(self, condition: Callable[[], object], what: str, within_s: float = WITHIN_S):
+        """Return the first true value of `condition()`. Errors of connections count as false."""
+        deadline_s, reason = time.monotonic() + within_s, ""
+        while time.monotonic() < deadline_s:
+            self.watch()
+            try:
+                if value := condition():
+                    return value
+            except clients.ERRORS as error:
+                if reason != f" ({error!r})":
+                    self.logs.note(f"waiting until {what}: {error!r}")
+                reason = f" ({error!r})"
+            time.sleep(POLL_S)
+        raise AssertionError(f"not within {within_s:.0f} s: {what}{reason}")
+
+
+class Testbed(Bed):
     __test__ = False
 
     def __init__(self, processes: LocalCluster, server: str, setup: Setup, report: Report) -> None:
         self.processes = processes
         self.cluster = Cluster(processes)
+        self.root, self.config_path = processes.root, self.cluster.config_path
         self.config = self.cluster.config
         self.nodes = self.cluster.nodes
         self.server = server
@@ -57,10 +116,6 @@ class Testbed:
         self.logs = Logs(state_dirs, processes.root / "logs")
         members = self.nodes if SHAPES[setup.shape].has_etcd else ()
         self.etcd = Etcd(processes.root, processes.network, members)
-
-    def say(self, text: str) -> None:
-        self.logs.note(text)
-        say(text)
 
     def start(self, nodes: Iterable[str]) -> None:
         for node in nodes:
@@ -87,41 +142,6 @@ class Testbed:
         address = self.config.node(node).database_address
         return closing(clients.connect(self.config, [address], is_direct=True))
 
-    @contextmanager
-    def command(self, *arguments: object) -> Iterator[subprocess.Popen]:
-        """Run a command of primacy in the background, at most until the block ends."""
-        words = [sys.executable, "-m", "primacy.cli.main", *map(str, arguments)]
-        with (
-            (self.processes.root / "logs/commands.log").open("ab") as log,
-            subprocess.Popen(
-                [*words, "--config", self.cluster.config_path],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            ) as process,
-        ):
-            try:
-                yield process
-            finally:
-                process.kill()
-
-    def exit_code(self, process: subprocess.Popen, within_s: float = 2 * WITHIN_S) -> int:
-        self.wait(lambda: process.poll() is not None, f"{process.args[3]} ends", within_s)
-        assert process.returncode != INTERNAL_ERROR, f"{process.args[3]} has crashed"
-        return process.returncode
-
-    def run(self, *arguments: object) -> None:
-        self.say(f"  primacy {' '.join(map(str, arguments))}")
-        with self.command(*arguments) as process:
-            assert self.exit_code(process) == 0, f"{arguments[0]} has failed; see commands.log"
-
-    def answer(self, *arguments: str):
-        words = [sys.executable, "-m", "primacy.cli.main", *arguments, "--json"]
-        done = subprocess.run(
-            [*words, "--config", self.cluster.config_path], capture_output=True, timeout=WITHIN_S
-        )
-        return json.loads(done.stdout)
-
     def watch(self) -> None:
         """Fail if a server has panicked, or an agent or a command has crashed."""
         self.logs.follow()
@@ -132,21 +152,6 @@ class Testbed:
             if f"node {SPARE} was removed from the cluster" not in error.what:
                 raise
             self.processes.reap(SPARE)
-
-    def wait(self, condition: Callable[[], object], what: str, within_s: float = WITHIN_S):
-        """Return the first true value of `condition()`. Errors of connections count as false."""
-        deadline_s, reason = time.monotonic() + within_s, ""
-        while time.monotonic() < deadline_s:
-            self.watch()
-            try:
-                if value := condition():
-                    return value
-            except clients.ERRORS as error:
-                if reason != f" ({error!r})":
-                    self.logs.note(f"waiting until {what}: {error!r}")
-                reason = f" ({error!r})"
-            time.sleep(POLL_S)
-        raise AssertionError(f"not within {within_s:.0f} s: {what}{reason}")
 
     def wait_until_healed(self, *, but_for_marks: bool = False) -> None:
         """Wait until the agents report that all is well. The checks do not take their word."""

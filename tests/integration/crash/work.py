@@ -31,11 +31,11 @@ READ_EVERY_S = 0.05
 LOG_PER_TABLE_BYTE = 3
 """A step logs at most the old and the new rows of its table, and their indexes."""
 
-_keys = itertools.count(1)
+next_key = itertools.count(1).__next__
 
 
 def commit_row(bed: Testbed, connection, *, may_be_cancelled: bool = False) -> int:
-    key = next(_keys)
+    key = next_key()
     body = f"row {key}"
     with bed.ledger.commits.adding(key, (int(may_be_cancelled), checksum(body))):
         query(connection, f"INSERT INTO {COMMITS} VALUES ({key}, {may_be_cancelled:d}, '{body}')")
@@ -84,7 +84,7 @@ class Work:
         if "readers" in self._kinds:
             clients += [(self._read, node) for node in self._bed.config.data_nodes]
         if "contention" in self._kinds:
-            clients += [(self._transfer, node) for node in self._rng.sample(nodes, 3)]
+            clients += [(self._transfer, node) for node in self._rng.sample(nodes, len(nodes))[:3]]
         if "cancels" in self._kinds:
             clients += [(self._commit_and_cancel, node) for node in self._rng.sample(nodes, 2)]
         if "sequences" in self._kinds:
@@ -189,7 +189,7 @@ class Work:
     def _transfer(self, router: str) -> None:
         with self._bed.routed(router) as connection:
             while not self._is_over.wait(self._rng.uniform(0, 2 * self._bed.setup.commit_every_s)):
-                contention.transfer(connection, self._bed.ledger, next(_keys), self._rng)
+                contention.transfer(connection, self._bed.ledger, next_key(), self._rng)
                 self._bed.report.count("Work done", "transfer")
 
     def _number(self, router: str) -> None:
@@ -208,7 +208,7 @@ class Work:
         if not self._may_begin():
             return
         with bed.routed(router) as connection:
-            job = Job(next(self._names), connection, bed.dialect, bed.ledger, bed.setup)
+            job = self._new_job(next(self._names), connection)
             is_partitioned = "partition" in self._kinds and job.rng.random() < 0.5
             left_out = OWN_CLIENTS if is_partitioned else [*OWN_CLIENTS, "partition"]
             kinds = ["load", "client-load", *(k for k in self._kinds if k not in left_out)]
@@ -224,6 +224,9 @@ class Work:
                         getattr(job, kind.replace("-", "_"))()
                 finally:
                     self.log_bytes += LOG_PER_TABLE_BYTE * job.inserted_bytes
+
+    def _new_job(self, name: str, connection) -> Job:
+        return Job(name, connection, self._bed.dialect, self._bed.ledger, self._bed.setup)
 
     def _drop(self, connection) -> None:
         with self._unwanted_lock:
