@@ -78,6 +78,8 @@ nav:
       - guides/damage.md
   - Recovery:
       - guides/backups.md
+      - guides/backup-copies.md
+      - guides/restoring-a-table.md
       - guides/restore-in-place.md
       - guides/regions.md
       - guides/objectives.md

@@ -13,7 +13,7 @@ from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, Perm
 from obstore.store import AzureStore, GCSStore, ObjectStore, S3Store
 
 from primacy.backup.directory import PAGE_OBJECTS, Stored
-from primacy.backup.location import Location
+from primacy.backup.location import UNCONDITIONAL, Location
 from primacy.backup.parallel import SMALL_REQUESTS, in_order
 from primacy.errors import Rejected
 from primacy.runtime.environment import without_variables
@@ -47,7 +47,7 @@ class Bucket:
         """The URL's parameters override the credentials file, which overrides the environment."""
         self._location = location
         given = {key: value for key, value in credentials.items() if not self._is_in_url(key)}
-        self._config = given | location.options
+        self._config = given | {k: v for k, v in location.options.items() if k != UNCONDITIONAL}
         self._has_credentials = any(map(_is_credential, given))
         self._stores: dict[float, ObjectStore] = {}
         self._lock = threading.Lock()

@@ -9,8 +9,9 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from primacy.errors import Rejected
 
 URL_LENGTH_MAX = 1024
+UNCONDITIONAL = "without_conditional_writes"
 OPTIONS = {
-    "s3": ("endpoint", "region", "virtual_hosted_style_request"),
+    "s3": ("endpoint", "region", "virtual_hosted_style_request", UNCONDITIONAL),
     "gs": (),
     "az": ("endpoint", "account_name"),
 }
@@ -52,18 +53,24 @@ def parse_location(url: str, directory: Path = Path()) -> Location:
     if scheme not in OPTIONS or not parts.netloc:
         raise _invalid("names neither an absolute path nor a bucket")
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
+    _check_bucket(url, scheme, parts.netloc, options)
+    return Location(url, scheme, parts.netloc, path.strip("/"), options)
+
+
+def _check_bucket(url: str, scheme: str, bucket: str, options: dict[str, str]) -> None:
     if "@" in url or options.keys() - OPTIONS[scheme]:
         raise Rejected(
             "the archive's URL contains credentials or an unknown parameter (known for"
             f" {scheme}://: {', '.join(OPTIONS[scheme]) or 'none'})",
             hint="Put credentials in the environment or in backup.credentials_file.",
         )
+    if options.get(UNCONDITIONAL, "true") != "true":
+        raise _invalid(f"can only have {UNCONDITIONAL}=true")
     if "endpoint" in options and not _ENDPOINT.fullmatch(options["endpoint"]):
         raise _invalid("has an endpoint that is not of the form https://HOST:PORT")
-    names = [parts.netloc, *(value for key, value in options.items() if key != "endpoint")]
+    names = [bucket, *(value for key, value in options.items() if key != "endpoint")]
     if not all(re.fullmatch(r"[\w.-]+", each, re.ASCII) for each in names):
         raise _invalid("has an invalid bucket name or parameter; a server goes in ?endpoint=")
-    return Location(url, scheme, parts.netloc, path.strip("/"), options)
 
 
 def below(url: str, name: str) -> str:

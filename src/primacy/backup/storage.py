@@ -19,7 +19,7 @@ from obstore.exceptions import BaseError
 
 from primacy.backup.bucket import Bucket, has_answered, has_timed_out, may_be_unsupported, summary
 from primacy.backup.directory import PAGE_OBJECTS, STAGING, Directory, Stored
-from primacy.backup.location import Location
+from primacy.backup.location import UNCONDITIONAL, Location
 from primacy.backup.parallel import in_order
 from primacy.clock import SystemClock
 from primacy.errors import NotFound, Unavailable
@@ -38,6 +38,8 @@ FIRST_CONTACT_S = 8.0
 """How long to retry a server that has never answered, whose address is probably wrong."""
 PAUSE_MIN_S = 0.1
 PAUSE_MAX_S = 5.0
+CREATION_PAUSE_S = 2 * SMALL_TIMEOUT_S
+"""Without conditional writes, a rival who has found an object missing has written it by then."""
 
 T = TypeVar("T")
 _REFUSAL = re.compile(r"401 Unauthorized|403 Forbidden|NoSuchBucket")
@@ -61,6 +63,7 @@ class Storage:
             self._backend = Directory(Path(location.url))
         else:
             self._backend = Bucket(location, credentials)
+        self._is_unconditional = UNCONDITIONAL in location.options
         self._has_answered = self.is_directory
         self._took_s = {False: 0.0, True: 0.0}
         """The duration of the last small and the last large transfer."""
@@ -141,7 +144,15 @@ class Storage:
             yield file
 
     def put(self, name: str, file: IO[bytes], *, replace: bool = True) -> None:
-        """Store all of `file`. Without `replace`, an existing object is left as it is."""
+        """Store all of `file`. Without `replace`, an existing object is left as it is.
+
+        The caller then reads the object, which may be a rival's.
+        """
+        if not replace and self._is_unconditional:
+            if not self.exists(name):
+                self.put(name, file)
+                self._is_closed.wait(0 if name.startswith(STAGING) else CREATION_PAUSE_S)
+            return
 
         def transfer(timeout_s: float) -> None:
             file.seek(0)
@@ -155,7 +166,7 @@ class Storage:
             raise Unavailable(
                 f"the storage of the archive {self.url} does not support conditional writes, which"
                 f" create an object only if it does not exist: {summary(error.__cause__ or error)}",
-                hint="Choose a storage that does; see docs/guides/backups.md.",
+                hint=f"Add {UNCONDITIONAL}=true to the URL; see docs/reference/backups.md#buckets.",
             ) from error
 
     def _is_writable(self) -> bool:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from primacy.backup.location import UNCONDITIONAL
 from primacy.clock import Clock, SystemClock
 from primacy.cluster.control import rolling_restart, tasks
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
@@ -218,6 +219,8 @@ async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId
         await require_level(store, Level.V5, "router.allow")
     if plan.after.router.unreplicated_writes == "strict":
         await require_level(store, Level.V8, 'router.unreplicated_writes = "strict"')
+    if UNCONDITIONAL in plan.after.backup.url:
+        await require_level(store, Level.V8, f"{UNCONDITIONAL} in backup.url")
     for name, level in _LEVELS_OF_KEYS.items():
         section, key = name.split(".")
         if key in getattr(plan.after, section).model_fields_set:

@@ -45,6 +45,14 @@ def test_postgresql_walkthrough_with_the_role_grants_of_version_18(venv, reader_
     assert "version 18." in reader.sh("primacy doctor || true")
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ["postgresql", "mariadb", "mysql"])
+def test_restoring_a_table_of_a_server(engine, venv, reader_of):
+    reader = reader_of(PAGES["restoring-a-table"], venv)
+    reader.sh(f"PATH=$VIRTUAL_ENV/bin:{servers.directory(engine)}/bin:$PATH")
+    PREPARATIONS["restoring-a-table"](reader, engine)
+
+
 def allow_for_a_slow_machine(reader):
     """Use the installed wheel, a longer lease, and more time for the query after the crash."""
     reader.leave_out("pip install")

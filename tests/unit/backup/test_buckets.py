@@ -42,7 +42,8 @@ def bucket(request):
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         place = getattr(request, "param", "bucket/shop")
-        url = f"s3://{place}?region=us-east-1&endpoint=http://127.0.0.1:{server.server_port}"
+        place += "&" if "?" in place else "?"
+        url = f"s3://{place}region=us-east-1&endpoint=http://127.0.0.1:{server.server_port}"
         keys = {"aws_access_key_id": "dummy", "aws_secret_access_key": "dummy"}
         server.storage = Storage(parse_location(url), keys)
         yield server
@@ -86,6 +87,17 @@ def test_storage_without_conditional_writes_is_told_so(bucket, status):
     with pytest.raises(Unavailable, match=r"not support conditional writes.*No such") as raised:
         bucket.storage.put("a", io.BytesIO(), replace=False)
     assert "credentials" not in str(raised.value)
+
+
+@pytest.mark.parametrize("bucket", ["bucket/shop?without_conditional_writes=true"], indirect=True)
+def test_storage_without_conditional_writes_can_be_told_to_do_without(bucket, monkeypatch):
+    sent = []
+    monkeypatch.setattr("primacy.backup.storage.CREATION_PAUSE_S", 0)
+    bucket.refusal = lambda request: sent.append("If-None-Match" in request.headers)
+    for is_there in (False, True):
+        monkeypatch.setattr(bucket.storage, "exists", lambda _, is_there=is_there: is_there)
+        bucket.storage.put("a", io.BytesIO(), replace=False)
+    assert sent == [False]
 
 
 def test_refusal_of_all_writes_is_quoted_and_not_put_down_to_the_condition(bucket):

@@ -1,4 +1,4 @@
-"""`primacy backup`: create, list, verify, search and prune backups."""
+"""`primacy backup`: create, list, verify, search, copy and prune backups."""
 
 import asyncio
 import shlex
@@ -30,6 +30,7 @@ from primacy.cli.archive_options import (
     opened,
     recent_catalog,
 )
+from primacy.cli.commands.backup_copy import chosen_copy, copy, list_copies
 from primacy.cli.commands.restore_shards import database_archive, list_database
 from primacy.cli.format import complain, console, echo, echo_json, printable, table
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
@@ -46,7 +47,9 @@ POINT_WITHIN_S = 90.0
 STATEMENT_WIDTH = 200
 STEPS_SHOWN = 20
 
-app = typer.Typer(help="Create, list, verify, search and prune backups.", no_args_is_help=True)
+app = typer.Typer(
+    help="Create, list, verify, search, copy and prune backups.", no_args_is_help=True
+)
 
 
 @app.command()
@@ -98,6 +101,8 @@ def list_backups(
     as_json: JsonOption = False,
 ) -> None:
     """Show the base backups and the range of times that can be restored."""
+    if list_copies(url, credentials_file, as_json=as_json):
+        return
     if database := database_archive(url, config, key_file, credentials_file):
         list_database(database, as_json=as_json)
         return
@@ -203,7 +208,7 @@ def verify(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Check every checksum, restore into a scratch directory and check the result."""
-    found = opened(url, config, key_file, credentials_file)
+    found = opened(chosen_copy(url, credentials_file), config, key_file, credentials_file)
     archive = found.archive
     catalog = found.archive.catalog()
     ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
@@ -254,7 +259,7 @@ def find(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Find a statement in the archived log, and show the position just before it."""
     since_s = 0.0 if since is None else parse_time(since, SystemClock().wall_s()).timestamp()
-    found = opened(url, config, key_file, credentials_file)
+    found = opened(chosen_copy(url, credentials_file), config, key_file, credentials_file)
     archive = found.archive
     catalog = recent_catalog(found.archive)
     for problem in catalog.problems:
@@ -292,6 +297,9 @@ def find(  # noqa: PLR0913 - one parameter per option.
         echo("Nothing matches. The log often has only a verb and the name of a table or partition.")
         echo('Try the name alone, or a verb such as "DROP" or "DELETE FROM".')
     raise typer.Exit(0 if matches else 1)
+
+
+app.command()(copy)
 
 
 @app.command()

@@ -19,6 +19,7 @@ from primacy.cli.archive_options import (
     opened,
     recent_catalog,
 )
+from primacy.cli.commands.backup_copy import chosen_copy
 from primacy.cli.commands.restore_shards import database_archive, restore_database
 from primacy.cli.format import complain, echo, echo_json, printable
 from primacy.cli.options import ConfigOption, JsonOption
@@ -97,7 +98,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
 
         restore_in_place(config, goal, yes=yes, dry_run=dry_run, as_json=as_json)
         return
-    files = (key_file, credentials_file)
+    files, url = (key_file, credentials_file), chosen_copy(url, credentials_file, time_s)
     if found := database_archive(url, config, *files, is_holder=bool(shards)):
         if to_position is not None or base is not None:
             raise Rejected(

@@ -99,6 +99,14 @@ class Channels:
         return program
 
 
+def send_heartbeat(url: str) -> str:
+    """Return the error, or an empty string. Blocks."""
+    try:
+        return spawn(partial(_request, url, None)).result(TIMEOUT_S + 1)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        return _described(error)
+
+
 def _request(url: str, body: bytes | None) -> str:
     """The opener has no handler for redirects, which could pass the message to another host."""
     parts = urlsplit(url)

@@ -58,11 +58,11 @@ def read_manifest(directory: Path) -> Manifest | None:
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Corrupt(f"{path} is damaged: {error}", hint="Restore again.") from error
     check_version(path, manifest.format, FORMAT)
-    _check_names(manifest.shards, path)
+    check_names(manifest.shards, path)
     return manifest
 
 
-def _check_names(names: list[str], source: object) -> None:
+def check_names(names: list[str], source: object) -> None:
     """They become file names."""
     if not names or not all(re.fullmatch(r"[A-Za-z0-9][\w-]{0,31}", each) for each in names):
         raise Corrupt(f"{source} has no valid list of shards", hint="Restore again.")
@@ -110,7 +110,7 @@ class DatabaseRestore:
             except (Corrupt, NotFound) as error:
                 obstacles.append(error.what)
                 continue
-            _check_names(list(point.map.shards), name)
+            check_names(list(point.map.shards), name)
             if not (obstacle := self._obstacle(point)):
                 if obstacles:
                     count = f"{len(obstacles)} later restore point{'s' * (len(obstacles) > 1)}"

@@ -72,3 +72,35 @@ def sharded_backups(reader):
     reader.finish()
     query(reader, "INSERT INTO orders VALUES (9)")
     assert rows(reader, ORDERS) == [*orders, (9,)]
+
+
+@prepares
+def backup_copies(reader):
+    use_single_nodes(reader)
+    assert "before-migration" in reader.run_through("backup list")
+    reader.sh("primacy down --kill; rm -r archive")
+    reader.finish()
+    for path in ("latest.db", "earlier.db"):
+        assert rows_of_file(reader, path, ORDERS) == [(1,), (2,)]
+
+
+@prepares
+def restoring_a_table(reader, engine="sqlite"):
+    """Each engine has one block of its own."""
+    blocks = {
+        "sqlite": ".dump",
+        "postgresql": "STDIN",
+        "mariadb": "mariadb-dump",
+        "mysql": "mysqldump",
+    }
+    reader.sh(f"primacy up --engine {engine} --nodes 1 --backup ./archive")
+    query(reader, "CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (41), (42)")
+    query(reader, "DELETE FROM orders WHERE id = 41")
+    query(reader, "INSERT INTO orders VALUES (43)")
+    reader.replace('find "DELETE FROM orders"', 'find "DELETE FROM orders" | tee /tmp/found')
+    reader.replace("--to-position 1/9", "$(grep -o -m 1 -e '--to-position [0-9/]*' /tmp/found)")
+    for each, fragment in blocks.items():
+        (reader.run_through if each == engine else reader.leave_out)(fragment)
+    reader.finish()
+    for table, expected in (("orders_before", ["41", "42"]), ("orders", ["42", "43"])):
+        assert re.findall(r"4\d", query(reader, f"SELECT id FROM {table} ORDER BY id")) == expected

@@ -1,0 +1,100 @@
+"""`primacy backup copy` on real clusters and a real bucket."""
+
+import json
+import os
+import shutil
+import subprocess
+
+import pytest
+from tests.integration.backup.clusters import ALL_ENGINES, engine, orders, run, sql, start
+from tests.integration.backup.faulty_proxy import proxied
+from tests.integration.backup.object_stores import minio
+from tests.integration.membership.hosts import PRIMACY
+from tests.integration.sharding.queries.connecting import command, connect
+
+import primacy
+from primacy.local.shards import local_shards
+
+__all__ = ["engine"]
+pytestmark = [pytest.mark.integration, pytest.mark.soak, pytest.mark.release]
+
+
+def cli(*words, code=0):
+    environment = os.environ | {"AWS_EC2_METADATA_DISABLED": "true"}
+    done = subprocess.run(
+        [*PRIMACY, *map(str, words), "--json"], text=True, capture_output=True, env=environment
+    )
+    assert done.returncode == code, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def add_order(cluster, number):
+    sql(cluster, f"INSERT INTO orders VALUES ({number})")
+    cluster.wait_until_archived()
+
+
+@ALL_ENGINES
+def test_a_cluster_starts_from_a_copy_after_it_and_its_archive_are_gone(engine, tmp_path):
+    copy = ("backup", "copy", tmp_path / "archive", tmp_path / "vault", "--days", 1)
+    with start(tmp_path, engine) as cluster:
+        sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)")
+        add_order(cluster, 1)
+        run(cluster, "backup", "create")
+        first = cli(*copy)
+        add_order(cluster, 2)
+        cluster.kill()
+        cluster.start()
+        add_order(cluster, 3)
+        second = cli(*copy)
+    assert second["is_new"] == (first["name"][:8] != second["name"][:8])
+    shutil.rmtree(tmp_path / "archive")
+    cli(*copy, code=2)
+    cli("backup", "verify", tmp_path / "vault")
+    cli("restore", tmp_path / "vault", "--output", tmp_path / "restored")
+    with start(tmp_path, engine, source=tmp_path / "restored", nodes=1) as cluster:
+        assert orders(cluster) == [1, 2, 3]
+
+
+@pytest.mark.servers
+def test_a_bucket_is_only_read_and_a_new_history_keeps_the_old_copy(tmp_path):
+    (tmp_path / "key").write_text("a key for this test only")
+    (tmp_path / "key").chmod(0o600)
+    with minio(tmp_path) as (url, credentials), proxied(url) as (proxy, read_url):
+        backup = {"credentials_file": str(credentials), "key_file": str(tmp_path / "key")}
+        files = ("--credentials-file", credentials, "--key-file", tmp_path / "key")
+        vault = url.replace("/shop", "/vault")
+        copy = ("backup", "copy", read_url, vault, *files, "--to-credentials-file", credentials)
+        options = {"backup": f"{url}&without_conditional_writes=true", "partitions": False}
+        with primacy.local_cluster(settings={"backup": backup}, **options) as cluster:
+            sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)")
+            add_order(cluster, 1)
+            position = run(cluster, "backup", "create")["position"]
+            add_order(cluster, 2)
+            first = cli(*copy)
+            run(cluster, "restore", "--in-place", "--yes", "--to-position", position)
+            add_order(cluster, 3)
+            assert "no longer continues" in cli(*copy, code=1)["problems"][0]
+            cli(*copy)
+        assert {method for method, _ in proxy.requests} <= {"GET", "HEAD"}
+        listed = cli("backup", "list", vault, *files)["copies"]
+        assert [each["expires"] for each in listed] == [False, True]
+        for target, expected in (((), [1, 3]), (("--to-time", first["to"]), [1, 2])):
+            output = tmp_path / f"restored{expected[-1]}"
+            cli("restore", vault, *files, *target, "--output", output)
+            with primacy.local_cluster(source=output, nodes=1) as cluster:
+                assert orders(cluster) == expected
+
+
+def test_shards_are_copied_with_their_restore_points(tmp_path):
+    copy = ("backup", "copy", tmp_path / "archive", tmp_path / "vault")
+    with local_shards(2, nodes=1, backup=tmp_path / "archive") as group, connect(group) as db:
+        command(group, "table", "orders", "--key", "id", "--by", "hash")
+        db.execute("CREATE TABLE orders (id int PRIMARY KEY)")
+        for first in (0, 10):
+            db.executemany("INSERT INTO orders VALUES (?)", [(first + n,) for n in range(10)])
+            run(group.first, "backup", "create")
+            cli(*copy)
+    shutil.rmtree(tmp_path / "archive")
+    cli("restore", tmp_path / "vault", "--output", tmp_path / "restored")
+    with local_shards(2, nodes=1, source=tmp_path / "restored") as group, connect(group) as db:
+        assert db.execute("SELECT count(*) FROM orders").fetchall() == [(20,)]
