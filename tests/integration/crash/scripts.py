@@ -114,7 +114,7 @@ class Script(Faults):
         self.causes.elections += 1
         with self._commands, self._committing_without(added):
             self._begin("restore", "--in-place", "--yes", "--to-time", f"{target:%F %T.%f} UTC")
-            busy = self._await(self._rng.choice([" StopAtEnd", " Claim", " BeginEpoch", " Clone"]))
+            busy = self._await(self._rng.choice([" StopWrites", " Reseed", " Claim", " Clone"]))
             self._blink(self._rng.choice([[busy], bed.nodes]))
             assert self._await_jobs("restore") == {"done"}
 
@@ -122,7 +122,7 @@ class Script(Faults):
         """A major upgrade either ends or returns to the old version, and loses nothing."""
         bed = self._bed
         is_rolling = bed.config.cluster.engine != "postgresql"
-        moments = [" SwitchPrograms", " Start", " Claim"] if is_rolling else [" Claim", " Follow"]
+        moments = [" SwitchPrograms", " Start", " Claim"] if is_rolling else [" Convert", " Claim"]
         self.causes.elections += 2
         self.causes.reinitialised.update(() if is_rolling else bed.nodes)
         with self._working():
@@ -184,7 +184,7 @@ class Script(Faults):
     def _await(self, pattern: str) -> str:
         """Wait for a decision that matches "NODE ACTION REASON", and return its node."""
         decisions = self._bed.logs.decisions
-        earlier, deadline_s = len(decisions), time.monotonic() + 2 * WITHIN_S
+        earlier, deadline_s = len(decisions), time.monotonic() + WITHIN_S
         while time.monotonic() < deadline_s:
             self._bed.watch()
             for each in decisions[earlier:]:
