@@ -69,8 +69,9 @@ _COLLATIONS = (
 )
 _COLLATION = re.compile(r"^(  `.*?)(?: CHARACTER SET \w+(?: COLLATE \w+)?| COLLATE \w+)", re.M)
 """MySQL spells a column's collation as it was declared, which differs after `CREATE ... SELECT`."""
-_HARMLESS = re.compile(r" AUTO_INCREMENT=\d+| DEFAULT NULL\b")
-"""Reserved values do not replicate, and `CREATE ... SELECT` is logged with implicit defaults."""
+_HARMLESS = re.compile(r" AUTO_INCREMENT=\d+| DEFAULT NULL\b| `PAGE_COMPRESSED`='ON'")
+"""Reserved values do not replicate, and `CREATE ... SELECT` is logged with implicit defaults. A
+session's `innodb_compression_default` does not replicate either, and changes only the storage."""
 
 
 class Stopped(Exception):
