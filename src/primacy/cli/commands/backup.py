@@ -101,7 +101,7 @@ def list_backups(
     as_json: JsonOption = False,
 ) -> None:
     """Show the base backups and the range of times that can be restored."""
-    if list_copies(url, credentials_file, as_json=as_json):
+    if url is not None and list_copies(url, config, credentials_file, as_json=as_json):
         return
     if database := database_archive(url, config, key_file, credentials_file):
         list_database(database, as_json=as_json)
@@ -208,7 +208,7 @@ def verify(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Check every checksum, restore into a scratch directory and check the result."""
-    found = opened(chosen_copy(url, credentials_file), config, key_file, credentials_file)
+    found = opened(chosen_copy(url, config, credentials_file), config, key_file, credentials_file)
     archive = found.archive
     catalog = found.archive.catalog()
     ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
@@ -259,7 +259,7 @@ def find(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Find a statement in the archived log, and show the position just before it."""
     since_s = 0.0 if since is None else parse_time(since, SystemClock().wall_s()).timestamp()
-    found = opened(chosen_copy(url, credentials_file), config, key_file, credentials_file)
+    found = opened(chosen_copy(url, config, credentials_file), config, key_file, credentials_file)
     archive = found.archive
     catalog = recent_catalog(found.archive)
     for problem in catalog.problems:

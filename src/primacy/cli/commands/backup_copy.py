@@ -13,7 +13,7 @@ from primacy.backup.credentials import resolved_credentials
 from primacy.backup.location import below, parse_location
 from primacy.backup.targets import format_time
 from primacy.cli.archive_options import CredentialsOption, KeyFileOption, opened
-from primacy.cli.commands.restore_shards import database_archive
+from primacy.cli.commands.restore_shards import database_archive, files_for
 from primacy.cli.format import complain, console, echo, echo_json, printable, table
 from primacy.cli.options import JsonOption
 from primacy.cli.progress import progress_printer
@@ -144,25 +144,34 @@ def _facts(destination: Destination, name: str, record: Copy) -> dict[str, Any]:
     }
 
 
-def _copies(destination: Destination) -> dict[str, Copy]:
+def _copies(
+    url: str, config: Path | None, credentials_file: Path | None
+) -> tuple[Destination, dict[str, Copy]]:
+    destination = _destination(url, files_for(url, config, None, credentials_file)[1])
     found = {} if destination.is_archive() else destination.read()
-    return {name: each for name, each in found.items() if each is not None}
+    return destination, {name: each for name, each in found.items() if each is not None}
 
 
 def chosen_copy(
-    url: str | None, credentials_file: Path | None, time_s: float | None = None
+    url: str | None, config: Path | None, credentials_file: Path | None, time_s: float | None = None
 ) -> str | None:
     """Return `url`, or if that is a destination, the URL of its copy for a time."""
-    if url is None or not (copies := _copies(found := _destination(url, credentials_file))):
+    if url is None:
+        return None
+    found, copies = _copies(url, config, credentials_file)
+    if not copies:
         return url
     name = copy_for(copies, time_s)
     complain(f"Using the copy {name}, which can be restored {copies[name].span}.")
     return found.url_of(name)
 
 
-def list_copies(url: str | None, credentials_file: Path | None, *, as_json: bool) -> bool:
+def list_copies(
+    url: str, config: Path | None, credentials_file: Path | None, *, as_json: bool
+) -> bool:
     """Return False, and show nothing, unless `url` is a destination."""
-    if url is None or not (copies := _copies(found := _destination(url, credentials_file))):
+    found, copies = _copies(url, config, credentials_file)
+    if not copies:
         return False
     first, facts = next(iter(copies.values())), [_facts(found, *each) for each in copies.items()]
     if as_json:

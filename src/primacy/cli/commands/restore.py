@@ -98,7 +98,8 @@ def restore(  # noqa: PLR0913 - one parameter per option.
 
         restore_in_place(config, goal, yes=yes, dry_run=dry_run, as_json=as_json)
         return
-    files, url = (key_file, credentials_file), chosen_copy(url, credentials_file, time_s)
+    url = chosen_copy(url, config, credentials_file, time_s)
+    files = (key_file, credentials_file)
     if found := database_archive(url, config, *files, is_holder=bool(shards)):
         if to_position is not None or base is not None:
             raise Rejected(

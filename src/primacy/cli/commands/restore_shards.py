@@ -36,6 +36,21 @@ class DatabaseArchive:
         return opened(url, self.config, self.key_file, self.credentials_file)
 
 
+def files_for(
+    url: str, config: Path | None, key_file: Path | None, credentials_file: Path | None
+) -> tuple[Path | None, Path | None]:
+    """Add the key and the credentials of a configured cluster whose archive is at or in `url`."""
+    with suppress(Rejected, OSError):
+        own = loaded(config)
+        place = parse_location(own.backup.url, own.directory)
+        name = place.url.partition("?")[0].split("/")[-1]
+        if place in (parse_location(url), parse_location(below(url, name))):
+            files = [own.backup.key_file, own.backup.credentials_file]
+            key, credentials = (own.directory / each if each else None for each in files)
+            return key_file or key, credentials_file or credentials
+    return key_file, credentials_file
+
+
 def database_archive(
     url: str | None,
     config: Path | None,
@@ -47,13 +62,7 @@ def database_archive(
     """Return None if `url` is the archive of a single cluster, unless `is_holder` allows that."""
     if url is None:
         return None
-    with suppress(Rejected, OSError):  # Use the files of a configured cluster among the shards.
-        own = loaded(config)
-        name = parse_location(own.backup.url, own.directory).url.partition("?")[0].split("/")[-1]
-        if parse_location(below(url, name)) == parse_location(own.backup.url, own.directory):
-            files = [own.backup.key_file, own.backup.credentials_file]
-            key, credentials = (own.directory / each if each else None for each in files)
-            key_file, credentials_file = key_file or key, credentials_file or credentials
+    key_file, credentials_file = files_for(url, config, key_file, credentials_file)
     given = {"credentials_file": str(credentials_file.absolute())} if credentials_file else {}
     with closing(storage_of(Backup(url=url).model_copy(update=given), Path())) as storage:
         try:
