@@ -43,7 +43,7 @@ class Named(NamedTuple):
 
 def named_objects(code: Sequence[Token], schema: str) -> list[Named]:
     """Take a statement without its comments, and the session's default database."""
-    code = _without_settings(code)
+    code = without_settings(code)
     if not (head := _head(code)):
         return []
     found = _named(head, code[len(head) :], schema)
@@ -51,20 +51,20 @@ def named_objects(code: Sequence[Token], schema: str) -> list[Named]:
 
 
 def is_schema_change(code: Sequence[Token]) -> bool:
-    return bool(_head(_without_settings(code)))
+    return bool(_head(without_settings(code)))
 
 
 def shown_statement(code: Sequence[Token]) -> str:
     """Return the beginning of a statement without its strings, which may be secret."""
     text, end = "", 0
-    for token in _without_settings(code)[:SHOWN_CHARS_MAX]:
+    for token in without_settings(code)[:SHOWN_CHARS_MAX]:
         is_string = token.kind in ("string", "unclosed")
         text += (" " if text and token.start > end else "") + ("'...'" if is_string else token.text)
         end = token.end
     return text if len(text) <= SHOWN_CHARS_MAX else f"{text[:SHOWN_CHARS_MAX]}..."
 
 
-def _without_settings(code: Sequence[Token]) -> Sequence[Token]:
+def without_settings(code: Sequence[Token]) -> Sequence[Token]:
     """MariaDB logs `SET STATEMENT ... FOR` together with its statement."""
     words = [each.keyword for each in code]
     if words[:2] != ["SET", "STATEMENT"]:

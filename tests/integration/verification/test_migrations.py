@@ -4,6 +4,7 @@ import asyncio
 import getpass
 import json
 import threading
+import time
 from contextlib import closing
 
 import pymysql
@@ -16,6 +17,7 @@ from tests.polling import until
 from primacy.coordination.records import read_prefix
 from primacy.daemon.store.access import store_of
 from primacy.daemon.verify.copies import reader_for
+from primacy.engines.mariadb import failed_changes
 from primacy.engines.mariadb.schema_watch import INHERITED_S, LogScanner
 from primacy.errors import Conflict
 from primacy.verification.migrations import Due
@@ -136,13 +138,25 @@ def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness(
         assert "'unlogged'@'%' differs after a crash of the primary" in problems
 
 
-def test_an_account_that_a_failed_replacement_has_dropped_is_reported():
+def test_what_a_failed_statement_has_dropped_is_reported():
     with mysql_cluster("mariadb", witness="c") as cluster:
-        assert settled(cluster, "CREATE USER clerk", "CREATE TABLE t (id int)") == ""
-        with pytest.raises(pymysql.Error, match="not loaded"):
-            as_root(cluster, "CREATE OR REPLACE USER clerk IDENTIFIED VIA missing")
-        problems = until(lambda: "".join(status(cluster)["problems"]))
-        assert "'clerk'@'%' differs after a CREATE USER or CREATE ROLE that failed" in problems
+        child = """CREATE TABLE child (id int PRIMARY KEY, a int, b int, KEY a (a), KEY b (b),
+            FOREIGN KEY (a) REFERENCES parent (id), CONSTRAINT lost FOREIGN KEY (b)
+            REFERENCES parent (id))"""
+        made = ("CREATE USER clerk", "CREATE TABLE parent (id int PRIMARY KEY)", child)
+        assert settled(cluster, *made, "/*!40000 ALTER TABLE child DISABLE KEYS */") == ""
+        before = status(cluster)["migration"]
+        time.sleep(3 * failed_changes.EVERY_S)
+        assert status(cluster)["migration"] == before
+        dropping = "DROP FOREIGN KEY lost, DROP INDEX a"
+        for sql, name in (
+            (f"ALTER TABLE app.child {dropping}, ALGORITHM = COPY", "app.child"),
+            ("CREATE OR REPLACE USER clerk IDENTIFIED VIA missing", "'clerk'@'%'"),
+        ):
+            with pytest.raises(pymysql.Error, match=r"errno: 150|not loaded"):
+                as_root(cluster, sql)
+            report = f"{name} differs after a change of a table or an account that failed"
+            until(lambda report=report: report in "".join(status(cluster)["problems"]), report)
 
 
 # The remaining tests share a cluster, which lasts until the end of the module.

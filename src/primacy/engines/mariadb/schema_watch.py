@@ -31,7 +31,7 @@ from primacy.engines.mariadb.binlog.statements import (
     logged_statement,
 )
 from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.failed_creations import CREATES_ACCOUNT, FailedCreations
+from primacy.engines.mariadb.failed_changes import FailedChanges, is_counted
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
@@ -55,7 +55,7 @@ _HIDE_ROWS = (events.LOAD_DATA, events.COMPRESSED_TRANSACTION)
 _GTIDS = (events.MARIADB_GTID, events.MYSQL_GTID, events.MYSQL_TAGGED_GTID)
 _MAY_CHANGE_SCHEMA = re.compile(rb"(CREATE|ALTER|DROP|RENAME)\b", re.IGNORECASE)
 _CRASH = SchemaChange(None, "a crash of the primary")
-_FAILED_CREATION = SchemaChange(None, "a CREATE USER or CREATE ROLE that failed")
+_FAILURE = SchemaChange(None, "a change of a table or an account that failed")
 _DEFINITION = re.compile(rb"\s*(CREATE|ALTER)\b", re.IGNORECASE)
 _MAY_BRING_ROWS = re.compile(rb"\b(SELECT|VALUES|RENAME|PARTITION|IMPORT)\b", re.IGNORECASE)
 
@@ -90,7 +90,7 @@ class LogScanner:
         self.unrecorded: dict[Named | None, SchemaChange] = {}
         self.inherited: deque[tuple[float, LoggedStatement]] = deque(maxlen=INHERITED_MAX)
         """Recent statements of another primary, each with the time at which it was read."""
-        self.created_accounts = 0
+        self.logged_changes = 0
         self._now_s = 0.0
 
     def scan(self, now_s: float = 0.0) -> None:
@@ -157,8 +157,8 @@ class LogScanner:
     def _on_statement(self, statement: LoggedStatement) -> None:
         self.unreported.update(set(statement.volatile_tables()) - self._new_tables)
         self._follow_new_tables(statement)
-        self.created_accounts += bool(CREATES_ACCOUNT.match(statement.text))
         if _MAY_CHANGE_SCHEMA.search(statement.text):
+            self.logged_changes += is_counted(statement.head())
             for change in statement.schema_changes():
                 named = change.named
                 if named and TableName(named.schema, named.name) in self._new_tables:
@@ -220,13 +220,13 @@ async def watch_schema_changes(
     path = settings.layout.notes / NOTE_NAME
     saved = await asyncio.to_thread(_read_cursor, path)
     scanner = LogScanner(settings.layout.data, settings.dialect.engine, saved)
-    save_at_s, failure, creations = clock.now_s(), "", FailedCreations(settings)
+    save_at_s, failure, failed = clock.now_s(), "", FailedChanges(settings)
     while True:
         try:
             await asyncio.to_thread(scanner.scan, clock.now_s())
-            is_primary, logged = scanner.cursor.is_primary, scanner.created_accounts
-            if await creations.have_grown(clock.now_s(), logged, is_primary=is_primary):
-                scanner.unrecorded.setdefault(None, _FAILED_CREATION)
+            is_primary, logged = scanner.cursor.is_primary, scanner.logged_changes
+            if await failed.have_grown(clock.now_s(), logged, is_primary=is_primary):
+                scanner.unrecorded.setdefault(None, _FAILURE)
             if scanner.unrecorded:
                 await record(list(scanner.unrecorded.values()))
                 scanner.unrecorded.clear()
