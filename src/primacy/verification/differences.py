@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from primacy.model import NodeId
-from primacy.verification.model import RowHashes
+from primacy.verification.model import DEFINITIONS, RowHashes
 from primacy.verification.orders import WHOLE_RANGE
 
 SHOWN_ROWS_MAX = 5
@@ -85,6 +85,8 @@ def explain(difference: Difference) -> list[str]:
         for at, group in enumerate(groups):
             if row.hashes[at] != row.hashes[intact]:
                 how = _how(row.key, row.hashes[at], row.hashes[intact])
+                if difference.table == str(DEFINITIONS):
+                    how = how.removeprefix("row ").replace("other values", "another definition")
                 lines.append(how.format(" and ".join(group), " and ".join(groups[intact])))
     if (more := difference.row_count - len(difference.rows)) > 0:
         lines.append(f"{more} more rows differ in this range")

@@ -246,6 +246,13 @@ def test_full_queue_drops_the_oldest_messages_and_says_so():
     assert timeline.sent[0].note == "7 earlier message(s) could not be delivered."
 
 
+def test_each_table_and_statement_of_a_comparison_is_sent():
+    error = 'the rows of a.t differ after "ALTER TABLE t ADD c int"; the rows of a.u differ after'
+    error += ' "ALTER TABLE u ADD d int"'
+    (fault,) = observe(evidence(nodes=reports(error=error)), Activity()).faults
+    assert fault.subject.message == f"b: {error}"
+
+
 def test_secrets_and_row_values_stay_in_the_cluster():
     error = "password=hunter22 failed: Duplicate entry 'alice' for key 1"
     (fault,) = observe(evidence(nodes=reports(error=error)), Activity()).faults

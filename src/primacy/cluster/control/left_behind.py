@@ -88,7 +88,8 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
             "critical",
             f"clients have seen the data of {origin}, {how}: {mark.detail}",
             f"{_how_to_keep(snapshot, side, others)}. To discard it, run `primacy reinit {origin}"
-            f" --yes`{copies}. If the copies are equal after all, `primacy verify` clears this.",
+            f" --yes`{copies}. If you have backups, then run `primacy backup create`. If the copies"
+            " are equal after all, `primacy verify` clears this.",
             is_problem=True,
             code=FindingCode.UNREPLICATED_CHANGE,
             item=origin,

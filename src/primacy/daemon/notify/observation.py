@@ -28,6 +28,7 @@ EXCUSED_S = {"warning": HOUR_S, "critical": 900.0}
 TOPIC_WORDS = 5
 EPOCHS_MAX = 20
 
+_BETWEEN_DIFFERENCES = re.compile(r'("; (?=the (?:rows|definition) of )|"$)')
 _RISKS = (
     FindingCode.DISK_LOW,
     FindingCode.DISK_FULL,
@@ -134,7 +135,7 @@ def _subject(finding: Finding, evidence: Evidence) -> Subject:
     clause = re.split(r"[:.] ", finding.message.removeprefix(f"{node}: "))[0]
     words = [word for word in re.split("[ ,]", clause) if word.isalpha() and word not in members]
     redactor = Redactor(())
-    message = redactor.text(clean_message(finding.message, evidence.config.cluster.engine))
+    message = redactor.text(_without_literals(finding.message, evidence.config.cluster.engine))
     return Subject(
         check=finding.name,
         node=node,
@@ -233,3 +234,10 @@ def _repairs(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
         finding = Finding("database", "warning", message, remedy, code=code, node=node)
         subject = replace(_subject(finding, evidence), cause_code=cause_code)
         yield Occurrence(f"decision/{node}/{decision.number}", kind, subject, decision.wall_s)
+
+
+def _without_literals(message: str, engine: str) -> str:
+    """A comparison lists its differences with their statements, whose quotes open no literal."""
+    parts = _BETWEEN_DIFFERENCES.split(message) if ' after "' in message else [message]
+    parts[::2] = [clean_message(each, engine) for each in parts[::2]]
+    return "".join(parts)

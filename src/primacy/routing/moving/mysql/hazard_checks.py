@@ -35,8 +35,8 @@ _REASONS = {
     Kind.ROW_ORDER: "{table} has no primary key, so each node has its rows in another order and"
     " would get another result. Create a new table with the change, fill it with INSERT ... SELECT,"
     " and swap the two with RENAME TABLE.",
-    Kind.TEMPORARY: "{table} is a temporary table, which the replicas do not have. Rename it with"
-    " ALTER TABLE ... RENAME TO, and write its definition out instead of using LIKE.",
+    Kind.TEMPORARY: "{table} is a temporary table, which the replicas do not have. Instead of LIKE,"
+    " write its definition out. Instead of RENAME TABLE, use ALTER TABLE ... RENAME TO.",
     Kind.SETTINGS: "the replicas would run this statement without the session's value of {name}."
     " Run SET {name} = DEFAULT first. If you need the value, put it in [{engine}.settings].",
     Kind.NEEDS_KEY: "replicas cannot find the rows of a table that has no primary key, but a"
