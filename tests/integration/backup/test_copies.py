@@ -25,7 +25,7 @@ def cli(*words, code=0):
         [*PRIMACY, *map(str, words), "--json"], text=True, capture_output=True, env=environment
     )
     assert done.returncode == code, done.stdout + done.stderr
-    return json.loads(done.stdout)
+    return json.loads(done.stdout or "null")
 
 
 def add_order(cluster, number):
@@ -57,7 +57,7 @@ def test_a_cluster_starts_from_a_copy_after_it_and_its_archive_are_gone(engine, 
 
 @pytest.mark.servers
 def test_a_bucket_is_only_read_and_a_new_history_keeps_the_old_copy(tmp_path):
-    (tmp_path / "key").write_text("a key for this test only")
+    (tmp_path / "key").write_text("a-key-for-this-test-only")
     (tmp_path / "key").chmod(0o600)
     with minio(tmp_path) as (url, credentials), proxied(url) as (proxy, read_url):
         backup = {"credentials_file": str(credentials), "key_file": str(tmp_path / "key")}
