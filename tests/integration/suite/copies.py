@@ -157,7 +157,8 @@ class Server:
             lines = _COLLATION.sub(r"\1", text).split("\n")
             found["definition", database, name] = lines + self.texts(_COLLATIONS, database, name)
         if "SEQUENCE=1" in text:  # A promotion or a restore advances its value.
-            rows = self._answer(f"SHOW CREATE SEQUENCE {quoted(database, name)}")
+            created = self._answer(f"SHOW CREATE SEQUENCE {quoted(database, name)}")[0][1]
+            rows = [_HARMLESS.sub("", created.decode(errors="replace"))]
         elif by_checksum or len(rows := self._table_rows(database, name, text)) > ROWS_MAX:
             rows = self._answer(f"CHECKSUM TABLE {quoted(database, name)}")
             if rows[0][1] is None and self._is_locked():
