@@ -25,6 +25,8 @@ class Causes:
     """The nodes whose databases were stopped or cut off, and the first time at which they were."""
     fenced: set[str] = field(default_factory=set)
     """The primaries that lost their lease, after which their guards kill their databases."""
+    stalled: set[str] = field(default_factory=set)
+    """The nodes whose disks stalled beside an outside store, which cannot tell that all did."""
     reinitialised: set[str] = field(default_factory=set)
     interrupted: set[str] = field(default_factory=set)
     """The nodes that were being rewound or cloned when a fault struck anywhere."""
@@ -70,7 +72,8 @@ class Explanations:
         """No fault makes a server hang. Other kills are steps of a rejoin or of fencing."""
         for each in self._decisions:
             is_explained = each.node in self._crashed or self._has_changed_primary
-            if each.code in HUNG or (each.action == "Kill" and not is_explained):
+            is_hung = each.code in HUNG and each.node not in self._causes.stalled
+            if is_hung or (each.action == "Kill" and not is_explained):
                 raise AssertionError(f"no fault explains the kill of {each.node}: {each.reason}")
 
     def of_clones(self, *, has_short_log: bool, has_copied_tables: bool) -> Iterator[str]:

@@ -186,6 +186,9 @@ class Faults:
         causes.interrupted |= {node for node, it in actions.items() if it in ("Rewind", "Clone")}
         if fault.kind not in ("kill-router", "reinit", "stall-disks"):
             self._record_outage(fault.kind, victims)
+        elif fault.kind == "stall-disks" and bed.config.store.url:
+            causes.stalled.update(victims)
+            causes.elections += 1
 
     def _record_outage(self, kind: str, victims: Sequence[str]) -> None:
         causes, config, primary = self.causes, self._bed.config, self._bed.logs.primary
