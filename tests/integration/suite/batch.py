@@ -117,7 +117,7 @@ class Batch:
         blamed = [it for it in self._faulty if it.differences or _names(troubles, it.databases)]
         fatal = self._bed.fatal_statement()
         crashing = [it for it in self._faulty if fatal and any(fatal in sql for sql in it.sent)]
-        blamed = crashing or blamed
+        blamed, stop = crashing or blamed, ""
         for play in self._faulty:
             if blamed and play not in blamed:
                 self._waiting.names.appendleft(play.result.file)
@@ -127,7 +127,8 @@ class Batch:
             if crashing and not play.differences:
                 play.result.verdict = "not run"
                 play.result.detail = f"it crashes the server: {shown(fatal)}"
-            elif report := self._await_report(play):
+            elif report := (not play.differences and stop) or self._await_report(play):
+                stop = stop if play.differences else report  # A copy soon ends the report of it.
                 play.result.verdict, play.result.detail = "reported", f"{fault}\nprimacy: {report}"
             else:
                 play.result.verdict = "silent" if play.differences else "failed"
