@@ -217,6 +217,13 @@ def test_ordinary_migrations_of_tables_in_use_raise_no_alarm(clean):
     succeed(clean, "verify")
 
 
+@pytest.mark.parametrize("cluster", ["mysql"], indirect=True)
+def test_a_table_with_only_virtual_columns_is_compared(clean):
+    made = ("CREATE TABLE bare (a int AS (1))", "INSERT bare VALUES (), ()")
+    assert settled(clean, *made, "ALTER TABLE bare MODIFY a bigint AS (1)") == ""
+    succeed(clean, "verify")
+
+
 def test_an_added_key_is_reported_and_holds_up_a_switchover_at_once(clean):
     fill_out_of_order(clean)
     as_root(clean, ADD_KEY)

@@ -75,6 +75,7 @@ class Layout:
     def row_hash(self) -> str:
         """Sixteen hexadecimal digits. No two different rows are hashed as the same text."""
         fields = ", ".join(f"IFNULL({_field(*column)}, 'N')" for column in self.columns)
+        fields = fields or "''"  # On MySQL, all columns of a table can be virtual.
         return f"LEFT(SHA2(CONCAT_WS(',', _binary '', {fields}), 256), 16)"
 
     @property
