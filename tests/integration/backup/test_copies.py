@@ -34,6 +34,7 @@ def add_order(cluster, number):
 
 
 @ALL_ENGINES
+@pytest.mark.filterwarnings("ignore:the old server", "ignore:postgresql.conf")
 def test_a_cluster_starts_from_a_copy_after_it_and_its_archive_are_gone(engine, tmp_path):
     copy = ("backup", "copy", tmp_path / "archive", tmp_path / "vault", "--days", 1)
     with start(tmp_path, engine) as cluster:
