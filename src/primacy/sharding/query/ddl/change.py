@@ -80,7 +80,7 @@ class SchemaChanger:
         self._journal = journal
         self._may_have_changed = False
         self._version = 0
-        """Passing the fence with it makes whoever publishes after a crash wait for the outcome."""
+        """The map version for the fence check, which makes an agent wait for the commit."""
         self._pending = Pending("", {})
         self._updating = threading.Lock()
 
