@@ -61,7 +61,7 @@ class Table(msgspec.Struct, frozen=True):
     is_sampled: bool = True
     """False if a restore may change it, as it does statistics."""
     is_system: bool = False
-    """Whether the server made it, rather than a user."""
+    """Whether the server or primacy made it, rather than a user."""
 
 
 class Range(msgspec.Struct, frozen=True, array_like=True):

@@ -110,7 +110,7 @@ def test_names_in_any_encoding_are_reported_compared_failed_over_and_restored(en
             names += (decoded(b'role "jos\xe9"'),)
             eventually(lambda: all(map(findings(cluster).__contains__, names)))
             compared = cli("verify", *config)
-        assert (compared["ok"], compared["table_count"]) == (True, 4)
+        assert (compared["ok"], compared["table_count"]) == (True, len(DATABASES))
         assert {each["reason"] for each in compared["unchecked"]} == {UNLOGGED}
         cli("backup", "create", *config)
 

@@ -113,6 +113,8 @@ def clerk(cluster):
 
 def proof_of(cluster):
     cluster.wait_until_archived()
+    with reader_on(cluster, cluster.replicas[0]) as replica:
+        caught_up(cluster, replica)
     return prove(cluster.config, cluster.replicas[0], state(cluster).newest_backup)
 
 
@@ -134,6 +136,8 @@ def test_proofs_and_comparisons_read_every_kind_of_table_as_its_owner(cluster):
     """The proof comes first, so that a standby is the first to need the roles."""
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="is not declared"):
         sql(cluster, "TABLE guarded")
+    with reader_on(cluster, cluster.primary) as reader:  # A proof samples one of these databases.
+        assert {each.name.database for each in reader.tables() if not each.is_system} == {"app"}
     proof = proof_of(cluster)
     assert proof.is_success, proof
     assert "not compared" not in proof.checks

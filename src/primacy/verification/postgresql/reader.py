@@ -37,6 +37,7 @@ IDLE_WITHIN_S = 2.0
 COMMITS_WITHIN_S = 5.0
 
 _SYSTEM_SCHEMAS = ("pg_catalog", "information_schema")
+_HEARTBEAT = TableName("postgres", "primacy", "heartbeat")
 _FIRST_USER_OID = 16384
 _DATABASES = """
 SELECT datname, datallowconn FROM pg_database
@@ -116,7 +117,7 @@ class PostgresReader:
                     obstacle = "unlogged tables are not replicated" if is_unlogged else ""
                     is_volatile = schema == "pg_catalog" and name.startswith(_CHANGED_BY_RESTORES)
                     table = TableName(database, schema, name)
-                    is_system = schema in _SYSTEM_SCHEMAS
+                    is_system = schema in _SYSTEM_SCHEMAS or table == _HEARTBEAT
                     tables.append(Table(table, size_bytes, obstacle, not is_volatile, is_system))
             has_shared = True
         return sorted(tables, key=lambda each: each.name)
