@@ -1,7 +1,9 @@
 """A MariaDB site that crashes while it applies another site's statement continues with it."""
 
 import time
+from contextlib import suppress
 
+import pymysql
 import pytest
 from tests.integration.multiprimary.mariadb_sql import run
 from tests.integration.multiprimary.sites import DEADLINE_S, links, verify, wait_for
@@ -13,7 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, py
 
 @pytest.fixture(scope="module")
 def sites():
-    settings = {"cluster": {"lease_ttl_s": 6}}
+    settings = {"cluster": {"lease_ttl_s": 6}, "router": {"replace_table_select": "allow"}}
     with local_group("sites", 2, engine="mariadb", partitions=False, settings=settings) as group:
         yield list(group.members.values())
 
@@ -22,11 +24,19 @@ def data_of(site):
     return site.config.state_dir("a") / "data"
 
 
-def crash_when(site, condition):
+def root_session(site):
+    return pymysql.connect(unix_socket=str(site.config.state_dir("a") / "run/db.sock"))
+
+
+def wait_closely(condition):
     deadline_s = time.monotonic() + DEADLINE_S
     while not condition():
         assert time.monotonic() < deadline_s
         time.sleep(0.0005)
+
+
+def crash_when(site, condition):
+    wait_closely(condition)
     site.processes.kill_host("a")
 
 
@@ -56,14 +66,32 @@ def test_an_interrupted_drop_is_not_sent_back(sites):
     assert own_position(two) == before
 
 
-def test_a_table_whose_rows_were_being_applied_arrives_whole(sites):
+@pytest.mark.parametrize("fault", ["crash", "stop"])
+@pytest.mark.parametrize("verb", ["CREATE", "CREATE OR REPLACE"])
+def test_a_table_whose_rows_were_being_applied_arrives_whole(sites, verb, fault):
     one, two = sites
-    run(one, "CREATE TABLE copied (PRIMARY KEY (seq)) SELECT seq FROM seq_1_to_300000")
-    rows = data_of(two) / "app/copied.ibd"
-    crash_when(two, lambda: rows.exists() and rows.stat().st_size > 1 << 20)
-    two.start()
+    run(one, "DROP TABLE IF EXISTS copied")
+    if "REPLACE" in verb:
+        run(one, "CREATE TABLE copied (old int PRIMARY KEY) SELECT 1 AS old")
     verify(one)
-    assert run(two, "SELECT count(*) FROM copied") == [300_000]
+    before = own_position(two)
+    run(one, f"{verb} TABLE copied (PRIMARY KEY (seq)) SELECT seq FROM seq_1_to_300000")
+    rows = data_of(two) / "app/copied.ibd"
+
+    def is_filling():
+        with suppress(FileNotFoundError):
+            return rows.stat().st_size > 1 << 20
+
+    if fault == "crash":
+        crash_when(two, is_filling)
+        two.start()
+    else:
+        with root_session(two) as session:
+            wait_closely(is_filling)
+            session.cursor().execute("STOP ALL SLAVES")
+    verify(one)
+    assert [run(each, "SELECT count(*) FROM copied") for each in sites] == [[300_000]] * 2
+    assert own_position(two) == before
 
 
 def test_a_site_starts_with_empty_files_of_its_channels(sites):
