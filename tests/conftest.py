@@ -119,6 +119,15 @@ def pytest_pyfunc_call(pyfuncitem):
     return True
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _router_processes():
+    """With ROUTER_PROCESSES=3, the routers of the tests' local clusters have three processes."""
+    with pytest.MonkeyPatch.context() as patch:
+        if count := os.environ.get("ROUTER_PROCESSES"):
+            patch.setattr("primacy.local.options.ROUTER_PROCESSES", int(count))
+        yield
+
+
 @pytest.fixture
 def own_loop():
     """The event loop of one test, for fixtures that run coroutines before or after it."""

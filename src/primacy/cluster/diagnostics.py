@@ -87,6 +87,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     """About its processes that have hung or that fail to start."""
     start_problems: list[Finding] = []
     """Why the node would not start again."""
+    saturated_router: tuple[int, int] | None = None
+    """The router's processes and usable cores, if one has been saturated within the last day."""
 
 
 class Report(msgspec.Struct, frozen=True):

@@ -116,6 +116,9 @@ class Cluster(Section):
     """File with the secret that the nodes share: 32 bytes in hex, readable only by its owner."""
 
 
+ROUTER_PROCESSES_MAX = 32
+
+
 class Router(Section):
     """The router that serves each node's read-write and read-only ports."""
 
@@ -144,6 +147,9 @@ class Router(Section):
     max_connections: Annotated[int, Field(ge=1, le=100_000)] | None = None
     """Connections per router. Unless it is set, the router passes on as many as the databases
     accept. Each uses two file descriptors (see `ulimit -Hn`)."""
+    processes: Annotated[int, Field(ge=1, le=ROUTER_PROCESSES_MAX)] | None = None
+    """The processes of each router, each of which can use one core. Unless it is set, a router
+    has one for every two usable cores, and at most 8. `primacy up` writes 1."""
     lag_max_transactions: Annotated[int, Field(ge=0)] = 1000
     """A replica further behind gets no new read-only connections. Open ones continue until it has
     not replicated for a minute."""

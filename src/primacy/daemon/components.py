@@ -13,6 +13,7 @@ from primacy.coordination.embedded.client import ATTEMPT_S, StoreClient
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.model import NodeId
 from primacy.routing.route import RoutePolicy
+from primacy.runtime.hangs import HangLimits
 from primacy.telemetry import Sink
 
 ATTEMPTS_PER_LEASE = 4
@@ -112,6 +113,11 @@ def router_digest(config: Config) -> str:
         exclude_defaults=True,
     )
     return digest(shown)
+
+
+def router_hang_limits(config: Config) -> HangLimits:
+    """A router whose loop stalls for a whole lease closes its sessions anyway."""
+    return HangLimits(blocked_checks=5, cpu_s=max(8.0, 2 * config.lease_ttl_s))
 
 
 def router_socket(config: Config, node: NodeId) -> Path:

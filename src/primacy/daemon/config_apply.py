@@ -208,6 +208,7 @@ _LEVELS_OF_KEYS = {
     "postgresql.failover_slots": Level.V6,
     "router.replace_table_select": Level.V7,
     "durability.absent_failover": Level.V8,
+    "router.processes": Level.V8,
 }
 
 

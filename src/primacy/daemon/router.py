@@ -6,10 +6,14 @@ because clients wait for it after a crash.
 
 import asyncio
 import os
-from contextlib import AsyncExitStack, suppress
+import signal
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
+from typing import NoReturn
 
 from primacy.clock import SystemClock
 from primacy.cluster.suspects import record_unreplicated
@@ -21,14 +25,16 @@ from primacy.daemon.components import (
     Components,
     route_policy,
     router_digest,
+    router_hang_limits,
     router_pid_file,
     router_socket,
     store_client,
 )
 from primacy.daemon.config_sync import adopted_node_changes
-from primacy.daemon.event_log import event_sink
+from primacy.daemon.event_log import event_sink, flush_log
 from primacy.daemon.lifecycle import pid_file, until_signal, write_pid_file
 from primacy.daemon.task_failures import noting_failures
+from primacy.daemon.watchdog import until_exit
 from primacy.model import NodeId
 from primacy.net.allowed import FILE_NAME, AllowedClients
 from primacy.routing.lazy_page import LazyPage
@@ -37,13 +43,23 @@ from primacy.routing.moving.mode import SessionMode
 from primacy.routing.remote.protocol import ClusterSettings
 from primacy.routing.router import Router, RouterSettings
 from primacy.routing.session import Permits
-from primacy.routing.status_socket import serving_status
+from primacy.routing.siblings import Siblings
+from primacy.routing.status_socket import serving_status, socket_of_process
 from primacy.runtime import loops
+from primacy.runtime.cgroups import usable_cores
 from primacy.runtime.descriptors import allow_open_files
-from primacy.runtime.features import NEWEST_LEVEL, declare_process, declared_level
+from primacy.runtime.features import (
+    FIRST_LEVEL,
+    NEWEST_LEVEL,
+    FeatureGate,
+    Level,
+    declare_process,
+    declared_level,
+)
 from primacy.runtime.files import make_open_folder
+from primacy.runtime.processes import watch
 from primacy.runtime.release import note_release
-from primacy.telemetry import Event
+from primacy.telemetry import Event, Sink
 
 DISK_FULL_RETRY_S = 2.0
 """The retry interval for creating the pid file and the status socket on a full disk."""
@@ -51,20 +67,78 @@ ROUTER_FILES = 64
 """File descriptors for listeners, the store and Python, besides two for each connection."""
 WARN_BELOW_CONNECTIONS = 5000
 """Without a configured limit, descriptors for fewer connections than this are worth an event."""
+DEFAULT_PROCESSES_MAX = 8
+
+_ABOUT_THE_ROUTER = frozenset(
+    f"router-{name}"
+    for name in (
+        *("rw-opened", "rw-closed", "narrow", "untold", "host-unknown"),
+        *("record-unreadable", "store-unreachable"),
+    )
+)
+"""All processes would log these events, so only the first does."""
 
 
 def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
-    """Runs until SIGTERM or SIGINT."""
-    name = NodeId(node)
+    """Runs until SIGTERM or SIGINT, or until one of its processes ends."""
+    name, run_dir = NodeId(node), config.state_dir(node) / "run"
+    make_open_folder(run_dir)
+    mode, siblings = _session_mode(config, name), Siblings(process_count(config, name))
+    if siblings.count > 1:
+        _load_code(config)
+        if mode is not None:
+            mode.prepare_fork()
+        siblings.fork()
     clock = SystemClock()
     events = event_sink(clock, name, is_json=is_json, state_dir=config.state_dir(node))
-    run_dir = config.state_dir(node) / "run"
-    make_open_folder(run_dir)
-    events = noting_failures(events, run_dir, "router")
+    events = noting_failures(events if siblings.is_first else _own(events), run_dir, "router")
     parts = Components(config, path.absolute(), name, clock, events)
+    if not siblings.is_first:
+        _run_child(lambda: _router(parts, mode, siblings, has_pid_file=True))
     _declare(parts)
     with pid_file(router_pid_file(config, name), note=router_digest(config)) as is_written:
-        loops.run(until_signal(lambda: _router(parts, has_pid_file=is_written)))
+        try:
+            loops.run(until_signal(lambda: _router(parts, mode, siblings, has_pid_file=is_written)))
+        finally:
+            siblings.end_children()
+
+
+def process_count(config: Config, node: NodeId) -> int:
+    """A new node has not recorded a feature level yet, and gets the default at once."""
+    is_upgrading = FIRST_LEVEL < FeatureGate(config.state_dir(node)).level < Level.V8
+    usual = max(1, min(usable_cores() // 2, DEFAULT_PROCESSES_MAX))
+    return config.router.processes or (1 if is_upgrading else usual)
+
+
+def _load_code(config: Config) -> None:
+    """What is imported before the fork takes memory only once."""
+    adapter_for(config)
+    resolve_name(config.engine.router_session)
+    loops.new_event_loop().close()
+
+
+def _own(events: Sink) -> Sink:
+    return lambda event: None if event.name in _ABOUT_THE_ROUTER else events(event)
+
+
+def _run_child(work: Callable[[], Awaitable[None]]) -> NoReturn:
+    """It must not return to the command, which would end as if it were the first process."""
+    try:
+        loops.run(until_signal(work))
+    except BaseException:  # noqa: BLE001 - it is printed.
+        traceback.print_exc()
+    finally:
+        flush_log()
+        os._exit(1)
+
+
+async def _end_with_child(parts: Components, index: int, pid: int) -> None:
+    """End the whole router when one process has ended or hangs. The agent starts a new one."""
+    path = socket_of_process(router_socket(parts.config, parts.node), index)
+    if (child := watch(pid)) is not None:
+        with closing(child):
+            await until_exit(child, "router", path, router_hang_limits(parts.config), parts.events)
+    signal.raise_signal(signal.SIGTERM)
 
 
 def _declare(parts: Components) -> None:
@@ -75,35 +149,41 @@ def _declare(parts: Components) -> None:
         declare_process(path, os.getpid())
 
 
-async def _router(parts: Components, *, has_pid_file: bool) -> None:
+async def _router(
+    parts: Components, mode: SessionMode | None, siblings: Siblings, *, has_pid_file: bool
+) -> None:
     limits = _limits(parts)
     async with AsyncExitStack() as stack:
         store = await stack.enter_async_context(
             store_client(parts.config, parts.clock, near=parts.node)
         )
-        router = router_of(parts, store, limits)
+        router = _router_of(parts, store, limits, mode, siblings)
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
-        tasks.create_task(_serve_status(parts, router))
-        tasks.create_task(_follow_nodes(parts))
+        tasks.create_task(_serve_status(parts, router, siblings.index))
+        tasks.create_task(_follow_nodes(parts, siblings))
+        for index, pid in siblings.children.items():
+            tasks.create_task(_end_with_child(parts, index, pid))
         if not has_pid_file:
             tasks.create_task(_retry_pid_file(parts))
         await router.run()
 
 
-async def _follow_nodes(parts: Components) -> None:
+async def _follow_nodes(parts: Components, siblings: Siblings) -> None:
     config = parts.config
     async for _ in adopted_node_changes(config, parts.path, parts.node, parts.clock):
-        await _retry_pid_file(parts)
+        if siblings.is_first:
+            await _retry_pid_file(parts)
 
 
-async def _serve_status(parts: Components, router: Router) -> None:
+async def _serve_status(parts: Components, router: Router, index: int) -> None:
     """Serve the status socket, retrying while the disk is too full to create it.
 
     Clients are served meanwhile, but the agent reports the router as down.
     """
+    path = socket_of_process(router_socket(parts.config, parts.node), index)
     while True:
         try:
-            async with serving_status(router_socket(parts.config, parts.node), router.status):
+            async with serving_status(path, router.status):
                 await asyncio.Event().wait()
         except OSError as error:
             parts.events(Event("router-untold", {"reason": str(error)}))
@@ -139,11 +219,19 @@ def _limits(parts: Components) -> ListenerLimits:
     )
 
 
-def router_of(parts: Components, store: Store, limits: ListenerLimits) -> Router:
+def _router_of(
+    parts: Components,
+    store: Store,
+    limits: ListenerLimits,
+    mode: SessionMode | None,
+    siblings: Siblings,
+) -> Router:
     config = parts.config
     node = parts.node
     own = config.node(node)
     engine = config.engine.capabilities
+    if mode is not None:
+        mode.record_unreplicated = partial(record_unreplicated, store, parts.clock, node)
     settings = RouterSettings(
         node=node,
         databases=NodeMap(config, lambda each: each.database_address, data_only=True),
@@ -160,7 +248,8 @@ def router_of(parts: Components, store: Store, limits: ListenerLimits) -> Router
         hold_s=config.router.hold_s,
         limits=limits,
         allowed=AllowedClients(config.state_dir(node) / FILE_NAME, config.router.allow),
-        mode=_session_mode(parts, store),
+        mode=mode,
+        siblings=siblings,
         shared=lambda: _shared_settings(config),
     )
     return Router(
@@ -172,14 +261,12 @@ def router_of(parts: Components, store: Store, limits: ListenerLimits) -> Router
     )
 
 
-def _session_mode(parts: Components, store: Store) -> SessionMode | None:
-    config, node = parts.config, parts.node
+def _session_mode(config: Config, node: NodeId) -> SessionMode | None:
     if config.router.mode == "tcp":
         return None
     mode: SessionMode = resolve_name(config.engine.session_mode).for_node(
         config.secret(), config.network(node), config.router.custom_settings, config.state_dir(node)
     )
-    mode.record_unreplicated = partial(record_unreplicated, store, parts.clock, node)
     return mode
 
 

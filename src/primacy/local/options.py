@@ -21,6 +21,8 @@ Settings = Mapping[str, Any]
 
 NODE_NAMES = "abcdefghijklmnopqrstuvwxyz"
 DEFAULT_NODES = 3
+ROUTER_PROCESSES = 1
+"""The nodes share one machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,9 +97,10 @@ class ClusterOptions:
             },
             "durability": {"acks": min(1, len(self.names) - 1), "absent_failover": "refuse"},
             "verify": {"every_s": NEW_CLUSTER_EVERY_S},
+            "router": {"processes": ROUTER_PROCESSES},
         }
         if engine_named(engine).router_mode == "session":
-            defaults["router"] = {"mode": "session"}
+            defaults["router"]["mode"] = "session"
         for key, choice in engine_named(engine).router_refusals:
             defaults["router"][key] = choice
         if not engine_named(engine).is_builtin:

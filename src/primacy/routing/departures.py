@@ -6,6 +6,7 @@ Only a session's own router knows whether it is idle, so this one watches their 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
@@ -15,6 +16,7 @@ from primacy.model import Revision
 from primacy.replication.records import DRAINED_PREFIX, SWITCHOVER_KEY
 from primacy.routing.route import draining_nodes
 from primacy.routing.session import SessionContext
+from primacy.routing.siblings import Siblings
 
 FEW_SESSIONS = 32
 """A switchover does not wait for this many to leave first. They add little to its pause."""
@@ -26,15 +28,27 @@ POLL_S = 0.05
 async def report_departures(
     context: SessionContext, store: Store, announced: asyncio.Event, count: Callable[[], int]
 ) -> None:
-    """Run until cancelled. `count` gives the movable sessions on this node's database."""
+    """Run until cancelled. `count` gives this process's movable sessions on the node's database."""
     while True:
         await announced.wait()
         announced.clear()
         request = context.view().announced_mod
-        if count() > FEW_SESSIONS:
+        total = partial(_total, context.siblings, request, count)
+        if not context.siblings.is_first:
+            while request and context.view().announced_mod == request:
+                total()
+                await context.clock.sleep(POLL_S)
+            continue
+        if total() > FEW_SESSIONS:
             await _report(context, store, request, -request)
-            await _until_settled(context, request, count)
+            await _until_settled(context, request, total)
         await _report(context, store, request, request)
+
+
+def _total(siblings: Siblings, request: Revision, count: Callable[[], int]) -> int:
+    """Publish this process's number. For one that has yet to do so, all its sessions count."""
+    siblings.own.movable, siblings.own.announced = count(), request
+    return sum(it.movable if it.announced == request else it.sessions for it in siblings.slots)
 
 
 async def _report(context: SessionContext, store: Store, request: Revision, value: int) -> None:

@@ -27,7 +27,7 @@ from primacy.routing.remote.protocol import key_of
 from primacy.routing.remote.server import RemoteService
 from primacy.routing.route import Intent
 from primacy.routing.session import Arrival, BaseSession, Outcome, Session, SessionContext
-from primacy.runtime.freezes import dropping_stale_input
+from primacy.routing.siblings import Parcel
 from primacy.runtime.tasks import Work
 from primacy.telemetry import Event, Sink
 
@@ -91,6 +91,7 @@ class Listeners:
         self._remote = remote
         self._mode = mode
         self._context = context
+        self._siblings = context.siblings
         self._limits = limits
         self._is_peer = is_peer
         self._is_allowed = is_allowed
@@ -136,27 +137,28 @@ class Listeners:
                 session.review()
 
     async def open(self, port_kind: PortKind, where: Address, stack: AsyncExitStack) -> Address:
-        """Listen and return the bound address.
+        """Listen and return the bound address. Only a router's first process has the socket.
 
         Port 0 picks a free port. Raises `Rejected` if the address cannot be bound.
         """
+        network = PLAIN if self._context.app_name else self._context.network
         peers = Admit.NODES if self._remote is None else Admit.CLIENTS  # See `is_router`.
-        server = await (PLAIN if self._context.app_name else self._context.network).listen(
-            where,
+        secured = network.secured(
             lambda: _NewConnection(self, port_kind).side,
-            name=port_kind.value,
             admit=peers if port_kind is PortKind.PEER else Admit.UNWRAPPED,
             events=self._events,
             keeps_nodes=True,  # Each connection carries a client, which has logged in by itself.
-            wrap=dropping_stale_input,
         )
+        factory = self._siblings.serving(Parcel[port_kind.name], secured, self._events)
+        if not self._siblings.is_first:
+            return where
+        server = await network.listen(where, factory, name=port_kind.value, admit=Admit.UNWRAPPED)
         stack.callback(server.close)
         port = server.sockets[0].getsockname()[1]
         return Address(where.host, port)
 
     def admit(self, side: ClientSide, arrival: Arrival) -> AnySession | None:
         """Serve or refuse a client. Return the session to wake, unless the client is dealt with."""
-        limits = self._limits
         if arrival.forwarded is not None:  # Its transaction may hold locks that others wait for.
             side.limit_silence(self._context.silent_s)
         purpose = arrival.forwarded and arrival.forwarded.purpose
@@ -168,11 +170,7 @@ class Listeners:
             reason = refusal_for(arrival.ends.client[0])
             self._events(Event("router-refused", {"reason": reason}))
             return self._refuse_with(side, arrival, Refusal.NOT_ALLOWED, reason)
-        if len(self._sessions) >= limits.connections_max:
-            reason = f"{limits.connections_max} connections are open"
-            return self._refuse_as_full(side, arrival, reason)
-        if len(self._sessions) >= limits.held_max and self.held_count >= limits.held_max:
-            reason = f"{limits.held_max} connections wait for a database"
+        if reason := self._take_place():
             return self._refuse_as_full(side, arrival, reason)
         session: AnySession
         if self._mode is not None and purpose in (None, Purpose.QUESTION):
@@ -182,6 +180,22 @@ class Listeners:
         self._sessions.add(session)
         self._start(self._serve(session), side)
         return session
+
+    def _take_place(self) -> str:
+        """Count one more session, or return why there is no room.
+
+        It is counted before the sum is read, so that two processes cannot both take the last place.
+        """
+        limits, own = self._limits, self._siblings.own
+        own.sessions = len(self._sessions) + 1
+        if self._siblings.count_sessions() > limits.connections_max:
+            reason = f"{limits.connections_max} connections are open"
+        elif len(self._sessions) >= limits.held_max and self.held_count >= limits.held_max:
+            reason = f"{limits.held_max} connections wait for a database"
+        else:
+            return ""
+        own.sessions = len(self._sessions)
+        return reason
 
     def _start(self, work: Work, side: ClientSide) -> None:
         try:
@@ -225,6 +239,7 @@ class Listeners:
             self._events(Event("router-session-failed", {"error": repr(error)}))
         finally:
             self._sessions.discard(session)
+            self._siblings.own.sessions = len(self._sessions)
 
     def _note(self, session: AnySession, outcome: Outcome) -> None:
         _add(self.counts, session)
@@ -257,7 +272,7 @@ class Listeners:
         self.counts.refused += 1
         context = self._context
         error = context.encode_refusal(refusal, f"primacy: {message}")
-        has_room = self._refusal_count < self._limits.refusals_max
+        has_room = self._refusal_count < self._limits.refusals_max // self._siblings.count
         if context.session_type.client_speaks_first and has_room:
             session = context.session_type(side, arrival, context)
             self._refusal_count += 1

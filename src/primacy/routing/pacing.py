@@ -19,9 +19,10 @@ EXTENSION_MAX_S = 300.0
 class Pacer:
     """The queue in front of one server. Times are on the event loop's clock."""
 
-    def __init__(self) -> None:
-        self.turns = asyncio.Semaphore(UNANSWERED_MAX)
-        self._own_turns = asyncio.Semaphore(UNANSWERED_MAX)
+    def __init__(self, processes: int = 1) -> None:
+        """Each of a router's `processes` has a queue, and an equal share of the turns."""
+        self.turns = asyncio.Semaphore(UNANSWERED_MAX // processes)
+        self._own_turns = asyncio.Semaphore(UNANSWERED_MAX // processes)
         self.answered_at_s = -math.inf
 
     async def take_turn(self, *, is_forwarded: bool) -> ExitStack:

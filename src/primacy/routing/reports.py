@@ -15,6 +15,8 @@ BLOCKING_CODE_KEY = "surveys/blocking-code"
 """These two are outside `cluster/`, so that writing them wakes no agent or router."""
 
 SURVEY_S_MAX = 120.0
+PAGES_PER_PROCESS = 3000
+"""Each process of a router numbers its pages in a range of its own."""
 
 SessionState = Literal["idle", "active", "in-transaction", "moving"]
 

@@ -5,6 +5,8 @@ read-write connections are closed. Every session sees a new view before it reads
 """
 
 import asyncio
+import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
@@ -21,7 +23,9 @@ from primacy.net.network import PLAIN, Network
 from primacy.replication.records import DRAINED_PREFIX, PREFIX, PRIMARY_KEY, SessionCounts
 from primacy.routing.departures import report_departures
 from primacy.routing.listeners import ListenerLimits, Listeners, PortKind
+from primacy.routing.load import SAMPLE_S, Load
 from primacy.routing.moving.mode import SessionMode
+from primacy.routing.pacing import Pacer
 from primacy.routing.reachability import Reachability
 from primacy.routing.refusals import RefusalEncoder
 from primacy.routing.remote.protocol import ClusterSettings
@@ -34,6 +38,7 @@ from primacy.routing.route import (
     state_of_rw,
 )
 from primacy.routing.session import Permits, Session, SessionContext
+from primacy.routing.siblings import Siblings
 from primacy.routing.status_socket import RouterStatus as RouterStatus
 from primacy.routing.survey import Surveyor
 from primacy.routing.view import (
@@ -92,6 +97,7 @@ class RouterSettings:
     """What it tells routers on application hosts. Without it, they are refused."""
     app_name: str = ""
     """Its own name, if it is one of those."""
+    siblings: Siblings = field(default_factory=Siblings)
 
 
 class Router:
@@ -123,6 +129,7 @@ class Router:
         self._announced = asyncio.Event()
         self._surveyed = asyncio.Event()
         self._was_rw_open = False
+        self._load = Load()
         self._rw: tuple[object, ...] = ()
         self._context = self._session_context()
         self._reachability = Reachability(self._context)
@@ -137,7 +144,7 @@ class Router:
     async def run(self) -> None:
         """Serve until cancelled, which ends all sessions. Raises `Rejected` if it cannot listen."""
         await self._resolve_peers()
-        mode, shared = self._settings.mode, self._settings.shared
+        mode, shared, siblings = self._settings.mode, self._settings.shared, self._settings.siblings
         remote = None
         if mode is not None and shared is not None:
             remote = RemoteService(self._context, self._store, mode, shared)
@@ -165,10 +172,13 @@ class Router:
             tasks.create_task(self._confirm(tasks))
             tasks.create_task(self._learn_unknown_peers())
             tasks.create_task(self._poll_page())
-            self._start_surveyor(tasks, listeners)
+            tasks.create_task(self._measure_load(listeners))
+            self._start_surveyor(tasks)
             self._reachability.note_view()
             tasks.create_task(self._reachability.probe())
-            if self._settings.peer is not None:
+            if siblings.count > 1:
+                tasks.create_task(siblings.receive(self._events))
+            if self._settings.peer is not None and siblings.is_first:
                 tasks.create_task(self._reachability.report(self._store))
             if mode is not None:
                 context, store = self._context, self._store
@@ -180,12 +190,17 @@ class Router:
             self.listening.set()
             await asyncio.Event().wait()
 
-    def _start_surveyor(self, tasks: asyncio.TaskGroup, listeners: Listeners) -> None:
-        mode = self._settings.mode
-        surveyor = Surveyor(self._context, self._store, mode, lambda: listeners.open_count)
-        tasks.create_task(surveyor.answer(self._surveyed))
-        if mode is not None:
-            tasks.create_task(surveyor.follow_stored_code())
+    def _start_surveyor(self, tasks: asyncio.TaskGroup) -> None:
+        surveyor = Surveyor(self._context, self._store, self._settings.mode)
+        if self._settings.siblings.is_first:
+            tasks.create_task(surveyor.answer(self._surveyed))
+            if self._settings.mode is not None:
+                tasks.create_task(surveyor.follow_stored_code())
+
+    async def _measure_load(self, listeners: Listeners) -> None:
+        while True:
+            self._load.sample(self._clock.now_s(), time.thread_time(), listeners.open_count)
+            await self._clock.sleep(SAMPLE_S)
 
     def status(self) -> RouterStatus:
         view = self._view
@@ -209,6 +224,9 @@ class Router:
             to_clients_bytes=counts.to_clients_bytes if counts else 0,
             sessions=self._settings.mode.counts if self._settings.mode else SessionCounts(),
             unreachable=self._reachability.problem(),
+            processes=self._settings.siblings.count,
+            busy=self._load.busy,
+            was_saturated=self._clock.now_s() < self._load.saturated_until_s,
         )
 
     def _session_context(self) -> SessionContext:
@@ -230,6 +248,8 @@ class Router:
             events=self._events,
             view=lambda: self._view,
             next_turn=self._next_turn,
+            pacers=defaultdict(lambda: Pacer(settings.siblings.count)),
+            siblings=settings.siblings,
             app_name=settings.app_name,
             outage=self._outage,
         )
@@ -252,12 +272,8 @@ class Router:
                 self._listeners.review(is_rw_changed=False)
 
     async def _drain(self, listeners: Listeners) -> None:
-        """Tell the agents when no movable session is left on this node's database.
-
-        On the primary the view notes it first, so that the router admits no session after it has
-        reported. Other routers go on letting held requests through now and then.
-        """
-        node, policy = self._settings.node, self._settings.policy
+        """Tell the agents when no movable session is left on this node's database."""
+        node, policy, siblings = self._settings.node, self._settings.policy, self._settings.siblings
         reported = Revision(0)
         while True:
             self._rw_changed.clear()
@@ -265,12 +281,11 @@ class Router:
             if state_of_rw(self._view, policy, now_s=now_s) != self._rw:
                 self._set_view(self._view)
             request = draining_nodes(self._view, policy, now_s=now_s).get(node, reported)
-            if request != reported and listeners.is_drained():
-                if self._view.primary and self._view.primary.node == node:
-                    self._view = replace(self._view, drained_mod=request)
+            if self._has_drained(request, is_empty=request != reported and listeners.is_drained()):
                 with suppress(PrimacyError):
-                    put = Put(DRAINED_PREFIX + node, msgspec.msgpack.encode(request))
-                    await self._store.txn(Txn(then=(put,)))
+                    if siblings.is_first:
+                        put = Put(DRAINED_PREFIX + node, msgspec.msgpack.encode(request))
+                        await self._store.txn(Txn(then=(put,)))
                     reported = request
             if request != reported:
                 await self._clock.sleep(DRAIN_POLL_S)
@@ -278,6 +293,24 @@ class Router:
                 await self._clock.sleep(PAGE_POLL_S)  # Holding and resuming alternate.
             else:
                 await self._rw_changed.wait()
+
+    def _has_drained(self, request: Revision, *, is_empty: bool) -> bool:
+        """Whether no process of this router has a movable session here, or will admit one.
+
+        On the primary the view notes the end of the drain, and then no held request is let through.
+        That waits until all processes are empty, since a transaction in one may depend on a request
+        in another. Other routers go on letting held requests through now and then.
+        """
+        own, slots = self._settings.siblings.own, self._settings.siblings.slots
+        if own.drained != request:
+            own.emptied = request if is_empty else 0
+        if not is_empty or any(each.emptied != request for each in slots):
+            return False
+        if own.drained != request:
+            if self._view.primary and self._view.primary.node == self._settings.node:
+                self._view = replace(self._view, drained_mod=request)
+            own.drained = request
+        return all(each.drained == request for each in slots)
 
     def _is_opening_here(self) -> bool:
         """Whether the store shows this node as a ready primary, but its page is not open yet."""

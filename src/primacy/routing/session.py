@@ -39,6 +39,7 @@ from primacy.routing.route import (
     reason_to_close,
     route,
 )
+from primacy.routing.siblings import Siblings
 from primacy.routing.view import RouterView
 from primacy.telemetry import Event, Sink
 
@@ -90,6 +91,7 @@ class SessionContext:
     view: Callable[[], RouterView]
     next_turn: Callable[[], int]
     pacers: Mapping[NodeId, Pacer] = field(default_factory=lambda: defaultdict(Pacer))
+    siblings: Siblings = field(default_factory=Siblings)
     app_name: str = ""
     """Set on an application's host, where `secret` is this router's own key."""
     outage: Callable[[], str] = str

@@ -39,6 +39,22 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     sessions: SessionCounts = SessionCounts()
     unreachable: str = ""
     """Why it cannot reach the router on the primary's host, if that has lasted."""
+    processes: int = 1
+    busy: float = 0.0
+    """The share of a core that its busiest process has used in the last few seconds."""
+    was_saturated: bool = False
+    """Whether a process has been the limit for its clients within the last day."""
+
+
+_ADDED = (
+    *("open_connections", "held_connections", "opened", "held", "refused", "cut"),
+    *("from_clients_bytes", "to_clients_bytes", "sessions"),
+)
+
+
+def socket_of_process(path: Path, index: int) -> Path:
+    """Each process of a router has a socket, and the first has `path` itself."""
+    return path.with_suffix(f".{index}.sock") if index else path
 
 
 @asynccontextmanager
@@ -49,7 +65,26 @@ async def serving_status(path: Path, status: Callable[[], RouterStatus]) -> Asyn
 
 
 async def read_router_status(path: Path) -> RouterStatus | None:
-    """Read the local router's status. Return None if it is not running or does not respond."""
+    """Read the local router's status. Return None if any of its processes does not respond."""
+    if (total := await _read(path)) is None:
+        return None
+    for index in range(1, total.processes):
+        if (other := await _read(socket_of_process(path, index))) is None:
+            return None
+        ages_s = (total.confirmed_age_s, other.confirmed_age_s)
+        total = msgspec.structs.replace(
+            total,
+            is_rw_open=total.is_rw_open and other.is_rw_open,
+            confirmed_age_s=None if None in ages_s else max(each or 0.0 for each in ages_s),
+            unreachable=total.unreachable or other.unreachable,
+            busy=max(total.busy, other.busy),
+            was_saturated=total.was_saturated or other.was_saturated,
+            **{name: getattr(total, name) + getattr(other, name) for name in _ADDED},
+        )
+    return total
+
+
+async def _read(path: Path) -> RouterStatus | None:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.settimeout(0)  # Connecting to a stalled router must not block.
     try:

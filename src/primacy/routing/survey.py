@@ -1,8 +1,10 @@
 """Answers the operator's questions about a router's sessions, through the store."""
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import count
 from typing import TypeVar
 
 import msgspec
@@ -15,6 +17,7 @@ from primacy.replication.records import encoded
 from primacy.routing.moving.mode import Kept, SessionMode
 from primacy.routing.reports import (
     BLOCKING_CODE_KEY,
+    PAGES_PER_PROCESS,
     SURVEY_S_MAX,
     BlockingCode,
     Page,
@@ -23,6 +26,7 @@ from primacy.routing.reports import (
     page_key,
 )
 from primacy.routing.session import SessionContext
+from primacy.routing.siblings import Parcel
 from primacy.runtime.features import Level
 from primacy.telemetry import Event
 
@@ -38,17 +42,11 @@ CODE_EVERY_S, BLOCKING_CODE_EVERY_S = 300.0, 10.0
 
 
 class Surveyor:
-    def __init__(
-        self,
-        context: SessionContext,
-        store: Store,
-        mode: SessionMode | None,
-        count_connections: Callable[[], int],
-    ) -> None:
+    def __init__(self, context: SessionContext, store: Store, mode: SessionMode | None) -> None:
         self._context = context
         self._store = store
         self._mode = mode
-        self._count_connections = count_connections
+        context.siblings.handlers[Parcel.SURVEY] = self._answer_first_process
         self._has_blocking_code = False
 
     @property
@@ -95,36 +93,52 @@ class Surveyor:
 
     async def _try_answering(self, name: str, survey: Survey) -> None:
         try:
-            with suppress(
-                PrimacyError, TimeoutError
-            ):  # The asker has gone, or notices the silence.
+            with suppress(PrimacyError, OSError):  # The asker has gone, or notices the silence.
                 async with asyncio.timeout(SURVEY_S_MAX):
                     await self._answer(name, survey)
         except Exception as error:  # noqa: BLE001 - a report must not stop the router.
             self._context.events(Event("router-session-failed", {"error": repr(error)}))
 
     async def _answer(self, name: str, survey: Survey) -> None:
-        count = 0
-
-        async def write(page: Page) -> None:
-            nonlocal count
-            put = Put(page_key(name, self._context.here, count), encoded(page), survey.lease)
-            count += 1
-            await self._store.txn(Txn(then=(put,)))
-
         if not survey.wants_sessions and not self._is_at_primary:
             return
-        await write(Page())
-        for sessions in _pages(tuple(self._mode.sessions) if self._mode else ()):
-            if survey.wants_sessions:
-                await write(Page(sessions=await _reports(sessions)))
+        siblings, numbers = self._context.siblings, count()
+        write = partial(self._write, name, survey)
+        await write(next(numbers), Page())
+        if survey.wants_sessions and self._mode:
+            await self._list_sessions(name, survey, numbers)
+            question = msgspec.msgpack.encode((name, survey))
+            for index in range(1, siblings.count):
+                if not await siblings.ask(index, Parcel.SURVEY, question):
+                    return
         tables, problem = await self._examine_database(survey)
         for names in _pages(tables):
-            await write(Page(emptied_tables=tuple(n[:DETAIL_CHARS_MAX] for n in names)))
-        connections = 0 if self._mode else self._count_connections()
-        await write(
-            Page(connections=connections, is_tcp=not self._mode, problem=problem, is_last=True)
+            page = Page(emptied_tables=tuple(each[:DETAIL_CHARS_MAX] for each in names))
+            await write(next(numbers), page)
+        last = Page(
+            connections=0 if self._mode else siblings.count_sessions(),
+            is_tcp=not self._mode,
+            problem=problem,
+            is_last=True,
         )
+        await write(siblings.count * PAGES_PER_PROCESS - 1, last)
+
+    async def _answer_first_process(self, question: bytes) -> bytes:
+        name, survey = msgspec.msgpack.decode(question, type=tuple[str, Survey])
+        numbers = count(self._context.siblings.index * PAGES_PER_PROCESS)
+        with suppress(PrimacyError, TimeoutError):
+            async with asyncio.timeout(SURVEY_S_MAX):
+                await self._list_sessions(name, survey, numbers)
+                return b"done"
+        return b""
+
+    async def _list_sessions(self, name: str, survey: Survey, numbers: Iterator[int]) -> None:
+        for sessions in _pages(tuple(self._mode.sessions) if self._mode else ()):
+            await self._write(name, survey, next(numbers), Page(sessions=await _reports(sessions)))
+
+    async def _write(self, name: str, survey: Survey, number: int, page: Page) -> None:
+        put = Put(page_key(name, self._context.here, number), encoded(page), survey.lease)
+        await self._store.txn(Txn(then=(put,)))
 
     async def _examine_database(self, survey: Survey) -> tuple[Sequence[str], str]:
         if not self._is_at_primary:

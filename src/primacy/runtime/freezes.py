@@ -178,18 +178,21 @@ class ClientInput:
             return 0, 0
 
 
-def dropping_stale_input(factory: Factory, events: Sink) -> Factory:
+def dropping_stale_input(
+    factory: Factory, events: Sink, *, on_end: Callable[[], None] = lambda: None
+) -> Factory:
     """Apply the rule to a server's connections. It counts raw bytes, so it must enclose TLS."""
     freeze_watch()
-    return lambda: _Filter(factory(), events)
+    return lambda: _Filter(factory(), events, on_end)
 
 
 class _Filter(asyncio.Protocol):
     """Stays the protocol of the TCP transport, also if the application changes its own."""
 
-    def __init__(self, app: asyncio.Protocol, events: Sink) -> None:
+    def __init__(self, app: asyncio.Protocol, events: Sink, on_end: Callable[[], None]) -> None:
         self._app = app
         self._events = events
+        self._on_end = on_end
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._raw = cast(asyncio.Transport, transport)
@@ -210,6 +213,7 @@ class _Filter(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._input.close()
+        self._on_end()
         self._app.connection_lost(exc)
 
     def pause_writing(self) -> None:

@@ -1,9 +1,10 @@
 """How much memory this process and its neighbours may use."""
 
 import os
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+
+from primacy.runtime.cgroups import group_folders
 
 
 def memory_bytes(root: Path = Path("/"), *, sibling: str = "") -> int:
@@ -13,25 +14,8 @@ def memory_bytes(root: Path = Path("/"), *, sibling: str = "") -> int:
     """
     physical_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     limits = [physical_bytes]
-    for path in _limit_files(root, sibling):
-        with suppress(OSError, ValueError):  # A group without a limit has the value "max".
-            limits.append(int(path.read_text()))
+    for folder in group_folders(root, "memory", sibling):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # A group without a limit has the value "max".
+                limits.append(int((folder / name).read_text()))
     return min(limits)
-
-
-def _limit_files(root: Path, sibling: str) -> Iterator[Path]:
-    """A container may see its own group at the top, whatever path /proc gives for it."""
-    try:
-        lines = (root / "proc/self/cgroup").read_text(errors="replace").splitlines()
-    except OSError:
-        return
-    mount = root / "sys/fs/cgroup"
-    for line in lines:
-        _, controllers, name = line.split(":", 2)
-        own = Path(name.lstrip("/"))
-        for group in (own.parent / sibling if sibling else own, *own.parents):
-            if not controllers:
-                yield mount / group / "memory.max"
-                yield mount / group / "memory.high"
-            elif "memory" in controllers.split(","):
-                yield mount / "memory" / group / "memory.limit_in_bytes"

@@ -254,6 +254,12 @@ def _of_router(make: _MetricFactory, router: RouterStatus | None) -> Iterator[Me
         "1 while the router forwards clients to a primary.",
         float(router.is_rw_open),
     )
+    yield make.gauge("router_processes", "The processes of this host's router.", router.processes)
+    yield make.gauge(
+        "router_busiest_process_ratio",
+        "The share of one core that the router's busiest process has used in the last 5 s.",
+        router.busy,
+    )
     passing = router.open_connections - router.held_connections
     yield make.gauges(
         "router_connections",

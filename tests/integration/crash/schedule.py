@@ -54,6 +54,7 @@ class Setup:
     commit_every_s: float
     backup_every_s: float
     shape: str = "three"
+    router_processes: int = 1
 
 
 def draw_setup(seed: int, shape: str = "three") -> Setup:
@@ -68,6 +69,7 @@ def draw_setup(seed: int, shape: str = "three") -> Setup:
         commit_every_s=rng.choice([0.05, 0.2, 1.0]),
         backup_every_s=rng.choice([60.0, 86400.0]),
         shape=shape,
+        router_processes=3 if seed % 2 else 1,
     )
 
 

@@ -74,6 +74,7 @@ def reconfigure(path, settings):
     """Let the previous release write its own defaults and certificates."""
     for each in [*path.parent.glob("*.pem"), *path.parent.glob("ca.*"), *path.parent.glob("tls/*")]:
         each.unlink()
+    settings = {name: table for name, table in settings.items() if name != "router"}
     subprocess.run([sys.executable, "-c", RECONFIGURE, path, json.dumps(settings)], check=True)
 
 

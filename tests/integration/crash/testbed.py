@@ -205,6 +205,7 @@ def running(
     settings = {
         "cluster": {"lease_ttl_s": lease_s},
         "backup": backup,
+        "router": {"processes": setup.router_processes},
         "verify": {"every_s": 0},  # A comparison would repair a wrong copy before it is checked.
         engine: DIALECTS[engine].settings(server, setup.log_file_bytes),
     }

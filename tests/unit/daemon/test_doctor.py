@@ -100,6 +100,7 @@ CASES = [
     ("versions", {"nodes": reports(version="15.4", installed_version="15.5")}),
     ("versions", {"nodes": reports(version="8.4.2") | {A: changed(reports()[A], version="9.6.0")}}),
     ("processes", {"vitals": {"outdated": [Outdated(process="router", pid=7)]}}),
+    ("processes", {"vitals": {"saturated_router": (2, 8)}}),
     ("processes", {"vitals": {"failed_tasks": ["repair (KeyError: 'slot')"]}}),
     ("notifications", {"settings": {"notify": {"webhook_file": ""}}}),
     ("disk-space", {"vitals": {"free_bytes": 5 * GIB}}),

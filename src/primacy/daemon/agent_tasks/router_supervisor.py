@@ -3,20 +3,23 @@
 import signal
 import sys
 
-from primacy.daemon.components import Components, router_digest, router_pid_file, router_socket
+from primacy.daemon.components import (
+    Components,
+    router_digest,
+    router_hang_limits,
+    router_pid_file,
+    router_socket,
+)
 from primacy.daemon.lifecycle import find_by_arguments, read_pid_file
 from primacy.daemon.watchdog import until_exit
 from primacy.engines.process import SEARCH_PATH
 from primacy.errors import PrimacyError
 from primacy.runtime.features import Level, declared_level
-from primacy.runtime.hangs import HangLimits
 from primacy.runtime.processes import Watched, reap, watch
 from primacy.runtime.spawn import SOURCES, Launch, launch
 from primacy.telemetry import Event
 
 ADOPTED_WITHIN_S = 5.0
-BLOCKED_CHECKS = 5
-SPINNING_S = 8.0
 
 RESTART_DELAY_S = 0.5
 """A router that exits is started again after this long."""
@@ -36,8 +39,7 @@ class RouterSupervisor:
     async def run(self) -> None:
         parts = self._parts
         path = router_socket(parts.config, parts.node)
-        # A router whose loop stalls for a whole lease closes its sessions anyway.
-        limits = HangLimits(BLOCKED_CHECKS, max(SPINNING_S, 2 * parts.config.lease_ttl_s))
+        limits = router_hang_limits(parts.config)
         while True:
             watched = self._running() or self._start()
             if watched is not None:

@@ -11,7 +11,7 @@ from primacy.cluster.snapshot import SnapshotSlot
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.records import read
 from primacy.daemon.agent_tasks.releases import outdated_processes
-from primacy.daemon.components import Components
+from primacy.daemon.components import Components, router_socket
 from primacy.daemon.config_sync import untrusted_code
 from primacy.daemon.doctor.checks import examine
 from primacy.daemon.doctor.evidence import read_evidence
@@ -33,6 +33,8 @@ from primacy.replication.records import (
     decoded,
     encoded,
 )
+from primacy.routing.status_socket import read_router_status
+from primacy.runtime.cgroups import usable_cores
 from primacy.runtime.features import FeatureGate, Level
 from primacy.security.inspection import expiry_times, load_error, shares_key
 from primacy.telemetry import Event
@@ -165,6 +167,7 @@ class Monitor:
             impaired=await self._impaired(),
             start_problems=self.start_watch.problems,
             restarts=self._restarts.findings(clock.now_s()),
+            saturated_router=await self._saturated_router(),
         )
         self._snapshots.vitals = vitals
         await store.txn(Txn(then=(Put(VITALS_PREFIX + node, encoded(vitals)),)))
@@ -173,6 +176,12 @@ class Monitor:
         self._snapshots.findings = findings
         if findings:
             await store.txn(Txn(then=(Put(REPORT_KEY, encoded(Report(clock.wall_s(), findings))),)))
+
+    async def _saturated_router(self) -> tuple[int, int] | None:
+        router = await read_router_status(router_socket(self._parts.config, self._parts.node))
+        if router is None or not router.was_saturated:
+            return None
+        return router.processes, await asyncio.to_thread(usable_cores)
 
     async def _usage(self) -> Usage:
         if self.meter is None:

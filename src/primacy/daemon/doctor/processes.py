@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from primacy.cluster.diagnostics import Outdated, Vitals
 from primacy.cluster.earlier_codes import code_of
+from primacy.config.sections import ROUTER_PROCESSES_MAX
 from primacy.daemon.doctor.evidence import Evidence
 from primacy.daemon.doctor.results import ok, warning
 from primacy.model import Finding
@@ -27,7 +28,24 @@ def check_processes(evidence: Evidence) -> Iterator[Finding]:
         for pid, task in vitals.impaired:
             remedy = f"This is a bug; send a `primacy report`. {_ending(vitals, pid)}"
             yield warning(f"{vitals.node}: a background task has failed: {task}", remedy)
+        if vitals.saturated_router is not None:
+            yield _saturated(vitals, *vitals.saturated_router)
     yield ok("every process runs the installed release")
+
+
+def _saturated(vitals: Vitals, processes: int, cores: int) -> Finding:
+    remedy = (
+        f"Set router.processes to {min(2 * processes, cores, ROUTER_PROCESSES_MAX)} and run"
+        " `primacy config apply`."
+        if processes < min(cores, ROUTER_PROCESSES_MAX)
+        else "More processes would not help on this host. Give it more cores, or send reads to the"
+        " replicas."
+    )
+    message = (
+        f"{vitals.node}: a process of its router has used a whole core within the last day, which"
+        f" slows its clients (processes: {processes}, usable cores: {cores})"
+    )
+    return warning(message, remedy)
 
 
 def _replacing(evidence: Evidence, vitals: Vitals, outdated: Outdated) -> str:

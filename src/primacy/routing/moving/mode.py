@@ -20,6 +20,7 @@ from primacy.routing.pipe import ClientSide
 from primacy.routing.reports import BlockingCode, SessionReport
 from primacy.routing.route import FAILOVER_TTLS
 from primacy.routing.session import Arrival, BaseSession, SessionContext
+from primacy.routing.siblings import Parcel
 
 LOGIN_S = 60.0
 """The time that a client has for TLS and its login."""
@@ -98,7 +99,15 @@ class SessionMode(ABC):
         """Name the tables here whose rows a change of primary would lose. Raises `OSError`."""
         return []
 
+    def prepare_fork(self) -> None:  # noqa: B027 - only some engines have anything to share.
+        """Create what the processes of one router must share."""
+
+    @abstractmethod
+    async def answer_sibling(self, question: bytes) -> bytes:
+        """Look for a session that another process has asked for. Return nothing if it is absent."""
+
     def start(self, tasks: asyncio.TaskGroup, context: SessionContext, store: Store) -> None:
+        context.siblings.handlers[Parcel.FIND] = self.answer_sibling
         tasks.create_task(self._keep(context))
         tasks.create_task(self._release_idle(context))
         tasks.create_task(self._publish_counts(context, store))
@@ -153,7 +162,8 @@ class SessionMode(ABC):
 
     async def _publish_counts(self, context: SessionContext, store: Store) -> None:
         """Add the counts to the epoch that the change has led to, once that is known."""
-        key = SESSIONS_PREFIX + context.here
+        index = context.siblings.index  # Readers add up all keys with the prefix.
+        key = SESSIONS_PREFIX + context.here + (f"/{index}" if index else "")
         while True:
             await context.clock.sleep(PUBLISH_EVERY_S)
             view = context.view()

@@ -23,7 +23,7 @@ from primacy.routing.moving.mode import SessionMode
 from primacy.routing.pipe import ClientSide
 from primacy.routing.remote import protocol
 from primacy.routing.remote.protocol import ClusterSettings, Failure, Reply, Value
-from primacy.routing.reports import SURVEYS_PREFIX, Page, Survey, page_key
+from primacy.routing.reports import PAGES_PER_PROCESS, SURVEYS_PREFIX, Page, Survey, page_key
 from primacy.routing.session import SessionContext
 from primacy.routing.view import VIEWED
 from primacy.runtime.tasks import background
@@ -33,7 +33,6 @@ REQUEST_S = 15.0
 REQUESTS_MAX = 10_000
 """Requests at one time. Each router has one watch and a few brief ones."""
 BEATS_PER_LEASE = 4
-PAGES_MAX = 3000
 
 
 class RemoteService:
@@ -110,7 +109,7 @@ class RemoteService:
     async def _write_page(self, page: protocol.WritePage, record: AppRouterRecord) -> Reply:
         """The page disappears with the survey's lease."""
         survey = (await read(self._store, SURVEYS_PREFIX + page.survey, Survey))[0]
-        if survey is None or not 0 <= page.number < PAGES_MAX:
+        if survey is None or not 0 <= page.number < PAGES_PER_PROCESS:
             return Failure("the survey has ended, or has too many pages", is_final=True)
         decoded(Page, page.value)
         key = page_key(page.survey, protocol.router_id(record.name), page.number)

@@ -43,6 +43,7 @@ class GroupBed(Bed):
         settings = {
             "cluster": {"lease_ttl_s": lease_s},
             "verify": {"every_s": 0},
+            "router": {"processes": setup.router_processes},
             engine: self.dialect.settings(server, None),
         }
         self.options = ClusterOptions(

@@ -11,6 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar, get_args
 from weakref import WeakValueDictionary
 
+import msgspec
+
 from primacy.errors import Corrupt, PrimacyError
 from primacy.model import NodeId
 from primacy.net.tls import Tls, TlsSession
@@ -78,16 +80,27 @@ class ConnectionMode(SessionMode, ABC):
     async def read_verifier(self, _role: bytes, _context: SessionContext) -> bytes:
         raise ConnectionRefusedError("this engine's routers need no verifiers")
 
-    def find(self, question: FindConnection) -> Whereabouts | None:
+    def _find_here(self, question: FindConnection) -> Whereabouts | None:
         sessions = (each for each in self.sessions if isinstance(each, Connection))
         return next(filter(None, (each.whereabouts(question) for each in sessions)), None)
+
+    async def answer_sibling(self, question: bytes) -> bytes:
+        place = self._find_here(msgspec.msgpack.decode(question, type=FindConnection))
+        return b"" if place is None else msgspec.msgpack.encode(place)
+
+    async def find(self, question: FindConnection, context: SessionContext) -> Whereabouts | None:
+        """Look in all processes of this router."""
+        if place := self._find_here(question):
+            return place
+        found = await context.siblings.find(msgspec.msgpack.encode(question), within_s=AUXILIARY_S)
+        return msgspec.msgpack.decode(found, type=Whereabouts) if found else None
 
     async def answer(
         self, question: questions.Question, context: SessionContext
     ) -> questions.Answer:
         """Raises `ConnectionError`."""
         if isinstance(question, FindConnection):
-            return self.find(question) or Whereabouts()
+            return await self.find(question, context) or Whereabouts()
         if self._inspector is None:
             raise ConnectionRefusedError("this router has no database")
         if isinstance(question, questions.RecordUnlogged):
@@ -230,7 +243,8 @@ class Connection(MovableSession):
     async def _translate_kill(self, wanted: int) -> int | None:
         """An ID that is not translated means what it does without a router."""
         question = FindConnection(wanted, self._login.user)
-        place = self._mode.find(question) or await self._find_elsewhere(question)
+        place = await self._mode.find(question, self._context)
+        place = place or await self._find_elsewhere(question)
         if place is None or self._destination is None:
             return wanted
         if place.is_outdated:

@@ -1,9 +1,11 @@
 """What the PostgreSQL sessions of one router share."""
 
 import asyncio
+import mmap
+import zlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterator, Set
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Protocol
 
@@ -24,10 +26,12 @@ from primacy.routing.moving.shared import SharedReadings
 from primacy.routing.pgwire.backend import ServerError
 from primacy.routing.reports import BlockingCode
 from primacy.routing.session import SessionContext
+from primacy.routing.siblings import SharedSemaphore
 
 DATABASES_KEPT = 1000
 INSPECTIONS_AT_ONCE = 2
 """Each takes one of the connections that a server reserves for superusers."""
+ASKER_BYTES = 1 << 16
 SURVEY_AGE_S = 0.5
 NAMES_SHOWN = 3
 
@@ -55,10 +59,24 @@ class SharedKnowledge(SessionMode):
         self.knows_all_settings = custom_settings is not None
         self.by_cancel_key: dict[bytes, Cancellable] = {}
         self.logins: SharedReadings[Login] = SharedReadings()
-        self.inspections = asyncio.Semaphore(INSPECTIONS_AT_ONCE)
-        self.askers: set[tuple[bytes, bytes]] = set()
-        """The roles and databases of the sessions that have asked for a sequence's value."""
+        self.inspections: AbstractAsyncContextManager[None] = asyncio.Semaphore(INSPECTIONS_AT_ONCE)
+        self._askers = mmap.mmap(-1, ASKER_BYTES)
+        """Marks the hash of each role and database whose sessions have asked for a sequence's
+        value. Forked processes share it, and a collision only makes a session wait longer."""
         self._catalogs: dict[tuple[NodeId, bytes], Catalog] = {}
+
+    def prepare_fork(self) -> None:
+        self.inspections = SharedSemaphore(INSPECTIONS_AT_ONCE)
+        self.verifiers.turn = SharedSemaphore(1)
+
+    async def cancel(self, key: bytes) -> bool:
+        """Cancel the statement of the session with this key, if it is in this process."""
+        if session := self.by_cancel_key.get(key):
+            await session.cancel()
+        return session is not None
+
+    async def answer_sibling(self, question: bytes) -> bytes:
+        return b"found" if await self.cancel(question) else b""
 
     async def read_verifier(self, role: bytes, context: SessionContext) -> bytes:
         async with self.verifiers.turn:
@@ -74,8 +92,10 @@ class SharedKnowledge(SessionMode):
         return catalog
 
     def note_asker(self, role: bytes, database: bytes) -> None:
-        if len(self.askers) < DATABASES_KEPT:
-            self.askers.add((role, database))
+        self._askers[_asker_index(role, database)] = 1
+
+    def is_asker(self, role: bytes, database: bytes) -> bool:
+        return bool(self._askers[_asker_index(role, database)])
 
     async def blocking_code(self, context: SessionContext) -> list[BlockingCode]:
         found = []
@@ -131,6 +151,10 @@ class SharedKnowledge(SessionMode):
                 yield Probe(backend, None)
         except (ProbeFailed, Corrupt) as error:
             raise ConnectionAbortedError(f"{text(database)} cannot be read: {error}") from None
+
+
+def _asker_index(role: bytes, database: bytes) -> int:
+    return zlib.crc32(role + b"\0" + database) % ASKER_BYTES
 
 
 def _implicit_endings(graph: CodeGraph) -> Iterator[tuple[Trait, list[bytes]]]:

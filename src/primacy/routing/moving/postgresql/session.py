@@ -14,7 +14,7 @@ from primacy.net.network import Network
 from primacy.net.tls import Tls
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Succession
-from primacy.routing.moving.mode import POLL_S
+from primacy.routing.moving.mode import AUXILIARY_S, POLL_S
 from primacy.routing.moving.postgresql import inspector, preparing, restoring, traits
 from primacy.routing.moving.postgresql.activity import text
 from primacy.routing.moving.postgresql.catalog import Connect, Snapshot
@@ -379,7 +379,7 @@ class PostgresMovableSession(MovableSession):
         tracker.awaits_follow_up = False
         if requests.has_cursor:
             return True
-        is_asker = (self._startup.user, self._startup.database) in self._mode.askers
+        is_asker = self._mode.is_asker(self._startup.user, self._startup.database)
         is_new = requests.last_role is Role.INSERTS and requests.insert_count <= INSERTS_TO_LEARN
         if requests.last_role is Role.OTHER or not (is_asker or is_new):
             return False
@@ -457,9 +457,11 @@ class PostgresMovableSession(MovableSession):
 
     async def _pass_on(self, request: Cancel) -> None:
         """Behind a load balancer, the session may be at any router."""
-        if session := self._mode.by_cancel_key.get(request.key):
-            await session.cancel()
-        elif self._arrival.forwarded is None:
+        siblings, within_s = self._context.siblings, self._context.hold_s + AUXILIARY_S
+        if await self._mode.cancel(request.key):
+            return
+        is_here = await siblings.find(request.key, within_s=within_s)
+        if not is_here and self._arrival.forwarded is None:
             async with asyncio.TaskGroup() as tasks:
                 for node in self._context.peer_addresses.keys() - {self._context.here}:
                     tasks.create_task(self._send(request, ToPeer(node, None), Purpose.QUESTION))

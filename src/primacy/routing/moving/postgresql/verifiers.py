@@ -3,6 +3,7 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 
 from primacy.engines.postgresql.settings import DATABASES
 from primacy.errors import Rejected, Unavailable
@@ -27,7 +28,7 @@ class Verifiers(ABC):
 
     def __init__(self) -> None:
         self._known: dict[bytes, bytes] = {}
-        self.turn = asyncio.Lock()
+        self.turn: AbstractAsyncContextManager[None] = asyncio.Lock()
 
     async def find(
         self, role: bytes, is_right: Callable[[bytes], object], node: NodeId, connect: Connect
