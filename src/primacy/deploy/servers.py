@@ -11,10 +11,11 @@ from urllib.parse import quote, urlencode
 from primacy.config import Config
 from primacy.coordination.records import read, read_prefix
 from primacy.daemon.store.access import store_of
+from primacy.deploy.urls import portable_url
 from primacy.engines.installations import short_version
 from primacy.engines.mariadb import installation as mariadb
 from primacy.engines.postgresql import programs as postgresql
-from primacy.errors import Unavailable
+from primacy.errors import Rejected, Unavailable
 from primacy.net.keepalive import SILENT_S, libpq_keepalive
 from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus, PrimaryRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord, series_name
@@ -101,6 +102,13 @@ class Server:
         has_login = user or config.users_path or config.tls.mode == "require"
         return f"primacy://{_login(user) if has_login else ''}{path}{_tls(config, 'tls_ca')}"
 
+    def direct_urls(self, config: Config) -> dict[str, str]:
+        """Return URLs that find the primary without a router, by the kind of client."""
+        raise Rejected(
+            f"there is no URL that finds a {config.cluster.engine} primary without a router",
+            hint="Raise router.processes instead. The SQLite driver finds the primary by itself.",
+        )
+
     def create_user(
         self, config: Config, primary: str, name: str, password: str, *, resets: bool = False
     ) -> bool:
@@ -163,6 +171,19 @@ class Postgresql(Server):
     def plain_url(self, config: Config, user: str) -> str:
         tls = _tls(config, "sslmode=verify-full&sslrootcert")
         return f"postgresql://{_login(user)}{_addresses(config)}/{user or 'DATABASE'}{tls}"
+
+    def direct_urls(self, config: Config) -> dict[str, str]:
+        servers = ",".join(str(config.node(name).database_address) for name in config.data_nodes)
+        libpq = self.url(config, "").replace(_addresses(config), servers)
+        tls = _tls(config, "sslmode=verify-full&sslrootcert")
+        options = {
+            "user": "USER", "password": "PASSWORD", "targetServerType": "primary",
+            "connectTimeout": CONNECT_TO_ONE_S, "socketTimeout": 30, "tcpKeepAlive": "true",
+        }
+        return {
+            "libpq": portable_url(_with_options(libpq, {"target_session_attrs": "read-write"})),
+            "jdbc": _with_options(f"jdbc:postgresql://{servers}/DATABASE{tls}", options),
+        }
 
     def create_user(
         self, config: Config, primary: str, name: str, password: str, *, resets: bool = False

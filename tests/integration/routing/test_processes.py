@@ -3,17 +3,19 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import socket
+import subprocess
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 
-import psutil
 import psycopg
 import pymysql
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from tests.freezing import freeze
 from tests.integration.postgresql.conftest import admin, start_cluster
 from tests.integration.sessions.mysql_support import mysql_cluster, opened, rows
@@ -21,10 +23,11 @@ from tests.integration.sessions.support import last_epoch, succeed, url_at
 from tests.polling import until
 
 from primacy.daemon.components import router_socket
-from primacy.local.processes import node_parts
+from primacy.local.processes import is_running, node_parts, send
 from primacy.routing.pgwire.messages import startup
 from primacy.routing.status_socket import read_router_status
 from primacy.runtime.freezes import FREEZE_S
+from primacy.runtime.processes import children
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -60,26 +63,16 @@ def status(cluster, node):
 
 
 def processes(cluster, node):
-    first = psutil.Process(node_parts(cluster.config.state_dir(node), node)["router"].pid)
-    return [first, *first.children()]
+    first = node_parts(cluster.config.state_dir(node), node)["router"]
+    return [first, *children(first.pid)]
 
 
-def process_of(cluster, node, connection):
+def process_of(connection):
+    """Return the ID of the process at the other end."""
     with socket.socket(fileno=os.dup(connection.fileno())) as own:
-        address = own.getsockname()
-    [found] = [
-        each
-        for each in processes(cluster, node)
-        if any(it.raddr == address for it in each.net_connections())
-    ]
-    return found
-
-
-def has_ended(process):
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE or not process.is_running()
-    except psutil.NoSuchProcess:
-        return True
+        ports = f"dport = :{own.getsockname()[1]} and sport = :{own.getpeername()[1]}"
+    [pid] = re.findall(r"pid=(\d+)", subprocess.check_output(["ss", "-tnpH", ports], text=True))
+    return int(pid)
 
 
 @contextmanager
@@ -88,15 +81,14 @@ def frozen(process):
     try:
         yield
     finally:
-        if not has_ended(process):
-            process.resume()
+        send([process], signal.SIGCONT)
 
 
 def test_clients_are_spread_and_limited_and_shown_as_those_of_one_router(cluster, connect):
     node = cluster.replicas[0]
     before = status(cluster, node)
     clients = [connect(node) for _ in range(LIMIT // 2)]
-    assert [*Counter(process_of(cluster, node, it) for it in clients).values()] == [5, 5, 5]
+    assert [*Counter(map(process_of, clients)).values()] == [5, 5, 5]
     after = status(cluster, node)
     assert (after.processes, after.open_connections, after.opened - before.opened) == (3, 15, 15)
     listed = json.loads(succeed(cluster, "sessions", "--json"))
@@ -125,7 +117,7 @@ def test_a_cancel_request_finds_its_session_in_any_process(cluster, connect):
 def test_a_transaction_may_depend_on_a_request_in_another_process(cluster, connect):
     node = cluster.primary
     writer, *others = clients = [connect(node) for _ in range(3)]
-    assert len({process_of(cluster, node, each) for each in clients}) == 3
+    assert len({*map(process_of, clients)}) == 3
     writer.execute("BEGIN; CREATE TABLE dependent AS SELECT 1 AS id")
     with ThreadPoolExecutor(1) as thread:
         switching = thread.submit(cluster.switchover)
@@ -144,18 +136,26 @@ def test_a_transaction_may_depend_on_a_request_in_another_process(cluster, conne
     until(lambda: sum(last_epoch(cluster)["sessions"]["moved"].values()) == 3)
 
 
+def test_the_direct_url_reaches_the_primary_without_a_router(cluster):
+    printed = json.loads(succeed(cluster, "status", "--direct-url", "--json"))["libpq_url"]
+    login = conninfo_to_dict(cluster.url)
+    own = {name: login[name] for name in ("user", "password", "dbname", "sslrootcert")}
+    with psycopg.connect(printed, **own) as connection:
+        assert connection.info.port == cluster.config.node(cluster.primary).database_port
+
+
 @pytest.mark.release
 def test_a_drain_is_not_reported_while_one_process_is_frozen(cluster, connect):
     cluster.wait_until_ready()
     node = cluster.primary
-    clients = {process_of(cluster, node, it): it for it in [connect(node) for _ in range(3)]}
+    clients = {process_of(it): it for it in [connect(node) for _ in range(3)]}
     child = processes(cluster, node)[1]
-    clients[child].execute("BEGIN; CREATE TABLE begun AS SELECT 1 AS id")
+    clients[child.pid].execute("BEGIN; CREATE TABLE begun AS SELECT 1 AS id")
     with ThreadPoolExecutor(1) as thread:
         with frozen(child):
             switching = thread.submit(cluster.switchover)
             time.sleep(3)
-        clients[child].execute("COMMIT")
+        clients[child.pid].execute("COMMIT")
         switching.result()
     assert [it.execute("TABLE begun").fetchall() for it in clients.values()] == [[(1,)]] * 3
 
@@ -176,8 +176,8 @@ def test_the_whole_router_is_replaced_when_one_process_ends_or_hangs(
 ):
     node = cluster.replicas[0]
     old = processes(cluster, node)
-    old[index].send_signal(number)
-    until(lambda: all(map(has_ended, old)))
+    send([old[index]], number)
+    until(lambda: not any(map(is_running, old)))
     until(lambda: status(cluster, node))
     assert len(processes(cluster, node)) == 3
     assert connect(node).execute("SELECT 1").fetchone() == (1,)

@@ -10,12 +10,13 @@ from rich.live import Live
 from rich.text import Text
 
 from primacy.cli.access import AccessOptions, ClusterAccess
-from primacy.cli.format import console, echo_json, printable, table
+from primacy.cli.format import complain, console, echo, echo_json, printable, table
 from primacy.cli.options import (
     ApiOption,
     ConfigOption,
     JsonOption,
     TokenFileOption,
+    loaded,
     run_to_end,
 )
 from primacy.cli.shard_status import render_shards, stored_shard_status
@@ -26,6 +27,8 @@ from primacy.cluster.control.display import Json, seconds, when
 from primacy.cluster.control.durability import policy_line
 from primacy.cluster.control.objectives import describe
 from primacy.cluster.control.status import is_note
+from primacy.config import Config
+from primacy.errors import Rejected
 from primacy.model import ORIGIN, Role
 from primacy.verification.display import unchecked_names
 
@@ -47,6 +50,13 @@ OPTIONAL_COLUMNS = ("phi", "io", "sql", "heartbeat", "epoch", "store", "position
 def status(
     *,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
+    direct_url: Annotated[
+        bool,
+        typer.Option(
+            "--direct-url",
+            help="Only print URLs that lead PostgreSQL's clients past the routers.",
+        ),
+    ] = False,
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
@@ -56,9 +66,25 @@ def status(
 
     Exits with 0 if the cluster is healthy and with 1 if it has a problem.
     """
+    if direct_url:
+        if watch or api:
+            raise Rejected(
+                "--direct-url reads only the configuration", hint="Use it with --config."
+            )
+        return _print_direct_urls(loaded(config), is_json=as_json_)
     show = _watch if watch else _once
     is_healthy = run_to_end(show(AccessOptions(config, api, token_file), is_json=as_json_))
     raise typer.Exit(0 if is_healthy else 1)
+
+
+def _print_direct_urls(config: Config, *, is_json: bool) -> None:
+    from primacy.deploy.servers import server_of
+
+    urls = server_of(config).direct_urls(config)
+    if is_json:
+        return echo_json({f"{client}_url": url for client, url in urls.items()})
+    echo(f"libpq: {urls['libpq']}\nJDBC: {urls['jdbc']}")
+    return complain('note: see "Without a router" in the guide to clients for what they give up.')
 
 
 async def _once(options: AccessOptions, *, is_json: bool) -> bool:
