@@ -7,6 +7,7 @@ import pymysql
 import pytest
 from tests.integration.multiprimary.mariadb_sql import run
 from tests.integration.multiprimary.sites import DEADLINE_S, links, verify, wait_for
+from tests.polling import until
 
 from primacy.local.group import local_group
 
@@ -91,6 +92,30 @@ def test_a_table_whose_rows_were_being_applied_arrives_whole(sites, verb, fault)
             session.cursor().execute("STOP ALL SLAVES")
     verify(one)
     assert [run(each, "SELECT count(*) FROM copied") for each in sites] == [[300_000]] * 2
+    assert own_position(two) == before
+
+
+def test_a_replaced_table_arrives_whole_after_its_sender_has_crashed(sites):
+    """The receiver has dropped the old table, and gives up on the part that has arrived."""
+    one, two = sites
+    run(one, "CREATE TABLE wide (old int PRIMARY KEY) SELECT 1 AS old")
+    verify(one)
+    before = own_position(two)
+    select = "SELECT seq, REPEAT('x', 1000) AS filler FROM seq_1_to_60000"
+    run(one, f"CREATE OR REPLACE TABLE wide (PRIMARY KEY (seq)) {select}")
+
+    def received_bytes():
+        with suppress(FileNotFoundError):
+            return sum(each.stat().st_size for each in data_of(two).glob("relay-site_*"))
+        return 0
+
+    crash_when(one, lambda: received_bytes() > 1 << 20)
+    assert received_bytes() < 60_000_000
+    with root_session(two) as session:
+        until(lambda: not session.cursor().execute("SHOW ALL SLAVES STATUS"))
+    one.start()
+    verify(one)
+    assert [run(each, "SELECT count(*) FROM wide") for each in sites] == [[60_000]] * 2
     assert own_position(two) == before
 
 

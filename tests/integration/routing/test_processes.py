@@ -133,7 +133,7 @@ def test_a_transaction_may_depend_on_a_request_in_another_process(cluster, conne
         switching.result()
     assert cluster.primary != node
     assert [each.execute("TABLE dependent").fetchall() for each in clients] == [[(1,)]] * 3
-    until(lambda: sum(last_epoch(cluster)["sessions"]["moved"].values()) == 3)
+    until(lambda: sum(last_epoch(cluster)["sessions_moved"].values()) == 3)
 
 
 def test_the_direct_url_reaches_the_primary_without_a_router(cluster):
@@ -154,7 +154,8 @@ def test_a_drain_is_not_reported_while_one_process_is_frozen(cluster, connect):
     with ThreadPoolExecutor(1) as thread:
         with frozen(child):
             switching = thread.submit(cluster.switchover)
-            time.sleep(3)
+            time.sleep(2.5)
+        time.sleep(FREEZE_S)  # An earlier request would count as one that waited in the freeze.
         clients[child.pid].execute("COMMIT")
         switching.result()
     assert [it.execute("TABLE begun").fetchall() for it in clients.values()] == [[(1,)]] * 3
@@ -192,7 +193,7 @@ def test_a_new_connections_request_is_dropped_if_it_waited_for_a_frozen_process(
         with frozen(processes(cluster, node)[index]):
             clients = [socket.create_connection((rw.host, rw.port), 30) for _ in range(3)]
             for each in clients:
-                stack.enter_context(each).sendall(bytes(startup({b"user": b"app"})))
+                stack.enter_context(each).sendall(startup({b"user": b"app"}).packet)
             time.sleep(2 * FREEZE_S)
 
         def is_reset(client):
