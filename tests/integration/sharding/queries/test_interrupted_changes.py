@@ -10,9 +10,10 @@ from tests.integration.sharding.clusters import engines, patient_settings
 from tests.integration.sharding.queries.connecting import command, connect
 from tests.polling import until
 
-from primacy.driver.exceptions import Conflict, Error
+from primacy.driver.exceptions import Conflict, Error, OutcomeUnknown, Unavailable
 from primacy.local.shards import local_shards
 from primacy.sharding.query.ddl.change import SchemaChanger
+from primacy.sharding.query.ddl.journal import Journal
 from primacy.sharding.query.drift import fingerprint
 from primacy.sharding.sessions import open_session
 from primacy.sharding.transactions.commit import Committer
@@ -116,6 +117,25 @@ def test_transactional_change_reaches_all_shards_or_none(group, db, step, is_com
     until(lambda: command(group, "schema") == CLEAN, "an agent publishes the outcome")
     command(group, "schema", "--resume")
     assert values(db, table) == {100 if is_committed else 1: 20}
+
+
+def test_lost_store_after_the_commit_is_not_reported_as_a_refusal(group, db, monkeypatch):
+    def fail(*_, **__):
+        raise Unavailable("the store did not answer", hint="")
+
+    table, release = new_table(group, db), Journal.release
+
+    async def release_and_fail(*arguments):
+        fail(await release(*arguments))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Journal, "release", release_and_fail)
+        db.execute(f"ALTER TABLE {table} ADD COLUMN m int")
+        patch.setattr(SchemaChanger, "publish", fail)
+        with pytest.raises(OutcomeUnknown, match="is on every shard"):
+            db.execute(f"ALTER TABLE {table} ADD COLUMN k int")
+    assert command(group, "schema", "--resume") == CLEAN
+    assert db.execute(f"SELECT count(m), count(k) FROM {table}").fetchall() == [(0, 0)]
 
 
 @pytest.mark.parametrize("how", ["repeat", "resume"])

@@ -16,7 +16,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from primacy.driver.exceptions import NotSupportedError, OutcomeUnknown
-from primacy.errors import PrimacyError, Rejected
+from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.map.tables import REBUILD_PREFIX
@@ -56,14 +56,21 @@ def schema_lock(shards: Shards, engine: str) -> Iterator["SchemaChanger"]:
     shards.check_may_change_schema()
     sessions = shards.ddl_sessions()
     journal = shards.with_store(Journal.acquire)
+    changer = SchemaChanger(shards, engine, sessions, journal)
     try:
         shards.with_store(journal.keep)
         with ExitStack() as locks:
             for session in sessions.values():
                 locks.enter_context(session.changing_schema())
-            yield SchemaChanger(shards, engine, sessions, journal)
+            yield changer
+    except Unavailable as error:  # To a client, this would promise that nothing was done.
+        if not changer.may_have_changed:
+            raise
+        what = f"the schema change may have taken effect: {error.what}"
+        raise OutcomeUnknown(what, hint="See `primacy shard schema`.") from error
     finally:
-        shards.with_store(journal.release)
+        with suppress(PrimacyError):  # The lock then ends with its lease.
+            shards.with_store(journal.release)
 
 
 class _LocksBusy(Exception):
@@ -78,7 +85,7 @@ class SchemaChanger:
         self._engine = engine
         self._sessions = sessions
         self._journal = journal
-        self._may_have_changed = False
+        self.may_have_changed = False
         self._version = 0
         """The map version for the fence check, which makes an agent wait for the commit."""
         self._pending = Pending("", {})
@@ -155,7 +162,7 @@ class SchemaChanger:
         if can_be_undone and self._engine == "postgresql" and not done:
             pending = Pending(TRANSACTION, dict.fromkeys(before, ""), started=done)
         shard_map = self._record(pending)
-        self._may_have_changed, self._version = bool(done), 0
+        self.may_have_changed, self._version = bool(done), 0
         try:
             if lacking:
                 run = self._in_transactions if can_be_undone else self._one_then_all
@@ -167,7 +174,7 @@ class SchemaChanger:
                 raise
             if pending.is_transaction and self._pending.started:
                 raise  # Its commit has begun, so an agent publishes whatever the outcome is.
-            if pending.is_transaction or (is_certain and not self._may_have_changed):
+            if pending.is_transaction or (is_certain and not self.may_have_changed):
                 self._shards.with_store(self._journal.clear)
                 raise
             raise OutcomeUnknown(
@@ -176,7 +183,7 @@ class SchemaChanger:
             ) from error
         try:
             self.publish()
-        except Rejected as error:
+        except PrimacyError as error:
             raise OutcomeUnknown(
                 f"the schema change is on every shard, but its last step failed: {error.what}",
                 hint="Remove the cause, and run `primacy shard schema --resume`.",
@@ -238,7 +245,7 @@ class SchemaChanger:
                 self._check_same_effect(lacking)
             tables = self._check(sql, shard_map, lacking[first], self._catalog(first))
             self._note("started", lacking)
-            self._may_have_changed = True
+            self.may_have_changed = True
             self._shards.with_store(partial(announce, tables))
             if self._pending.is_transaction:
                 self._shards.commit_schema_change(list(lacking))
@@ -279,17 +286,17 @@ class SchemaChanger:
     def _one_then_all(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
         first, *others = lacking
         renamed = renamed_tables(shard_map, lacking[first], sql)
-        had_changed = self._may_have_changed
+        had_changed = self.may_have_changed
         self._note("started", [first])
-        self._may_have_changed = True
+        self.may_have_changed = True
         self._shards.with_store(partial(announce, renamed))
         try:
             self._on_each([first], partial(self._execute_and_note, sql))
             self._check_new_tables(sql, first, shard_map, lacking[first])
         except PrimacyError as error:
             if isinstance(error, Rejected) or first in self._pending.rejecting:
-                self._may_have_changed = had_changed
-            if not self._may_have_changed:
+                self.may_have_changed = had_changed
+            if not self.may_have_changed:
                 earlier = [declaration(shard_map, each.name) for each in renamed]
                 self._shards.with_store(partial(announce, earlier))
             raise

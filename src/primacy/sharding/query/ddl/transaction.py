@@ -138,4 +138,5 @@ class SchemaTransaction:
                     self._shards.schema_changed(is_in_doubt=is_in_doubt)
                 self._shards.with_store(self._journal.clear)
         finally:
-            self._shards.with_store(self._journal.release)
+            with suppress(PrimacyError):  # An error would hide the outcome of the commit.
+                self._shards.with_store(self._journal.release)
