@@ -130,8 +130,8 @@ class GroupBed(Bed):
                 member.kill(node)
             elif process := parts.get(kind.removeprefix("kill-")):
                 send([process], signal.SIGKILL)
-            if kind == "kill-agent":
-                member.processes.reap(node)
+                if kind == "kill-agent":  # One that is just starting has no pid file.
+                    member.processes.reap(node)
 
     def _cut_power(self, victims: Sequence[str], *, keeps_journal: bool) -> None:
         hosts = [self.hosts[each] for each in victims]

@@ -9,8 +9,9 @@ import pytest
 from primacy.engines.mariadb.binlog import events
 from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
 from primacy.engines.mariadb.binlog.transactions import transactions
+from primacy.engines.mariadb.recovery import log_correction
 
-WRITE_ROWS = 23
+WRITE_ROWS, BINLOG_CHECKPOINT = 23, 161
 
 
 def event(kind, body=b""):
@@ -68,6 +69,26 @@ def test_exactly_the_transactions_before_a_cut_are_complete(tmp_path, seed):
         for index, each in enumerate(read):
             rest = transactions(paths, after={0: applied + index}, start=each.place)
             assert list(rest) == read[index:]
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_what_a_power_cut_leaves_between_transactions_is_cut_off(tmp_path, monkeypatch, count):
+    path, rng = tmp_path / "binlog.000001", random.Random(count)
+    monkeypatch.setattr(log_correction, "has_crashed", lambda _: True)
+    monkeypatch.setattr(log_correction, "binary_logs", lambda _: [path])
+    *logged, later = (b"".join(random_transaction(rng, n + 1)) for n in range(count + 1))
+    head = MAGIC + event(events.FORMAT_DESCRIPTION, b"\1") + event(events.GTID_LIST, bytes(4))
+    whole = head + b"".join(logged) + event(BINLOG_CHECKPOINT, b"binlog.000001")
+
+    def after_cut(content):
+        path.write_bytes(content)
+        log_correction.cut_torn_transaction(tmp_path)
+        return path.read_bytes()
+
+    for written in (0, 5, HEADER.size, 30):
+        for zeros in (0, 3, 4000):
+            assert after_cut(whole + later[:written] + bytes(zeros)) == whole
+    assert after_cut(damaged := whole + bytes(50) + later) == damaged
 
 
 def test_a_torn_file_that_the_server_has_forgotten_hides_no_later_ones(tmp_path):

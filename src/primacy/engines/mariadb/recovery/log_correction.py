@@ -11,14 +11,15 @@ Nothing can be applied after such entries, so they end the log. They are cut off
 is stopped. The primary's transaction takes their place if recovery has completed it, and is
 otherwise applied again.
 
-A torn transaction at the end is cut off too. What a primary's recovery logs is true, but lacks a
-flag. All functions block.
+A torn transaction or event at the end is cut off too. What a primary's recovery logs is true, but
+lacks a flag. All functions block.
 """
 
 import os
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import IO
@@ -47,6 +48,9 @@ from primacy.runtime.files import replace_file
 
 TAIL_BYTES = 1024
 """The last event of a file's last transaction lies within this distance of the end."""
+FRAMING_BYTES_MAX = 1 << 20
+TORN_EVENT_BYTES_MAX = 64
+"""A GTID event or a checkpoint is shorter than this, and a whole transaction is longer."""
 
 _RECOVERY_THREAD = bytes(4)
 """The thread ID with which a query event of the recovery begins. No client's session has it."""
@@ -88,12 +92,40 @@ def cut_torn_transaction(data: Path) -> None:
     """
     if not has_crashed(data):
         return
-    for last in deque(transactions(binary_logs(data)[-1:]), maxlen=1):
-        if not last.is_complete:
-            with os.fdopen(os.open(last.place.path, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
-                if not _has_transaction_from(file, last.pieces[-1].end):  # That would be damage.
-                    file.truncate(last.place.offset)
-                    os.fsync(file.fileno())
+    path = binary_logs(data)[-1]
+    last = next(iter(deque(transactions([path]), maxlen=1)), None)
+    with os.fdopen(os.open(path, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
+        if last is None or last.is_complete:
+            end = _torn_end(file, last.pieces[-1].end if last else len(events.MAGIC))
+        else:  # A later transaction would be damage.
+            end = None if _has_transaction_from(file, last.pieces[-1].end) else last.place.offset
+        if end is not None:
+            file.truncate(end)
+            os.fsync(file.fileno())
+
+
+def _torn_end(file: IO[bytes], offset: int) -> int | None:
+    """Find the zeros, or the part of an event, that a power cut has left between transactions.
+
+    The server starts with them, but refuses to send anything after them to a replica or a site.
+    """
+    try:
+        description = BinlogFile(file).description
+    except (EOFError, Corrupt):
+        return None
+    checksum_bytes = events.checksum_bytes(description)
+    while len(header := os.pread(file.fileno(), HEADER.size, offset)) == HEADER.size:
+        _, kind, _, size, _, _ = HEADER.unpack(header)
+        if not HEADER.size + checksum_bytes <= size <= FRAMING_BYTES_MAX:
+            break
+        event = os.pread(file.fileno(), size, offset)
+        is_intact = event == events.with_checksum(event[: size - checksum_bytes], description)
+        if not is_intact and kind != events.FORMAT_DESCRIPTION:  # Its flag changes in place.
+            break
+        offset += size
+    file.seek(offset + TORN_EVENT_BYTES_MAX)
+    has_more = any(chunk.strip(b"\0") for chunk in iter(partial(file.read, 1 << 20), b""))
+    return None if has_more or offset >= os.fstat(file.fileno()).st_size else offset
 
 
 def _has_transaction_from(file: IO[bytes], offset: int) -> bool:
