@@ -177,8 +177,12 @@ class Postgresql(Server):
         libpq = self.url(config, "").replace(_addresses(config), servers)
         tls = _tls(config, "sslmode=verify-full&sslrootcert")
         options = {
-            "user": "USER", "password": "PASSWORD", "targetServerType": "primary",
-            "connectTimeout": CONNECT_TO_ONE_S, "socketTimeout": 30, "tcpKeepAlive": "true",
+            "user": "USER",
+            "password": "PASSWORD",
+            "targetServerType": "primary",
+            "connectTimeout": CONNECT_TO_ONE_S,
+            "socketTimeout": 30,
+            "tcpKeepAlive": "true",
         }
         return {
             "libpq": portable_url(_with_options(libpq, {"target_session_attrs": "read-write"})),

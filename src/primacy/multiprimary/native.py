@@ -1,6 +1,7 @@
 """Runs and watches one link on MariaDB's own replication."""
 
 import re
+from functools import cache, partial
 
 from pymysql.constants import ER
 
@@ -26,6 +27,8 @@ CHECK_EVERY_S = 1.0
 FOLLOW_EVERY_S = 3.0
 RESOLVE_HINT = "Choose the site whose version wins, and run `primacy link resolve --keep SITE`."
 ACCESS_DENIED = (1045, 1698)
+AFTER_INTERRUPTION = (1594, 1950)
+"""The errors of an applier that gives up a part of a transaction, and that gets it again."""
 
 
 def check_servers(own: Connection, peer: Connection, name: str) -> None:
@@ -57,6 +60,7 @@ class NativeLink:
         self._peer = peer.server.sql
         self._goal = clock.wall_s(), catalog.positions(self._peer)
         self._counted = 0
+        self._is_emptied = cache(partial(channels.is_emptied, self._own))
         self._check_at_s = self._follow_at_s = clock.now_s()
 
     def run(self) -> None:
@@ -71,7 +75,9 @@ class NativeLink:
         finally:
             if own.open:
                 with channels.exclusive(own):
-                    channels.remove(own, run.peer)
+                    # Such a channel reconnects by itself. Stopped, it would log an empty table.
+                    if run.stop.is_set() or not recovery.is_replacing(own, run.peer):
+                        channels.remove(own, run.peer)
 
     def _step(self) -> None:
         run, own = self._run, self._own
@@ -135,13 +141,20 @@ class NativeLink:
             channels.remove(self._own, run.peer)
             return
         channels.stop_receiving(self._own, run.peer)
-        # The text goes to the store, so a failed statement, which may hold a password, is cut off.
-        # The report goes to the store, whose readers need not be SQL users.
+        # The text goes to the store, whose readers need not be SQL users. Values and a failed
+        # statement, which may hold a password, are therefore cut off.
         error = re.sub(r"(?s)Duplicate entry '.*' for key", "Duplicate entry for key", error)
         cause = re.split(r"; handler error|\. Default database", error)[0]
         origin = catalog.origin_name(self._own, gtid.domain)
         what = f"transaction {gtid} of site {origin} conflicts: {cause[:600]}"
-        run.state, run.error = "stopped", LinkStopped("conflict", what, hint=RESOLVE_HINT)
+        hint = RESOLVE_HINT
+        if channel["Last_SQL_Errno"] in AFTER_INTERRUPTION and self._is_emptied(gtid):
+            what = f"transaction {gtid} of site {origin} was interrupted, and left a table empty"
+            hint = (
+                "Run `primacy link resolve --keep SITE` with this site's name to go on. Then find"
+                f" the table with `primacy link verify`, and fill a new one from it at {origin}."
+            )
+        run.state, run.error = "stopped", LinkStopped("conflict", what, hint=hint)
 
     def _refusal(self, code: int, error: str) -> Exception:
         peer = self._run.peer

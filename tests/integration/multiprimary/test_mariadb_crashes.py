@@ -6,12 +6,14 @@ from contextlib import suppress
 import pymysql
 import pytest
 from tests.integration.multiprimary.mariadb_sql import run
-from tests.integration.multiprimary.sites import DEADLINE_S, links, verify, wait_for
-from tests.polling import until
+from tests.integration.multiprimary.sites import DEADLINE_S, command, links, verify, wait_for
 
 from primacy.local.group import local_group
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
+
+STOP_WAITS_S = 60
+"""How long STOP SLAVE waits for the rest of a transaction that it cannot roll back."""
 
 
 @pytest.fixture(scope="module")
@@ -95,28 +97,47 @@ def test_a_table_whose_rows_were_being_applied_arrives_whole(sites, verb, fault)
     assert own_position(two) == before
 
 
-def test_a_replaced_table_arrives_whole_after_its_sender_has_crashed(sites):
-    """The receiver has dropped the old table, and gives up on the part that has arrived."""
-    one, two = sites
-    run(one, "CREATE TABLE wide (old int PRIMARY KEY) SELECT 1 AS old")
-    verify(one)
-    before = own_position(two)
-    select = "SELECT seq, REPEAT('x', 1000) AS filler FROM seq_1_to_60000"
-    run(one, f"CREATE OR REPLACE TABLE wide (PRIMARY KEY (seq)) {select}")
+def crash_while_sending(sender, receiver, table):
+    """The receiver has then dropped the old table, and waits for the rest of the new rows."""
 
     def received_bytes():
         with suppress(FileNotFoundError):
-            return sum(each.stat().st_size for each in data_of(two).glob("relay-site_*"))
+            return sum(each.stat().st_size for each in data_of(receiver).glob("relay-site_*"))
         return 0
 
-    crash_when(one, lambda: received_bytes() > 1 << 20)
+    run(sender, f"CREATE TABLE {table} (old int PRIMARY KEY) SELECT 1 AS old")
+    verify(sender)
+    before = received_bytes()
+    select = "SELECT seq, REPEAT('x', 1000) AS filler FROM seq_1_to_60000"
+    run(sender, f"CREATE OR REPLACE TABLE {table} (PRIMARY KEY (seq)) {select}")
+    crash_when(sender, lambda: received_bytes() > before + (1 << 20))
     assert received_bytes() < 60_000_000
-    with root_session(two) as session:
-        until(lambda: not session.cursor().execute("SHOW ALL SLAVES STATUS"))
+
+
+def test_a_replaced_table_arrives_whole_after_its_sender_has_crashed(sites):
+    one, two = sites
+    crash_while_sending(one, two, "wide")
+    time.sleep(STOP_WAITS_S + 10)
     one.start()
     verify(one)
     assert [run(each, "SELECT count(*) FROM wide") for each in sites] == [[60_000]] * 2
-    assert own_position(two) == before
+
+
+def test_a_link_stops_if_its_applier_was_made_to_leave_a_replaced_table_empty(sites):
+    one, two = sites
+    crash_while_sending(one, two, "emptied")
+    with root_session(two) as session:
+        session.cursor().execute("STOP ALL SLAVES")
+    one.start()
+    wait_for(lambda: links(two), {"site1": "stopped"})
+    assert "left a table empty" in str(links(two, "error"))
+    command(two, "link", "resolve", "--keep", "site2")
+    assert command(one, "link", "verify", code=1)["different"] == ["app.emptied"]
+    run(one, "CREATE TABLE filled (PRIMARY KEY (seq)) SELECT * FROM emptied")
+    run(one, "RENAME TABLE emptied TO former, filled TO emptied")
+    run(one, "DROP TABLE former")
+    verify(one)
+    assert run(two, "SELECT count(*) FROM emptied") == [60_000]
 
 
 def test_a_site_starts_with_empty_files_of_its_channels(sites):

@@ -9,8 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from primacy.engines.mariadb.accounts import Login
+from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.engines.mariadb.binlog.transactions import transactions
 from primacy.engines.mariadb.connection import Connection, Row, integer, rows, value
 from primacy.engines.mariadb.gtid import Gtid, parse, parse_list
+from primacy.engines.mariadb.recovery.unfinished_table import creation_in
 from primacy.engines.mariadb.sites.catalog import positions
 from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SKIP_DOMAIN_0
 from primacy.errors import Unavailable
@@ -72,8 +75,19 @@ def _recover(sql: Connection) -> None:
     rows(sql, "SET GLOBAL slave_exec_mode = STRICT, GLOBAL gtid_strict_mode = ON")
     own_domain = integer(sql, "SELECT @@global.gtid_domain_id")
     for gtid in parse_list(str(value(sql, "SELECT @@global.gtid_binlog_pos"))):
-        if gtid.domain != own_domain and not is_applied(sql, gtid):
+        if gtid.domain != own_domain and not is_applied(sql, gtid) and not is_emptied(sql, gtid):
             _advance(sql, gtid)
+
+
+def is_emptied(sql: Connection, gtid: Gtid) -> bool:
+    """Whether the log has a `CREATE OR REPLACE TABLE ... SELECT` under this GTID without its rows.
+
+    An applier that is stopped within one logs that. The channel then refuses the whole statement.
+    """
+    logs = binary_logs(Path(str(value(sql, "SELECT @@datadir"))))
+    later = transactions(logs, after={gtid.domain: gtid.sequence - 1})
+    logged = next((each for each in later if each.gtid == gtid), None)
+    return logged is not None and logged.is_rolled_back and creation_in(logged) is not None
 
 
 @contextmanager

@@ -104,11 +104,19 @@ def complete_drop(sql: Connection, transaction: Transaction) -> None:
 
 def drop_unfinished_table(sql: Connection, site: str) -> bool:
     """Remove the empty table of a `CREATE TABLE ... SELECT` that a stopped channel had begun."""
+    creation = creation_in(_next_of_channel(sql, site))
+    return creation is not None and _drop_if_empty(sql, creation.table)
+
+
+def is_replacing(sql: Connection, site: str) -> bool:
+    """Whether a channel waits for the rest of a `CREATE OR REPLACE TABLE ... SELECT`."""
+    creation = creation_in(transaction := _next_of_channel(sql, site))
+    return bool(creation and creation.replaces and transaction and not transaction.is_complete)
+
+
+def _next_of_channel(sql: Connection, site: str) -> Transaction | None:
     data, positions = Path(str(value(sql, "SELECT @@datadir"))), catalog.positions(sql)
-    for each in _next_ones(data, f"{_RELAY}{site.lower()}.", lambda it: positions.get(it, 0)):
-        if (creation := creation_in(each)) is not None:
-            return _drop_if_empty(sql, creation.table)
-    return False
+    return next(_next_ones(data, f"{_RELAY}{site.lower()}.", lambda it: positions.get(it, 0)), None)
 
 
 def _drop_if_empty(sql: Connection, table: TableName) -> bool:
