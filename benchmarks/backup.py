@@ -1,4 +1,4 @@
-"""Measure what archiving costs a SQLite cluster, and how backup and restore scale with size.
+"""Measure what archiving costs a SQLite cluster, and how backups, restores and copies scale.
 
 The archive is a directory. Rounds of inserts alternate between a cluster with backups and one
 without. The lag is the time since the archive last had every acknowledged write.
@@ -16,15 +16,22 @@ import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 from tls import WORKLOADS, connect, measure
 
 import primacy
+from primacy.backup.archive import Archive, create_label
+from primacy.backup.location import parse_location
 from primacy.backup.state import read_state
+from primacy.backup.storage import Storage
 from primacy.cli.archive_options import CATCH_UP_S
 from primacy.daemon.store.access import store_of
 from primacy.local.cluster import Cluster
 from primacy.runtime import loops
+
+sys.path.append(str(Path(__file__).parents[1]))
+from tests.unit.backup.given import Primary
 
 FILL = """CREATE TABLE t AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?)
 SELECT hex(randomblob(500)) AS v FROM n"""
@@ -74,11 +81,28 @@ def scale(directory: Path, size_mb: int) -> None:
         backup_mb = int(re.findall(r"VmHWM:\s*(\d+)", (service / "status").read_text())[0]) / 1024
     time.sleep(CATCH_UP_S)  # A restore waits for an archive that has just been written to.
     restore_s, restore_mb = command("restore", archive, "--output", directory / "restored.db")
+    copy = ("backup", "copy", archive, directory / "vault")
+    (copy_s, copy_mb), (again_s, _) = command(*copy), command(*copy)
     print(
         f"{size_mb} MB: backup {backup_s:.1f} s, {backup_mb:.0f} MB;"
-        f" restore {restore_s:.1f} s, {restore_mb:.0f} MB",
+        f" restore {restore_s:.1f} s, {restore_mb:.0f} MB;"
+        f" copy {copy_s:.1f} s, {copy_mb:.0f} MB; a copy with nothing new {again_s:.1f} s",
         flush=True,
     )
+
+
+def many_objects(directory: Path, count: int) -> None:
+    """Copy an archive whose log, that of a stand-in engine, has not been merged."""
+    storage = Storage(parse_location(str(directory / "archive")), {})
+    storage.create_directory()
+    create_label(storage, "", "shop", "sqlite", "first")
+    with patch("os.fsync"):
+        (primary := Primary(Archive(storage))).backup()
+        primary.write(*[1] * count, saves_head=False)
+        primary.write(1)
+    copy = ("backup", "copy", storage.url, directory / "vault", "--max-age", 10**10)
+    (copy_s, copy_mb), (again_s, _) = command(*copy), command(*copy)
+    print(f"{count} objects: copy {copy_s:.1f} s, {copy_mb:.0f} MB; nothing new {again_s:.1f} s")
 
 
 def main() -> None:
@@ -86,6 +110,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--sizes-mb", type=int, nargs="*", default=[100, 1000])
+    parser.add_argument("--objects", type=int, nargs="*", default=[1000, 10_000])
     options = parser.parse_args()
     if options.rounds:
         with (
@@ -97,6 +122,9 @@ def main() -> None:
     for size_mb in options.sizes_mb:
         with tempfile.TemporaryDirectory() as directory:
             scale(Path(directory), size_mb)
+    for count in options.objects:
+        with tempfile.TemporaryDirectory() as directory:
+            many_objects(Path(directory), count)
 
 
 if __name__ == "__main__":

@@ -86,6 +86,38 @@ def test_a_bucket_is_only_read_and_a_new_history_keeps_the_old_copy(tmp_path):
                 assert orders(cluster) == expected
 
 
+def test_a_new_key_begins_a_copy_and_the_old_key_still_opens_the_last(tmp_path):
+    for name in ("old", "new"):
+        (tmp_path / name).write_text(f"the-{name}-key-of-this-test")
+        (tmp_path / name).chmod(0o600)
+
+    def copy(archive, key, code=0):
+        words = (tmp_path / archive, tmp_path / "vault", "--key-file", tmp_path / key)
+        return cli("backup", "copy", *words, "--days", 1, code=code)
+
+    with start(tmp_path, more={"backup": {"key_file": str(tmp_path / "old")}}) as cluster:
+        sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)")
+        add_order(cluster, 1)
+        run(cluster, "backup", "create")
+        first = copy("archive", "old")
+        text = cluster.config_path.read_text().replace(f"{tmp_path}/archive", f"{tmp_path}/second")
+        changed = cluster.config_path.with_name("changed.toml")
+        changed.write_text(text.replace(f"{tmp_path}/old", f"{tmp_path}/new"))
+        run(cluster, "config", "apply", changed)
+        sql(cluster, "INSERT INTO orders VALUES (2)")
+        run(cluster, "backup", "create")
+        copy("second", "old", code=2)
+        assert "no longer continues" in copy("second", "new", code=1)["problems"][0]
+        assert not copy("second", "new")["deleted"]
+    for key, folder, expected in (("old", first["name"], [1]), ("new", "", [1, 2])):
+        output = tmp_path / f"restored-{key}"
+        cli(
+            "restore", tmp_path / "vault" / folder, "--key-file", tmp_path / key, "--output", output
+        )
+        with primacy.local_cluster(source=output, nodes=1) as cluster:
+            assert orders(cluster) == expected
+
+
 def test_shards_are_copied_with_their_restore_points(tmp_path):
     copy = ("backup", "copy", tmp_path / "archive", tmp_path / "vault")
     with local_shards(2, nodes=1, backup=tmp_path / "archive") as group, connect(group) as db:
