@@ -118,10 +118,11 @@ class Explanations:
         return ""
 
     def _has_outlasted_the_log(self, clone: Decision) -> bool:
-        since_s, dialect = self._causes.stopped.get(clone.node), self._dialect
-        if since_s is None or not re.search(dialect.log_is_gone, clone.reason):
+        """A file's age counts from its last write, which the primary's earlier crash can be."""
+        stopped, dialect = self._causes.stopped, self._dialect
+        if clone.node not in stopped or not re.search(dialect.log_is_gone, clone.reason):
             return False
-        is_too_old = clone.at_s - since_s > dialect.short_log_s
+        is_too_old = clone.at_s - min(stopped.values()) > dialect.short_log_s
         return is_too_old or self._causes.log_bytes > dialect.short_log_bytes
 
 
