@@ -108,6 +108,9 @@ async def test_commit_is_invisible_until_acknowledged(cluster: EngineCluster) ->
         assert (seen.sending.waiting_commits, seen.sending.acks) == (1, 1)
         waits_at = seen.sending.waits_at or seen.received.sequence
         assert cluster.is_level(seen.received, Position(cluster.epoch, waits_at))
+        await cluster[A].write_marker()
+        seen = await cluster.seen(A)
+        assert (seen.sending.waits_at or seen.received.sequence) == waits_at, "it is no progress"
         assert row not in await cluster.harness.read(A)
         await cluster[A].admit(B)
         await cluster.released(answer)

@@ -150,6 +150,8 @@ class Status:
     sends_semi_sync: bool
     acknowledging_count: int
     waiting_commits: int
+    waits_at: int = 0
+    """On MySQL, whose log grows behind a waiting commit, the first sequence not yet committed."""
     acknowledges: bool
     """Whether the receiver was started as semi-synchronous and is running or reconnecting."""
     acknowledges_next: bool
@@ -454,6 +456,7 @@ def observation(status: Status, known: Known) -> Observation:
             acknowledging_count=status.acknowledging_count,
             excluded=status.excluded,
             waiting_commits=status.waiting_commits,
+            waits_at=status.waits_at if status.waiting_commits else 0,
         ),
         is_cut=known.notes.is_cut,
         is_torn=known.notes.is_torn,
