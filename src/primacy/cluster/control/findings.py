@@ -94,6 +94,8 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
         )
     elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
         remedy = "An election takes a few seconds. If this lasts, repair the nodes listed here."
+        if snapshot.durability is not None and snapshot.durability.is_degraded:
+            remedy = degraded_remedy(snapshot.durability.primary.node, has_primary=False)
         remedy = "Run `primacy resume`." if snapshot.pause else remedy
         yield _problem(
             FindingCode.NO_PRIMARY, "availability", "critical", _no_primary(snapshot), remedy

@@ -182,7 +182,18 @@ async def failover(
     request = FailoverRequest(
         request_id=secrets.token_hex(8), accept_loss=given_up, wall_s=context.clock.wall_s()
     )
-    return await ask(context.store, FAILOVER_KEY, request, timeout_s, report)
+    before, _ = await read(context.store, PRIMARY_KEY, PrimaryRecord)
+    try:
+        return await ask(context.store, FAILOVER_KEY, request, timeout_s, report)
+    except Withdrawn:
+        elected, _ = await read(context.store, PRIMARY_KEY, PrimaryRecord)
+        if elected is None or elected == before:
+            raise
+    raise OutcomeUnknown(
+        f"{elected.node} has been elected, but has not enabled writes within {timeout_s:.0f} s."
+        f" Writes that only {', '.join(given_up)} had may have been given up",
+        hint="`primacy status` says what it waits for.",
+    )
 
 
 async def _recorded_nodes(store: Store) -> dict[str, NodeId]:

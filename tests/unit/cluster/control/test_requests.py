@@ -37,9 +37,11 @@ from primacy.replication.records import (
     FAILOVER_KEY,
     OUTCOMES_PREFIX,
     PAUSE_KEY,
+    PRIMARY_KEY,
     SWITCHOVER_KEY,
     DurabilityRecord,
     FailoverRequest,
+    PrimaryRecord,
     RequestOutcome,
     SwitchoverRequest,
     decoded,
@@ -145,6 +147,16 @@ async def test_a_request_whose_waiter_is_interrupted_is_withdrawn() -> None:
     with pytest.raises(asyncio.CancelledError):
         await asking
     assert (await at.store.range(SWITCHOVER_KEY)).items == ()
+
+
+async def test_failover_that_has_elected_a_node_is_not_called_withdrawn() -> None:
+    at = context()
+    asking = asyncio.create_task(failover(at, nodes=["a"], is_loss_accepted=True, timeout_s=0.2))
+    await value_of(at, FAILOVER_KEY)
+    elected = PrimaryRecord(node=B, incarnation=Incarnation("1"), epoch=Epoch(2))
+    await at.store.txn(Txn(then=(Put(PRIMARY_KEY, encoded(elected)),)))
+    with pytest.raises(OutcomeUnknown, match="b has been elected"):
+        await asking
 
 
 class Leaping(SystemClock):
