@@ -105,6 +105,8 @@ class Explanations:
                 return "irreversible divergence"
             if node in causes.recovered_ddl and "has diverged" in clone.reason:
                 return "diverged schema change of a recovery"
+            if "is not in the master's binlog" in clone.reason and self._follows_a_copy(clone):
+                return "the primary's log begins at its own clone"
         was_cut = any(
             it.node == node and "will be truncated" in it.reason for it in self._decisions
         )
@@ -116,6 +118,11 @@ class Explanations:
         if change and node in self._crashed and clone.code == ReasonCode.DATA_WRONG:
             return f"crash at an unsafe moment ({change[0]})"
         return ""
+
+    def _follows_a_copy(self, clone: Decision) -> bool:
+        earlier = self._decisions[: self._decisions.index(clone)]
+        cloned = {each.node for each in earlier if each.action == "Clone"} - {clone.node}
+        return not cloned.isdisjoint(_elected(earlier)[-1:])
 
     def _has_outlasted_the_log(self, clone: Decision) -> bool:
         """A file's age counts from its last write, which the primary's earlier crash can be."""

@@ -35,6 +35,15 @@ def test_log_expires_only_for_a_node_that_has_outlasted_it(engine, causes):
             explain([EXPIRED], shorter, engine)
 
 
+def test_a_primary_lacks_the_log_from_before_its_own_clone():
+    behind = Decision("n1", "Clone", "1236: which is not in the master's binlog", "diverged")
+    requested = Decision("n2", "Clone", "a new copy was requested", "copy-requested")
+    causes = Causes(elections=1, reinitialised={"n2"})
+    assert "its own clone" in explain([requested, *ELECTION, behind], causes)[1]
+    with pytest.raises(AssertionError, match="no fault explains the clone of n1"):
+        explain([*ELECTION, behind, requested], causes)
+
+
 def test_second_clone_of_a_node_needs_its_own_explanation():
     requested = Decision("n3", "Clone", "a new copy was requested", "copy-requested")
     torn = Decision("n3", "Clone", "its data no longer matches", "data-torn")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from primacy.engines.api import Diverged
 from primacy.engines.mariadb.binlog.files import binary_logs
-from primacy.engines.mariadb.binlog.reader import undo
+from primacy.engines.mariadb.binlog.reader import files_from, undo
 from primacy.engines.mariadb.clone import fetch_checksums
 from primacy.engines.mariadb.connection import Connection
 from primacy.engines.mariadb.diverged import read_from
@@ -101,13 +101,10 @@ class Rewinder:
 
         Raises `Unavailable` if `mariadb-binlog` or the client fails.
         """
+        program, logs = self._settings.installed.binlog, binary_logs(self._settings.layout.data)
+        needed = await files_from(program, logs, rewind.first_sequence)  # Older ones may expire.
         async with self._receiver.client() as client:
-            await undo(
-                self._settings.installed.binlog,
-                binary_logs(self._settings.layout.data),
-                start=before(rewind.first_sequence),
-                into=client,
-            )
+            await undo(program, needed, start=before(rewind.first_sequence), into=client)
 
         def reset_position(connection: Connection) -> None:
             reset_to(connection, rewind.shared_gtid)
