@@ -100,6 +100,11 @@ def router_pid_file(config: Config, node: NodeId) -> Path:
     return config.state_dir(node) / "run" / "router.pid"
 
 
+def router_hang_file(config: Config, node: NodeId) -> Path:
+    """Where a router's first process tells the agent that it has killed another one."""
+    return config.state_dir(node) / "run" / "router.hung"
+
+
 def router_digest(config: Config) -> str:
     """Return a digest of the router's settings.
 

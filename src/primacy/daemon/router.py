@@ -5,6 +5,7 @@ because clients wait for it after a crash.
 """
 
 import asyncio
+import json
 import os
 import signal
 import traceback
@@ -25,6 +26,7 @@ from primacy.daemon.components import (
     Components,
     route_policy,
     router_digest,
+    router_hang_file,
     router_hang_limits,
     router_pid_file,
     router_socket,
@@ -56,7 +58,7 @@ from primacy.runtime.features import (
     declare_process,
     declared_level,
 )
-from primacy.runtime.files import make_open_folder
+from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.processes import watch
 from primacy.runtime.release import note_release
 from primacy.telemetry import Event, Sink
@@ -135,9 +137,18 @@ def _run_child(work: Callable[[], Awaitable[None]]) -> NoReturn:
 async def _end_with_child(parts: Components, index: int, pid: int) -> None:
     """End the whole router when one process has ended or hangs. The agent starts a new one."""
     path = socket_of_process(router_socket(parts.config, parts.node), index)
+
+    def tell_agent(hang: Event) -> None:
+        try:
+            text = json.dumps(dict(hang.fields))
+            replace_file(router_hang_file(parts.config, parts.node), [text.encode()])
+        except OSError:
+            parts.events(hang)
+
     if (child := watch(pid)) is not None:
         with closing(child):
-            await until_exit(child, "router", path, router_hang_limits(parts.config), parts.events)
+            await until_exit(child, "router", path, router_hang_limits(parts.config), tell_agent)
+    parts.events(Event("router-process-ended", {"pid": pid}))
     signal.raise_signal(signal.SIGTERM)
 
 

@@ -184,10 +184,13 @@ class Postgresql(Server):
             "socketTimeout": 30,
             "tcpKeepAlive": "true",
         }
-        return {
+        urls = {
             "libpq": portable_url(_with_options(libpq, {"target_session_attrs": "read-write"})),
             "jdbc": _with_options(f"jdbc:postgresql://{servers}/DATABASE{tls}", options),
         }
+        absolute = f"={quote(str((config.directory / config.tls.ca_file).absolute()))}"
+        relative = f"={quote(config.tls.ca_file)}"
+        return {driver: url.replace(relative, absolute) for driver, url in urls.items()}
 
     def create_user(
         self, config: Config, primary: str, name: str, password: str, *, resets: bool = False

@@ -139,7 +139,7 @@ def test_a_transaction_may_depend_on_a_request_in_another_process(cluster, conne
 def test_the_direct_url_reaches_the_primary_without_a_router(cluster):
     printed = json.loads(succeed(cluster, "status", "--direct-url", "--json"))["libpq_url"]
     login = conninfo_to_dict(cluster.url)
-    own = {name: login[name] for name in ("user", "password", "dbname", "sslrootcert")}
+    own = {name: login[name] for name in ("user", "password", "dbname")}
     with psycopg.connect(printed, **own) as connection:
         assert connection.info.port == cluster.config.node(cluster.primary).database_port
 
@@ -181,6 +181,8 @@ def test_the_whole_router_is_replaced_when_one_process_ends_or_hangs(
     until(lambda: not any(map(is_running, old)))
     until(lambda: status(cluster, node))
     assert len(processes(cluster, node)) == 3
+    if (index, number) == (2, signal.SIGSTOP):
+        until(lambda: f"{node}: its router was stopped" in succeed(cluster, "status", "--json"))
     assert connect(node).execute("SELECT 1").fetchone() == (1,)
 
 

@@ -93,10 +93,7 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
             FindingCode.NO_MAJORITY, "availability", "critical", _no_majority(snapshot), remedy
         )
     elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
-        remedy = "An election takes a few seconds. If this lasts, repair the nodes listed here."
-        if snapshot.durability is not None and snapshot.durability.is_degraded:
-            remedy = degraded_remedy(snapshot.durability.primary.node, has_primary=False)
-        remedy = "Run `primacy resume`." if snapshot.pause else remedy
+        remedy = _no_primary_remedy(snapshot)
         yield _problem(
             FindingCode.NO_PRIMARY, "availability", "critical", _no_primary(snapshot), remedy
         )
@@ -114,6 +111,14 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
             "degraded: no replica acknowledges, so new writes exist only on the primary",
             degraded_remedy(snapshot.durability.primary.node, has_primary=bool(snapshot.primary)),
         )
+
+
+def _no_primary_remedy(snapshot: ClusterStatus) -> str:
+    if snapshot.pause:
+        return "Run `primacy resume`."
+    if snapshot.durability is not None and snapshot.durability.is_degraded:
+        return degraded_remedy(snapshot.durability.primary.node, has_primary=False)
+    return "An election takes a few seconds. If this lasts, repair the nodes listed here."
 
 
 def degraded_remedy(writer: str, *, has_primary: bool) -> str:

@@ -1,11 +1,14 @@
 """Keeps the router of a host running, beside its agent."""
 
+import json
 import signal
 import sys
+from contextlib import suppress
 
 from primacy.daemon.components import (
     Components,
     router_digest,
+    router_hang_file,
     router_hang_limits,
     router_pid_file,
     router_socket,
@@ -46,8 +49,16 @@ class RouterSupervisor:
                 await until_exit(watched, "router", path, limits, parts.events)
                 reap(watched.name.pid)
                 watched.close()
+                self._report_hang()
                 self._parts.events(Event("router-exited", {"node": self._parts.node}))
             await self._parts.clock.sleep(RESTART_DELAY_S)
+
+    def _report_hang(self) -> None:
+        path = router_hang_file(self._parts.config, self._parts.node)
+        with suppress(OSError, ValueError):
+            text = path.read_bytes()
+            path.unlink()
+            self._parts.events(Event("process-hung", json.loads(text)))
 
     async def check_adopted(self) -> None:
         """After a change of nodes, restart a router of an earlier release, which cannot follow."""
