@@ -4,7 +4,8 @@
 
 A process can use one core, however large its host is. The answer is therefore the processor time
 that the servers take for a transaction without a router, divided by that of the busiest router
-process. Thirty-two clients use TLS. On PostgreSQL, one PgBouncer is measured beside the routers.
+process. Thirty-two clients use TLS. On PostgreSQL, one PgBouncer is measured beside the routers,
+and so is the pause of a switchover while those clients make 200 updates a second.
 """
 
 import argparse
@@ -20,6 +21,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from pgbench import cpu_s
+from sessions import pause_s
 
 import primacy
 from primacy.engines.postgresql.programs import find_bin_dir
@@ -159,6 +161,11 @@ def run(cluster, stack, options, processes):
     time.sleep(IDLE_S)
     idle = max(used - before[pid] for pid, used in used_s(before).items()) / IDLE_S
     print(f"private MB of each process: {[*map(private_mb, before)]}; idle: {idle:.1%} of a core")
+    if options.engine == "postgresql":
+        argv = client(cluster, cluster.config.node("c").rw_port, ["-N", "-R200"])
+        load = stack.enter_context(subprocess.Popen([*argv[:-1], "-T600", argv[-1]]))
+        stack.callback(load.kill)
+        pause_s(cluster, options)
 
 
 def main():
@@ -166,6 +173,7 @@ def main():
     parser.add_argument("engine", choices=WORK)
     parser.add_argument("--processes", type=int, nargs="+", default=[1, 4])
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--switchovers", type=int, default=7)
     options = parser.parse_args()
     for processes in options.processes:
         settings = {"cluster": {"lease_ttl_s": 10.0}, "router": {"processes": processes}}
