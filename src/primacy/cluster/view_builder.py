@@ -351,9 +351,7 @@ class ViewBuilder:
             self._state_since_s = now_s
         self._error_since_s = _since(self._error_since_s, observation.replication.error, now_s)
         previous = self.engine  # If the position has advanced, a commit was acknowledged.
-        if observation.sending.waits_at:
-            has_moved = observation.sending.waits_at != previous.sending.waits_at
-        else:
+        if (has_moved := observation.sending.has_released(previous.sending)) is None:
             has_moved = observation.received != previous.received
         is_blocked = observation.sending.waiting_commits > 0 and not has_moved
         self._blocked_since_s = _since(self._blocked_since_s, is_blocked, now_s)

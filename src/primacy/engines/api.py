@@ -101,10 +101,15 @@ class Sending:
     waiting_commits: int = 0
     """The number of commits that are blocked waiting for an acknowledgement."""
     waits_at: int = 0
-    """The sequence of the oldest waiting commit, or 0 if the server does not report it.
+    """The sequence of the oldest waiting commit, or 0 if the server does not report it."""
+    acknowledged_commits: int | None = None
+    """What MariaDB and MySQL report instead. Their logs can grow behind a waiting commit."""
 
-    MariaDB does not need to, because nothing enters its log after a waiting commit.
-    """
+    def has_released(self, earlier: "Sending") -> bool | None:
+        """Whether a commit has stopped waiting since `earlier`. None if only the log can tell."""
+        if self.acknowledged_commits is not None:
+            return self.acknowledged_commits != earlier.acknowledged_commits
+        return self.waits_at != earlier.waits_at if self.waits_at else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

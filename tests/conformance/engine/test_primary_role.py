@@ -109,11 +109,11 @@ async def test_commit_is_invisible_until_acknowledged(cluster: EngineCluster) ->
         waits_at = seen.sending.waits_at or seen.received.sequence
         assert cluster.is_level(seen.received, Position(cluster.epoch, waits_at))
         await cluster[A].write_marker()
-        seen = await cluster.seen(A)
-        assert (seen.sending.waits_at or seen.received.sequence) == waits_at, "it is no progress"
+        assert (await cluster.seen(A)).sending.has_released(seen.sending) is False
         assert row not in await cluster.harness.read(A)
         await cluster[A].admit(B)
         await cluster.released(answer)
+    assert (await cluster.seen(A)).sending.has_released(seen.sending) is not False
     assert row in await cluster.harness.read(A)
     await cluster[A].admit(C)
     assert row in await cluster.equal(A, B, C)

@@ -150,8 +150,6 @@ class Status:
     sends_semi_sync: bool
     acknowledging_count: int
     waiting_commits: int
-    waits_at: int = 0
-    """On MySQL, whose log grows behind a waiting commit, the first sequence not yet committed."""
     acknowledges: bool
     """Whether the receiver was started as semi-synchronous and is running or reconnecting."""
     acknowledges_next: bool
@@ -159,6 +157,7 @@ class Status:
     version: str = ""
     wait_count: int = 1
     """The acknowledgements that a commit waits for, if `sends_semi_sync`."""
+    acknowledged_commits: int = 0
     unacknowledged_commits: int = 0
     """How many commits the server has confirmed after giving up their wait."""
     has_read_accounts: bool = True
@@ -274,6 +273,7 @@ def read_status(connection: Connection, node: NodeId, *, waits: bool = True) -> 
         sends_semi_sync=counters.get("source_status") == "ON",
         acknowledging_count=int(counters.get("source_clients", "0")),
         waiting_commits=int(counters.get("source_wait_sessions", "0")),
+        acknowledged_commits=int(counters.get("source_yes_tx", "0")),
         unacknowledged_commits=int(counters.get("source_no_tx", "0")),
         acknowledges=counters.get("replica_status") == "ON",
         version=str(positions["version"]),
@@ -456,7 +456,7 @@ def observation(status: Status, known: Known) -> Observation:
             acknowledging_count=status.acknowledging_count,
             excluded=status.excluded,
             waiting_commits=status.waiting_commits,
-            waits_at=status.waits_at if status.waiting_commits else 0,
+            acknowledged_commits=status.acknowledged_commits,
         ),
         is_cut=known.notes.is_cut,
         is_torn=known.notes.is_torn,

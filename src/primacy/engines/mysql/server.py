@@ -78,17 +78,11 @@ class MySqlStatus(Status):
 
 
 def read_logged(connection: Connection) -> GtidSet:
-    """Return the transactions in the server's log."""
-    return _read_log(connection)[0]
-
-
-def _read_log(connection: Connection) -> tuple[GtidSet, GtidSet]:
-    """Return the logged transactions, and those that have committed. One that waits for its
-    acknowledgement is in `gtid_owned`, and moves to `gtid_executed` later, hence this order."""
+    """Return the transactions in the server's log. A commit that waits for its acknowledgement is
+    in `gtid_owned`, and moves to `gtid_executed` later, so they are read in this order."""
     own = rows(connection, "SELECT @@global.gtid_owned AS owned, @@server_uuid AS uuid")[0]
     waiting = written_by(parse_set(own["owned"]), str(own["uuid"]))
-    executed = parse_set(value(connection, "SELECT @@global.gtid_executed"))
-    return waiting | executed, executed
+    return waiting | parse_set(value(connection, "SELECT @@global.gtid_executed"))
 
 
 def read_upstream(connection: Connection) -> Upstream | None:
@@ -117,7 +111,7 @@ def read_status(
 ) -> MySqlStatus:
     """Read the positions before the epoch rows, so that a position is never overstated."""
     upstream = read_upstream(connection)
-    logged, executed = _read_log(connection)
+    logged = read_logged(connection)
     tables = read_tables(connection, waits=waits)
     variables = rows(connection, _VARIABLES)[0]
     counters = semi_sync_counters(connection)
@@ -142,7 +136,7 @@ def read_status(
         wait_count=int(str(variables["wait_count"])),
         acknowledging_count=int(counters.get("source_clients", 0)),
         waiting_commits=int(counters.get("source_wait_sessions", 0)),
-        waits_at=sequence_of(executed) + 1,
+        acknowledged_commits=int(counters.get("source_yes_tx", 0)),
         acknowledges=counters.get("replica_status") == "ON",
         acknowledges_next=bool(variables["acknowledges_next"]),
         version=str(variables["version"]),
