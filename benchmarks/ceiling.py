@@ -32,7 +32,7 @@ from primacy.runtime.processes import family
 sys.path.append(str(Path(__file__).parents[1]))
 from tests import servers
 
-WARM_UP_S, SAMPLE_S, IDLE_S = 1.5, 3.0, 10.0
+SAMPLE_S, IDLE_S = 3, 10
 WORK = {
     "postgresql": {"select": ["-S"], "prepared select": ["-S", "-Mprepared"], "update": ["-N"]},
     "mariadb": {
@@ -61,16 +61,17 @@ client_tls_cert_file = {folder}/node.pem
 
 
 def client(cluster, port, words, *, prepares=False):
-    url, seconds = urlsplit(cluster.url), int(WARM_UP_S + SAMPLE_S + 1.5)
+    url = urlsplit(cluster.url)
     if url.scheme == "postgresql":
         where = f"postgresql://{url.username}:{url.password}@127.0.0.1:{port}/app?sslmode=require"
-        own = ["-i", "-q", "-s4", "-IdtGvp"] if prepares else ["-n", *words, "-c32", f"-T{seconds}"]
+        own = ["-i", "-q", "-s4", "-IdtGvp"] if prepares else ["-n", *words, "-c32", "-T600", "-P1"]
         return [find_bin_dir() / "pgbench", *own, where]
     login = {"host": "127.0.0.1", "port": port, "user": url.username, "password": url.password}
     return [
         servers.program("sysbench", "sysbench"),
         *(f"--mysql-{name}={each}" for name, each in (login | {"db": "app", "ssl": "on"}).items()),
-        *("--table-size=50000", "--rand-type=uniform", "--threads=32", f"--time={seconds}"),
+        *("--table-size=50000", "--rand-type=uniform", "--threads=32", "--time=600"),
+        "--report-interval=1",
         *(["oltp_write_only", "prepare"] if prepares else [*words, "run"]),
     ]
 
@@ -95,13 +96,17 @@ def private_mb(pid):
 
 def measure(argv, find_processes, folder):
     """Return the microseconds that each of the processes takes for a transaction."""
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, cwd=folder) as bench:
-        time.sleep(WARM_UP_S)
-        before, began_s = used_s(find_processes()), time.monotonic()
-        time.sleep(SAMPLE_S)
-        after, took_s = used_s(before), time.monotonic() - began_s
-        report = bench.communicate()[0]
-    rate = float(re.search(r"(?:tps = |transactions: +\d+ +\()([\d.]+)", report)[1])
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen(["stdbuf", "-oL", *argv], cwd=folder, **output) as bench:
+        reports = (re.search(r"([\d.]+) tps,|tps: ([\d.]+)", line) for line in bench.stdout)
+        rates = filter(None, (float(each[1] or each[2]) for each in reports if each))
+        try:
+            next(rates)  # All clients have logged in.
+            before, began_s = used_s(find_processes()), time.monotonic()
+            rate = statistics.mean([next(rates) for _ in range(SAMPLE_S)])
+            after, took_s = used_s(before), time.monotonic() - began_s
+        finally:
+            bench.kill()
     return [(after[each] - before[each]) / took_s / rate * 1e6 for each in after]
 
 
@@ -163,7 +168,7 @@ def run(cluster, stack, options, processes):
     print(f"private MB of each process: {[*map(private_mb, before)]}; idle: {idle:.1%} of a core")
     if options.engine == "postgresql":
         argv = client(cluster, cluster.config.node("c").rw_port, ["-N", "-R200"])
-        load = stack.enter_context(subprocess.Popen([*argv[:-1], "-T600", argv[-1]]))
+        load = stack.enter_context(subprocess.Popen(argv, stderr=subprocess.DEVNULL))
         stack.callback(load.kill)
         pause_s(cluster, options)
 
