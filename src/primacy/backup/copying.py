@@ -107,6 +107,10 @@ class Copier:
         self._save_head(copy, self._with_keys(copy, head, held.end_s - BASE_AHEAD_MAX_S))
         return copy.catalog()
 
+    def with_parts(self, held: Catalog) -> Catalog:
+        """Add to the copy's catalog which parts of its base backup are missing."""
+        return Archive(self._target, self._passphrase).with_parts(held, held.bases)
+
     def _add_log(self, copy: Archive, logs: Sequence[LogObject], end: Position | None) -> None:
         """It is written in order, so that an interruption leaves no gap."""
         for log, file in fetched(self._source, logs):

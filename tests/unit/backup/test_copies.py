@@ -119,6 +119,11 @@ def empty(archive, primary):
     archive.storage.delete_all(archive.storage.list())
 
 
+def gut(archive, primary):
+    kept = ("archive.json", "head")
+    archive.storage.delete_all([it for it in archive.storage.list() if not it.startswith(kept)])
+
+
 def overwrite(archive, primary, owner="first"):
     empty(archive, primary)
     create_label(archive.storage, "", "shop", "sqlite", owner)
@@ -160,6 +165,37 @@ def test_the_last_copy_of_an_overwritten_archive_never_expires(archive, primary,
     overwrite(archive, primary)
     assert [bool(vault.run(day, days=1).problems) for day in (1, 2, 3)] == [True, False, False]
     assert (len(vault.copies), vault.log_of(name)) == (2, log)
+
+
+def test_an_archive_without_backups_fails_a_run_that_has_nothing_to_copy(archive, primary, vault):
+    vault.run()
+    gut(archive, primary)
+    assert vault.run(second=200).problems == [
+        "the archive is damaged: it has no intact base backup"
+    ]
+
+
+def test_log_that_expired_before_it_was_copied_fails_one_run(archive, primary, vault):
+    name, log = vault.run().name, list(primary.log)
+    primary.write(2)
+    base = primary.backup()
+    primary.write(1)
+    catalog = archive.catalog()
+    old = [it.name for it in catalog.logs if it.last.sequence <= base.log_start]
+    archive.storage.delete_all([*old, catalog.bases[0].name])
+    [problem] = vault.run(1, days=1).problems
+    assert problem.endswith("was gone before it could be copied")
+    outcome = vault.run(2, days=1)
+    assert (outcome.problems, vault.log_of(outcome.name)) == ([], primary.log)
+    assert vault.log_of(name) == log
+
+
+def test_a_copy_that_has_lost_a_part_is_reported_and_replaced(primary, vault):
+    name = vault.run().name
+    vault.destination.storage(name).delete(min(vault.destination.storage(name).list("parts/")))
+    outcome = vault.run(second=200)
+    assert f"the copy {name} is damaged" in outcome.problems[0]
+    assert vault.log_of(outcome.name) == primary.log
 
 
 @pytest.mark.parametrize("forges_head", [False, True])

@@ -37,7 +37,7 @@ def copy(  # noqa: PLR0913 - one parameter per option.
     months: Annotated[
         int, typer.Option(min=0, max=1200, help="Also keep the first copy of so many months.")
     ] = 0,
-    name: Annotated[str, typer.Option(help="Make one copy that never expires.")] = "",
+    name: Annotated[str | None, typer.Option(help="Make one copy that never expires.")] = None,
     max_age: Annotated[
         float, typer.Option(min=1, help="Fail if the archive ends more seconds ago than this.")
     ] = 3600.0,
@@ -56,7 +56,12 @@ def copy(  # noqa: PLR0913 - one parameter per option.
 
     Exits with 1, and lets nothing expire, if the archive has stopped, is damaged or was replaced.
     """
-    policy = Policy(name=name, days=days, months=months, max_age_s=max_age, is_dry_run=dry_run)
+    if name is not None and not NAMED.fullmatch(name):
+        hint = "Begin with a letter, and use up to 64 letters, digits, dots, dashes or underscores."
+        raise Rejected("the name of the copy is invalid", hint=hint)
+    policy = Policy(
+        name=name or "", days=days, months=months, max_age_s=max_age, is_dry_run=dry_run
+    )
     _check(source, destination, policy)
     heartbeat = read_url(heartbeat_file) if heartbeat_file else ""
     passphrase = passphrase_of(Backup(key_file=str(key_file or "")), Path())
@@ -86,9 +91,6 @@ def _planned_again(attempt: Callable[[], Outcome]) -> Outcome:
 
 
 def _check(source: str, destination: str, policy: Policy) -> None:
-    if policy.name and not NAMED.fullmatch(policy.name):
-        hint = "Begin with a letter, and use up to 64 letters, digits, dots, dashes or underscores."
-        raise Rejected("the name of the copy is invalid", hint=hint)
     if policy.name and (policy.days or policy.months):
         raise Rejected("a run with --name deletes nothing", hint="Leave --days and --months out.")
     if policy.months and not policy.days:
@@ -131,7 +133,7 @@ def _show(outcome: Outcome, target: Destination, *, is_dry_run: bool, as_json: b
     for name in outcome.deleted:
         echo(f"{'Would delete' if is_dry_run else 'Deleted'} the copy {name}.")
     for problem in outcome.problems:
-        complain(printable(f"primacy: {problem}."))
+        complain(printable(f"{problem}."))
 
 
 def _facts(destination: Destination, name: str, record: Copy) -> dict[str, Any]:

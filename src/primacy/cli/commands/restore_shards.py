@@ -77,7 +77,7 @@ def database_archive(
                         f"{url} holds the archives {', '.join(archives)}, but no restore point",
                         hint=f"Name a single archive, such as {below(url, archives[0])}. If these"
                         " are shards, run `primacy backup create` on the cluster that holds the"
-                        " shard map.",
+                        " shard map. If they are unfinished copies, run `backup copy` again.",
                     )
         except NotFound:
             return None

@@ -106,13 +106,15 @@ class CopyRun:
         copies = {name: each for name, each in found.items() if each is not None}
         self._check(copies, policy, dated_name(now_s))
         is_stale = abs(now_s - self._source.end_s) > policy.max_age_s
-        if is_stale:
+        for catalog in self._source.catalogs.values():
+            lacking = [] if catalog.sound_bases else ["it has no intact base backup"]
+            damage = (*lacking, *catalog.problems)
+            outcome.problems += [f"the archive is damaged: {each}" for each in damage]
+        if is_stale and (self._source.end_s or not outcome.problems):
             outcome.problems.append(
                 f"the archive ends at {format_time(self._source.end_s)}, which is more than"
                 f" {policy.max_age_s:g} s from now. Check the cluster's backups and both clocks"
             )
-        for catalog in self._source.catalogs.values():
-            outcome.problems += [f"the archive is damaged: {each}" for each in catalog.problems]
         newest = "" if policy.name else max(filter(DATED.fullmatch, copies), default="")
         is_enough = bool(newest) and self._extend(newest, copies[newest], policy)
         if not (is_enough and (is_stale or is_same_day(newest, dated_name(now_s)))):
@@ -156,25 +158,33 @@ class CopyRun:
         if record.is_kept:
             return False
         if not copiers or not all(each.is_continued() for each in copiers.values()):
-            outcome.problems.append(
-                f"the archive no longer continues the copy {name}, which will therefore never"
-                " expire. That is expected after a restore in place, an accepted loss or a new key"
-            )
-            if not policy.is_dry_run:
-                self._destination.save(name, replace(record, is_kept=True))
+            cause = "That is expected after a restore in place, an accepted loss or a new key"
+            self._keep(name, record, policy, cause)
             return False
         outcome.name, outcome.record = name, record
         if policy.is_dry_run:
             return True
-        held = {folder: each.extend() for folder, each in copiers.items()}
+        held = {folder: each.with_parts(each.extend()) for folder, each in copiers.items()}
         if any(each.problems or not each.ranges for each in held.values()):
-            outcome.problems.append(f"the copy {name} is damaged; see `primacy backup list`")
+            url = self._destination.url_of(name)
+            outcome.problems.append(f"the copy {name} is damaged; see `primacy backup list {url}`")
             return False
         is_reached = source.is_reached_by(held)
         if is_reached or not source.point:
-            self._complete(name, record, copiers, held)
-        newest = {it: source.bases(it, source.point)[-1:] for it in source.archives}
-        return is_reached or all(it.id == record.backups.get(k) for k in newest for it in newest[k])
+            record = self._complete(name, record, copiers, held)
+        newest = [(k, it) for k in source.archives for it in source.bases(k, source.point)[-1:]]
+        if any(k in held and held[k].end.sequence < base.sequence for k, base in newest):
+            cause = f"The log after {format_time(record.to_s)} was gone before it could be copied"
+            self._keep(name, record, policy, cause)
+        return is_reached or all(base.id == record.backups.get(k) for k, base in newest)
+
+    def _keep(self, name: str, record: Copy, policy: Policy, cause: str) -> None:
+        self._outcome.problems.append(
+            f"the archive no longer continues the copy {name}, which will therefore never expire."
+            f" {cause}"
+        )
+        if not policy.is_dry_run:
+            self._destination.save(name, replace(record, is_kept=True))
 
     def _new_name(self, found: Mapping[str, Copy | None], newest: str, now_s: float) -> str:
         """Continue today's unfinished copy of the same archive, if there is one."""
@@ -219,7 +229,7 @@ class CopyRun:
 
     def _complete(
         self, name: str, record: Copy, copiers: Mapping[str, Copier], held: Mapping[str, Catalog]
-    ) -> None:
+    ) -> Copy:
         source = self._source
         if source.point:
             new = (it for it, at_s in source.points.items() if record.to_s < at_s <= source.end_s)
@@ -229,6 +239,7 @@ class CopyRun:
         self._outcome.record = record = replace(record, to_s=max(record.to_s, to_s))
         self._outcome.added_bytes += sum(each.added_bytes for each in copiers.values())
         self._destination.save(name, record)
+        return record
 
     def _expire(self, found: Mapping[str, Copy | None], policy: Policy, now_s: float) -> None:
         outcome = self._outcome
