@@ -5,6 +5,7 @@ interrupted copy is never used. Both nodes need the same major server version.
 """
 
 import asyncio
+import re
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
@@ -23,9 +24,9 @@ from primacy.engines.clone_transport import (
     new_nonce,
     send_piece,
 )
-from primacy.engines.mariadb.connection import Connection
+from primacy.engines.mariadb.connection import Connection, value
 from primacy.engines.mariadb.directory import Directory
-from primacy.engines.mariadb.gtid import parse_list
+from primacy.engines.mariadb.gtid import advanced, parse_list
 from primacy.engines.mariadb.imported_tablespaces import DeletedFiles, make_checkpoint
 from primacy.engines.mariadb.replica import Receiver
 from primacy.engines.mariadb.rewind_checks import checksums_at_once
@@ -46,6 +47,7 @@ SUCCESS_SUFFIX = "completed OK!"
 PREPARE_BYTES_MIN = 100 << 20
 BINLOG_INFO = ("mariadb_backup_binlog_info", "xtrabackup_binlog_info")
 """The file with a backup's position, by its name since MariaDB 11.1 and before."""
+BACKUP_END = re.compile(r"filename '(.+?)', position '(\d+)', GTID of the last change '([\d,-]+)'")
 
 
 class Hello(wire.Hello, frozen=True, kw_only=True):
@@ -54,6 +56,11 @@ class Hello(wire.Hello, frozen=True, kw_only=True):
     compare: tuple[str, ...] = ()
     """If not empty, requests the checksums of these tables at one log position instead of a backup.
     """
+
+
+class Trailer(wire.Trailer, frozen=True, kw_only=True):
+    position: str = ""
+    """The copy's GTID position, if that is later than the one in its `BINLOG_INFO` file."""
 
 
 class Checksums(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,9 +154,14 @@ class CloneServer:
         ]
         with suppress(PrimacyError):  # It goes on if it takes long, and the copy is checked below.
             await run_as_maintenance(self._settings, make_checkpoint)
-        deleted = DeletedFiles()
+        deleted, ends = DeletedFiles(), list[tuple[str, str, str]]()
+
+        def read(lines: str) -> None:
+            deleted.feed(lines)
+            ends.extend(BACKUP_END.findall(lines))
+
         async with running(argv, has_output=True, owner=self._settings.owner) as backup:
-            backup.on_lines = deleted.feed
+            backup.on_lines = read
             await self._forward(backup, writer, nonce)
             code = await backup.exit_code()
             is_ok = code == 0 and backup.error_output.endswith(SUCCESS_SUFFIX)
@@ -162,10 +174,27 @@ class CloneServer:
                 )
             deleted.check(self._settings.layout.data)
             await self._check_history()  # The copy may include an errant write made meanwhile.
+            trailer = await self._trailer(*ends[-1]) if ends else wire.Trailer(is_ok=True)
         except PrimacyError as error:
             await end_stream(writer, error_message=error_message or error.what)
             raise
-        await end_stream(writer, error_message="")
+        await wire.send_piece(writer, b"")
+        await wire.send(writer, trailer)
+
+    async def _trailer(self, file: str, offset: str, reported: str) -> wire.Trailer:
+        """Correct the position that the backup has reported, from its place in the binary log.
+
+        Parallel appliers can have committed in another's group, and then wait for the backup's
+        lock before they advance `gtid_slave_pos`.
+        """
+        query, place = "SELECT BINLOG_GTID_POS(%s, %s)", (Path(file).name, int(offset))
+        logged = await run_as_maintenance(self._settings, lambda sql: value(sql, query, *place))
+        position = advanced(reported, str(logged or ""))
+        if logged is not None and position == reported:
+            return wire.Trailer(is_ok=True)
+        if logged is None or not FeatureGate(self._settings.state_dir).allows(Level.V8):
+            raise Unavailable("the backup's position is not exact", hint="Try again.")
+        return Trailer(is_ok=True, position=position)
 
     async def _forward(self, backup: Program, writer: asyncio.StreamWriter, nonce: str) -> None:
         """The backup is silent while it opens many tables, or waits for a long ALTER TABLE."""
@@ -226,9 +255,9 @@ async def fetch(
     After a failure or cancellation, `incoming` is unusable and nothing else has changed.
     """
     unpack = (settings.installed.unpack, "-x", "-C")
-    incoming = await download(settings, directory, donor, progress, unpack)
+    incoming, position = await download(settings, directory, donor, progress, unpack)
     await prepare_backup(settings, incoming, progress)
-    return await asyncio.to_thread(backup_position, incoming)
+    return advanced(await asyncio.to_thread(backup_position, incoming), position)
 
 
 async def download(
@@ -237,8 +266,8 @@ async def download(
     donor: NodeId,
     progress: ProgressSink,
     command: Sequence[str],
-) -> Path:
-    """Pipe the donor's stream into `command`, which gets the returned folder as an argument."""
+) -> tuple[Path, str]:
+    """Pipe the donor's stream into `command`. Return its folder, and `Trailer.position`."""
     address = settings.clone_addresses.get(donor)
     if address is None or donor == settings.node:
         raise Rejected(
@@ -261,14 +290,14 @@ async def download(
                 await unpack.write(piece)
                 done_bytes += len(piece)
                 progress(Progress("receiving", done_bytes, total_bytes))
-            trailer = await wire.receive(reader, wire.Trailer, within_s=timing.peer_s)
+            trailer = await wire.receive(reader, Trailer, within_s=timing.peer_s)
             if not trailer.is_ok:
                 raise Unavailable(
                     f"the backup on {donor} failed: {trailer.error_message}", hint="Try again."
                 )
             await unpack.succeeded()
     progress(Progress("preparing", done_bytes, done_bytes))
-    return incoming
+    return incoming, trailer.position
 
 
 async def fetch_checksums(

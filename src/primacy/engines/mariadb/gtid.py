@@ -42,6 +42,13 @@ def sequence_of(text: str | None) -> int:
     return 0 if last is None else last.sequence
 
 
+def advanced(position: str, other: str) -> str:
+    """Return `position`, with each of its domains as far as `other` has it, if that is further."""
+    others = {each.domain: each for each in parse_list(other) if each.sequence != NEVER}
+    pairs = ((each, others.get(each.domain, each)) for each in parse_list(position))
+    return ",".join(str(max(pair, key=lambda each: each.sequence)) for pair in pairs)
+
+
 def before(sequence: int) -> str:
     """Return the position just before `sequence`, which is empty at the start of the log."""
     return f"{DOMAIN}-{ANY_SERVER}-{sequence - 1}" if sequence > 1 else ""

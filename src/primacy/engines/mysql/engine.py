@@ -78,7 +78,7 @@ class MySqlEngine(BinlogEngine):
 
     async def _fetch(self, donor: NodeId, progress: ProgressSink) -> str:
         has_data = self._directory.mark() is not None
-        incoming = await download(self._settings, self._directory, donor, progress, UNPACK)
+        incoming, _ = await download(self._settings, self._directory, donor, progress, UNPACK)
         if has_data:  # The clone plugin checks no pages. A damaged copy is better than none.
             await self.damage.check_copy(incoming, donor)
         return "unknown"  # The server reports the copy's position after its first start.

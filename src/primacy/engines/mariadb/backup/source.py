@@ -1,6 +1,5 @@
 """Takes base backups of the local MariaDB server, and reads and retains its binary log."""
 
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import pairwise
@@ -25,6 +24,7 @@ from primacy.engines.mariadb.backup import checks, summary
 from primacy.engines.mariadb.backup.log_reader import LogReader
 from primacy.engines.mariadb.backup.recording import read_settings
 from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.engines.mariadb.clone import BACKUP_END
 from primacy.engines.mariadb.config_file import DAY_S
 from primacy.engines.mariadb.connection import (
     Connection,
@@ -53,7 +53,6 @@ _TABLES_BY_ENGINE = (
     " FROM information_schema.TABLES WHERE ENGINE <> 'InnoDB'"
     " AND TABLE_SCHEMA NOT IN ('mysql', 'sys', 'performance_schema', 'information_schema')"
 )
-_BACKUP_END = re.compile(r"filename '(.+?)', position '(\d+)', GTID of the last change '([\d,-]+)'")
 
 
 @contextmanager
@@ -197,7 +196,7 @@ class MariaDbBackupSource:
         deleted = DeletedFiles()
         deleted.feed(output)
         deleted.check(layout.data)
-        if not (found := _BACKUP_END.search(output)):
+        if not (found := BACKUP_END.search(output)):
             raise Unavailable(
                 "mariadb-backup did not report its position",
                 hint="Check that it has the same version as the server.",
