@@ -3,7 +3,15 @@
 import pytest
 
 from primacy.engines.mariadb.follower import History, divergence
-from primacy.engines.mariadb.gtid import Gtid, last_of, parse, parse_list, sequence_of
+from primacy.engines.mariadb.gtid import (
+    NEVER,
+    Gtid,
+    advanced,
+    last_of,
+    parse,
+    parse_list,
+    sequence_of,
+)
 from primacy.engines.mariadb.observe import EpochRow
 from primacy.errors import Corrupt
 from primacy.model import Epoch, NodeId, Position
@@ -20,6 +28,11 @@ THEIRS = History((E1, E2, E3), end=25)
 )
 def test_the_sequence_is_that_of_our_domain(text: str | None, sequence: int) -> None:
     assert sequence_of(text) == sequence
+
+
+def test_a_position_advances_only_in_its_own_domains():
+    assert advanced("0-1-5,7-1-9", "7-1-8,0-2-6,8-1-1") == "0-2-6,7-1-9"
+    assert advanced("0-1-5", f"0-1-{NEVER}") == advanced("0-1-5", "") == "0-1-5"
 
 
 def test_a_gtid_reads_back_as_it_was_written() -> None:
