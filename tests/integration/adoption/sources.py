@@ -112,6 +112,12 @@ class MariaDb(Plain):
         login = {"user": user, "password": PASSWORD, "database": database, "read_timeout": 120}
         return pymysql.connect(host=host, port=port or self.port, autocommit=True, **login)
 
+    def back_up(self):
+        login = ("-H127.0.0.1", f"--port={self.port}", "--user=admin", f"--password={PASSWORD}")
+        backup = self.spawn("mariadb-backup", "--no-defaults", "--backup", "--target-dir=b", *login)
+        assert backup.wait() == 0, (self.root / "log").read_text()
+        return self.root / "b"
+
     def follow(self, source):
         self.create()
         password = pymysql.converters.escape_string(PASSWORD)

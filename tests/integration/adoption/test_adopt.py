@@ -23,6 +23,7 @@ from tests.integration.adoption.sources import (
     eventually,
 )
 from tests.integration.postgresql.torn_wal import ENDINGS, crash_at
+from tests.ports import free_ports
 
 from primacy.cli.commands.local import parse_setting
 from primacy.clock import SystemClock
@@ -206,17 +207,44 @@ def test_a_write_that_bypasses_read_only_abandons_the_cutover(source):
     source.admin("CREATE USER mighty", "GRANT ALL ON *.* TO mighty")
     assert "'mighty'@'%'" in begin(source, code=2)["must_change"][0]["problem"]
     source.admin("REVOKE READ_ONLY ADMIN ON *.* FROM mighty")
-    login = ["--host=127.0.0.1", f"--port={source.port}", "--user=admin", f"--password={PASSWORD}"]
-    backup = source.spawn("mariadb-backup", "--no-defaults", "--backup", "--target-dir=b", *login)
-    assert backup.wait() == 0, (source.root / "log").read_text()
+    source.admin("INSERT INTO mysql.gtid_slave_pos VALUES (0, 1, 1, 30)")  # As a dump does.
+    backup = source.back_up()
     with writing(source, user="admin") as acknowledged:
-        begin(source, "--nodes=1", f"--backup={source.root}/b")
+        eventually(lambda: len(acknowledged) > 30)
+        begin(source, "--nodes=1", f"--backup={backup}")
         assert "accepts writes again" in primacy(source, "adopt", "--cutover", code=1)
     source.query("INSERT INTO ledger VALUES (0)")
     with source.connect() as blocker:
         blocker.cursor().execute("LOCK TABLES ledger WRITE")
         primacy(source, "adopt", "--cutover")
     check_nodes(source, [0, *acknowledged])
+
+
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("source", [MariaDb], indirect=True)
+def test_a_backup_of_a_busy_replica_repeats_no_transaction(source):
+    replica = MariaDb(source.root.with_name("replica"), *free_ports(1))
+    with ExitStack() as stack:
+        stack.callback(replica.stop)
+        replica.options += ("--log-slave-updates", "--slave-parallel-threads=4")
+        replica.follow(source)
+        replica.query("CREATE TABLE ledger (id int PRIMARY KEY)")
+        [position] = source.admin("SELECT @@gtid_binlog_pos")
+        replica.admin(
+            "STOP REPLICA",
+            "RESET MASTER",
+            f"SET GLOBAL gtid_slave_pos = '{position}'",
+            "CHANGE MASTER TO MASTER_USE_GTID = slave_pos",
+            "SET GLOBAL binlog_commit_wait_count = 99, GLOBAL binlog_commit_wait_usec = 200000",
+            "START REPLICA",
+        )
+        source.query("FOR id IN 1..1500 DO INSERT INTO ledger VALUES (id); END FOR")
+        backup = replica.back_up()
+        assert 0 < replica.query("SELECT count(*) FROM ledger")[0] < 1500
+    begin(source, "--nodes=1", f"--backup={backup}")
+    primacy(source, "adopt", "--cutover", "--confirm-no-promotion")
+    check_nodes(source, range(1, 1501))
 
 
 @pytest.mark.soak

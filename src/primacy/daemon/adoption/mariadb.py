@@ -10,11 +10,12 @@ from primacy.daemon.adapters.mariadb import mariadb_settings
 from primacy.daemon.adoption.api import Finding
 from primacy.daemon.adoption.binlog import CHECK_S, BinlogReplica, BinlogSource, connected
 from primacy.engines.clone_wire import PIECE_BYTES
-from primacy.engines.mariadb.clone import BINLOG_INFO, backup_position, prepare_backup
+from primacy.engines.mariadb.clone import BINLOG_INFO, backup_place, backup_position, prepare_backup
 from primacy.engines.mariadb.config_file import ESCAPES
-from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.data_checks import obstacles, refuse
 from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.gtid import advanced, parse_list
 from primacy.engines.mariadb.imported_tablespaces import DeletedFiles, make_checkpoint
 from primacy.engines.mariadb.observe import Upstream, read_upstream
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -107,12 +108,26 @@ class MariaDbReplica(BinlogReplica):
     def _upstream(self, connection: Connection) -> Upstream | None:
         return read_upstream(connection)
 
+    def _start_position(self, stored: str) -> str:
+        """A backup of a replica with parallel appliers can report less than its data contains.
+
+        The position that is `stored` with the data is exact, unless a loaded dump has replaced it.
+        The source's log then confirms the reported one.
+        """
+        incoming = self._server.settings.layout.incoming
+        reported, place = backup_position(incoming), backup_place(incoming)
+        with connected(self._url) as connection:
+            logged = value(connection, "SELECT BINLOG_GTID_POS(%s, %s)", *place)
+        is_confirmed = set(parse_list(reported)) <= set(parse_list(str(logged or "")))
+        return reported if is_confirmed else advanced(reported, stored)
+
     async def _attach(self) -> None:
         server = self._server
         url = self._url
         has_tls = int(bool(self._url.ca_file))
         if not await server.value("SELECT @@global.gtid_binlog_pos"):  # Nothing was applied yet.
-            position = backup_position(server.settings.layout.incoming)
+            stored = str(await server.value(self.position_query))
+            position = await to_its_end(self._start_position, stored)
             await server.value("SET GLOBAL gtid_slave_pos = %s", position)
         await server.value(
             "CHANGE MASTER TO MASTER_HOST = %s, MASTER_PORT = %s, MASTER_USER = %s,"

@@ -356,16 +356,25 @@ async def prepare_backup(
 
 def backup_position(incoming: Path) -> str:
     """Read the GTID from a line such as `binlog.000002 1234 0-1-42`. An empty log has none."""
+    gtid = "".join(_binlog_info(incoming)[2:3])
+    parse_list(gtid)  # Validate it, because it is interpolated into SQL.
+    return gtid
+
+
+def backup_place(incoming: Path) -> tuple[str, int]:
+    """Return the file and offset in the binary log of the server that was copied."""
+    file, offset, *_ = *_binlog_info(incoming), "", ""
+    return Path(file).name, int(offset) if offset.isdecimal() else 0
+
+
+def _binlog_info(incoming: Path) -> list[str]:
     path = next((incoming / name for name in BINLOG_INFO if (incoming / name).exists()), None)
     if path is None:
         raise Unavailable(
             "the copy does not contain its binary log position",
             hint="Check that mariadb-backup has the same version as the server.",
         )
-    error_message = path.read_text(encoding="utf-8").split()
-    gtid = error_message[2] if len(error_message) > 2 else ""
-    parse_list(gtid)  # Validate it, because it is interpolated into SQL.
-    return gtid
+    return path.read_text(encoding="utf-8").split()
 
 
 def data_size(data: Path) -> int:
