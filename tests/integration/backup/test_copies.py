@@ -41,6 +41,7 @@ def test_a_cluster_starts_from_a_copy_after_it_and_its_archive_are_gone(engine, 
         sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)")
         add_order(cluster, 1)
         run(cluster, "backup", "create")
+        cli(*copy[:4], "--name=", code=2)
         first = cli(*copy)
         add_order(cluster, 2)
         cluster.kill()
