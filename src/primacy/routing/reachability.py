@@ -63,14 +63,18 @@ class Reachability:
         return self._failure if _now_s() - since_s > max(at_least_s, UNREACHABLE_AFTER_S) else ""
 
     async def probe(self) -> None:
-        """Probe until cancelled."""
+        """Probe until cancelled. Further processes do so only once the first one has failed."""
+        siblings = self._context.siblings
         while True:
             await self._context.clock.sleep(PROBE_AGAIN_S if self._failure else PROBE_EVERY_S)
+            if not (siblings.is_first or siblings.slots[0].is_cut_off or self._failure):
+                continue
             primary, began_s = self._context.view().primary, _now_s()
             failure = "" if primary is None else await _probe(self._context, primary.node)
             if not self._failure or primary != self._probed:
                 self._failing_since_s = began_s
             self._probed, self._failure = primary, failure
+            siblings.own.is_cut_off = bool(failure)
 
     async def report(self, store: Store) -> None:
         """Keep the problem in the store for `status`, until cancelled."""

@@ -50,6 +50,7 @@ class Slot(ctypes.Structure):
         ("movable", ctypes.c_int64),
         ("emptied", ctypes.c_int64),  # The drain for which it has no movable session just now.
         ("drained", ctypes.c_int64),  # The drain for which it will admit none again.
+        ("is_cut_off", ctypes.c_bool),  # Its last probe of the primary's router has failed.
     )
 
 
