@@ -93,6 +93,8 @@ class Step:
     """Called, last step first, if the job is cancelled after this step has started."""
     is_irreversible: bool = False
     """Once this step has started, the job cannot be cancelled."""
+    cancels_if_rejected: bool = False
+    """If this step raises `Rejected`, the job is cancelled, whichever process is running it."""
 
 
 class JobRun:
@@ -226,6 +228,13 @@ class Jobs:
         except LeaseLost:
             if await self._was_cancelled(job_id):
                 raise LeaseLost(f"job {job_id} was cancelled", hint="See `primacy jobs`.") from None
+            raise
+        except Rejected:
+            with contextlib.suppress(PrimacyError):
+                job = await self.get(job_id)
+                failed = steps[job.steps_done :][:1] if job.state == "failed" else ()
+                if any(each.cancels_if_rejected for each in failed):
+                    await self.cancel(job_id, steps)
             raise
 
     async def _was_cancelled(self, job_id: str) -> bool:

@@ -42,6 +42,21 @@ async def test_failed_job_resumes_at_the_failed_step(jobs):
     assert await jobs.unfinished() == []
 
 
+@pytest.mark.parametrize(("cancels", "state"), [(True, "cancelled"), (False, "failed")])
+@in_loop
+async def test_a_rejected_step_can_cancel_a_resumed_job(jobs, cancels, state):
+    async def reject(run):
+        raise Rejected("it is impossible", hint="Give up.")
+
+    job = await jobs.create("k", "title", {})
+    with pytest.raises(Unavailable):
+        await jobs.run(job.id, [Step("one", fail, count, cancels_if_rejected=cancels)])
+    with pytest.raises(Rejected, match="impossible"):
+        await jobs.run(job.id, [Step("one", reject, count, cancels_if_rejected=cancels)])
+    job = await jobs.get(job.id)
+    assert (job.state, job.data) == (state, {"count": 1} if cancels else {})
+
+
 @in_loop
 async def test_cancel_fences_the_runner_and_undoes_started_steps(jobs):
     started, go = asyncio.Event(), asyncio.Event()

@@ -1,7 +1,6 @@
 """Runs a list of moves as one job, which can be resumed and cancelled."""
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from weakref import finalize
 
@@ -10,7 +9,7 @@ import msgspec
 from primacy.clock import SystemClock
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, JobRun, Jobs, Report, Step
-from primacy.errors import PrimacyError, Rejected
+from primacy.errors import Rejected
 from primacy.sharding.control import Control, close_sessions, operate
 from primacy.sharding.map.storage import read_map
 from primacy.sharding.map.url import ShardedUrl
@@ -56,13 +55,7 @@ class MoveJobs:
 
     async def run(self, job: Job, report: Report = lambda _: None) -> Job:
         """Run the job to its end. One that can never succeed is cancelled."""
-        try:
-            return await self._jobs.run(job.id, self.steps(job), report=report)
-        except Rejected:
-            with suppress(PrimacyError):
-                if (await self._jobs.get(job.id)).state == "failed":
-                    await self._jobs.cancel(job.id, self.steps(job))
-            raise
+        return await self._jobs.run(job.id, self.steps(job), report=report)
 
     def steps(self, job: Job) -> list[Step]:
         moves = _moves(job)
@@ -72,13 +65,14 @@ class MoveJobs:
                 is_last = action is Mover.clean_up and move is moves[-1]
                 run = partial(self._step, Mover.finish_job if is_last else action, index)
                 label = f"{move.source}: {name}" if len(moves) > 1 else name
-                steps.append(Step(label, run, partial(self._undo, index), is_irreversible=is_last))
+                undo = partial(self._undo, index)
+                steps.append(Step(label, run, undo, is_last, cancels_if_rejected=True))
         return steps
 
     async def _step(self, action: Callable[[Mover], None], index: int, run: JobRun) -> None:
         if run.job.data.get("is_cancelled"):
-            hint = f"Finish that with `primacy jobs cancel {run.job.id}`."
-            raise Rejected("the job is partly cancelled", hint=hint)
+            hint = f"If it is still unfinished, run `primacy jobs cancel {run.job.id}`."
+            raise Rejected("the job had been partly cancelled", hint=hint)
         await self._perform(action, index, run)
 
     async def _undo(self, index: int, run: JobRun) -> None:
