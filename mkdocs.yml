@@ -52,6 +52,7 @@ nav:
       - guides/containers.md
       - guides/security.md
       - guides/adopting.md
+      - guides/importing.md
       - guides/clients.md
       - guides/haproxy.md
       - guides/tools.md

@@ -260,6 +260,7 @@ def test_postgresql_connections_are_opened_only_where_their_settings_are_pinned(
         for name in (
             *("engines/postgresql/connection", "engines/postgresql/driver"),
             "daemon/adoption/postgresql",  # The source may be too old for the usual options.
+            "daemon/importing/servers",  # The same.
             "local/engines/postgresql",  # For tests, and for setting up a local cluster.
             *("daemon/drill/connections", "demo/postgresql_client"),  # As the application.
             "sharding/sessions/postgresql",  # As the application.

@@ -6,15 +6,17 @@ The client always runs on this machine, so its commands read and write this mach
 import asyncio
 import os
 import signal
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn, cast
 
 import typer
 
+from primacy.backup.parallel import spawn
 from primacy.cli.current_nodes import update_nodes
 from primacy.cli.format import complain, printable
 from primacy.cli.native_clients import ClientOptions, Invocation, Login, invocation_for
@@ -32,25 +34,47 @@ from primacy.replication.records import PRIMARY_KEY, PrimaryRecord
 
 def run_admin_client(config: Config, options: ClientOptions) -> NoReturn:
     """Run the client, and exit with its status."""
-    node = run_to_end(_primary(config))
     login = Login(addresses=(), user="", password="", database=options.database, ca_file="")
-    socket = Path("run", config.engine.admin_socket)
     if config.cluster.engine == "postgresql":
-        socket /= f".s.PGSQL.{config.node(node).database_port}"
         login = replace(
             login, user=config.postgresql.superuser, database=login.database or "postgres"
         )
     else:
         login = replace(login, user="root" if is_deployed(config) else agent_user())
+    with admin_socket(config) as socket:
+        invocation = invocation_for(config, replace(login, socket=socket), options.commands)
+        if not is_deployed(config):
+            invocation.replace_process()
+        raise typer.Exit(run_to_end(_run_beside_relay(invocation)))
 
-    def invocation(path: Path) -> Invocation:
-        return invocation_for(config, replace(login, socket=path), options.commands)
 
+@contextmanager
+def admin_socket(config: Config) -> Iterator[Path]:
+    """Yield a socket that leads to the primary's, for this process and its children."""
+    node, socket = run_to_end(_primary(config)), Path("run", config.engine.admin_socket)
+    if config.cluster.engine == "postgresql":
+        socket /= f".s.PGSQL.{config.node(node).database_port}"
     if not is_deployed(config):
-        invocation(_on_this_host(config, node, socket)).replace_process()
+        yield _on_this_host(config, node, socket)
+        return
     on_host = config.model_copy(update={"directory": Path()}).state_dir(node) / socket
     ssh = logins_for(config)[config.node(node).host].command
-    raise typer.Exit(run_to_end(_run_through_ssh(ssh, on_host, invocation)))
+    entrance: Future[Path] = Future()
+    is_over: Future[None] = Future()
+
+    async def relay() -> None:
+        async with relayed(ssh, on_host, lambda text: complain(printable(text))) as path:
+            entrance.set_result(path)
+            await asyncio.wrap_future(is_over)
+
+    relaying = spawn(lambda: run_to_end(relay()))
+    either: list[Future[Any]] = [entrance, relaying]
+    wait(either, return_when=FIRST_COMPLETED)
+    try:
+        yield entrance.result() if entrance.done() else cast(Path, relaying.result())
+    finally:
+        is_over.set_result(None)
+        wait([relaying])
 
 
 async def _primary(config: Config) -> str:
@@ -78,19 +102,15 @@ def _on_this_host(config: Config, node: str, socket: Path) -> Path:
     return Path(f"/proc/self/fd/{directory}", path.name)
 
 
-async def _run_through_ssh(
-    ssh: list[str], socket: Path, invocation: Callable[[Path], Invocation]
-) -> int:
-    async with relayed(ssh, socket, lambda text: complain(printable(text))) as entrance:
-        command = invocation(entrance)
-        client = await asyncio.create_subprocess_exec(
-            *command.arguments, env=environment() | command.variables
-        )
-        loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGINT, lambda: None)  # The terminal tells the client too.
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            loop.add_signal_handler(number, partial(_pass_on, client, number))
-        status = await client.wait()
+async def _run_beside_relay(command: Invocation) -> int:
+    client = await asyncio.create_subprocess_exec(
+        *command.arguments, env=environment() | command.variables
+    )
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGINT, lambda: None)  # The terminal tells the client too.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(number, partial(_pass_on, client, number))
+    status = await client.wait()
     return status if status >= 0 else 128 - status
 
 

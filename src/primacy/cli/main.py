@@ -37,6 +37,7 @@ SECTIONS = {
         "init": "init",
         "deploy": "deploy",
         "adopt": "adopt",
+        "import": "importing",
         "run": "processes",
         "stop": "stop",
         "router": "processes",
@@ -118,7 +119,7 @@ def overview() -> "typer.Typer":
 
     app = root_command()
     for name, section in COMMANDS.items():
-        if (text := description(_module_of(name), name)) is None:
+        if (text := description(_module_of(name), _function_of(name))) is None:
             _add_command(app, name)
         else:
             app.command(name, help=text, rich_help_panel=section)(lambda: None)
@@ -129,13 +130,18 @@ def _module_of(command: str) -> str:
     return f"primacy.cli.commands.{SECTIONS[COMMANDS[command]][command]}"
 
 
+def _function_of(command: str) -> str:
+    return "import_" if command == "import" else command
+
+
 def _add_command(app: "typer.Typer", name: str) -> None:
     module = importlib.import_module(_module_of(name))
     if hasattr(module, "app"):
         app.add_typer(module.app, name=name, rich_help_panel=COMMANDS[name])
     else:
         kind = getattr(module, "COMMAND_CLASS", None)
-        app.command(name, cls=kind, rich_help_panel=COMMANDS[name])(getattr(module, name))
+        function = getattr(module, _function_of(name))
+        app.command(name, cls=kind, rich_help_panel=COMMANDS[name])(function)
 
 
 def _application_for(arguments: Sequence[str]) -> "typer.Typer":

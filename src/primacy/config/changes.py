@@ -16,6 +16,7 @@ from primacy.config.problems import Problem
 from primacy.config.secret import token_problems
 from primacy.config.sections import Config
 from primacy.engines.mariadb.option_names import is_one_of
+from primacy.engines.postgresql.parameters import PRELOAD, PRELOADABLE
 from primacy.net.network import Mode
 
 LEASE_FACTOR_MAX = 3.0
@@ -35,6 +36,7 @@ ON_EACH_HOST = (
 )
 ABSENT = "(absent)"
 SETTINGS = ("mariadb.settings.", "mysql.settings.")
+PRELOAD_KEY = f"postgresql.settings.{PRELOAD}"
 _POOL_KEY = "innodb_buffer_pool_mb"
 _SERVER_PATHS = ("postgresql.bin_dir", "mariadb.server", "mysql.server")
 
@@ -143,6 +145,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         for each in changes(before, after)
         if not (allow_nodes and _is_node_change(each.key, before, after))
         and not TAKEN_OVER.fullmatch(each.key)
+        and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
     ]
     found += [
         Problem(each.key, each.after, ON_EACH_HOST)
@@ -186,6 +189,12 @@ def _security_refusals(before: Config, after: Config) -> Iterator[Problem]:
             yield Problem("api.token_file", repr(token), 'only "primacy.token" can be added online')
         else:
             yield from token_problems(after.directory / token, "api.token_file")
+
+
+def _other_libraries(config: Config) -> list[str]:
+    """A name that is quoted or has a path counts as another library."""
+    listed = str(config.postgresql.settings.get(PRELOAD, "")).split(",")
+    return [name for name in map(str.strip, listed) if name and name not in PRELOADABLE]
 
 
 def _loads_code(variable: str) -> bool:

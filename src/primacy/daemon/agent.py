@@ -20,12 +20,13 @@ from primacy.clock import SystemClock
 from primacy.cluster.causes import CauseRecorder
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import Config, load
+from primacy.config.changes import PRELOAD_KEY, changes
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.daemon import adoption
-from primacy.daemon.adapter import adapter_for
+from primacy.daemon.adapter import adapter_for, server_setting_problems
 from primacy.daemon.agent_tasks import twins
 from primacy.daemon.agent_tasks.allowed_clients import AllowedClientsFile
 from primacy.daemon.agent_tasks.failed_start import restart_for_new_settings
@@ -297,9 +298,13 @@ def _restart(parts: Components, lifecycle: ProcessLifecycle) -> None:
 
 
 def _check_restart(parts: Components) -> None:
-    """Raise `Rejected` if the configuration or TLS files would keep an agent from starting."""
-    if (tls := load(parts.path).network(parts.node).tls) is not None:
+    """Raise `Rejected` if the files would keep an agent from starting, or its server afterwards."""
+    after = load(parts.path)
+    if (tls := after.network(parts.node).tls) is not None:
         tls.check()
+    has_new_libraries = any(each.key == PRELOAD_KEY for each in changes(parts.config, after))
+    if has_new_libraries and (problems := server_setting_problems(after)):
+        raise Rejected(str(problems[0]), hint=f"Correct {parts.path} on every host.")
 
 
 async def _api(

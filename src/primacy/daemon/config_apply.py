@@ -23,6 +23,7 @@ from primacy.cluster.diagnostics import LEASE_RAISED_KEY
 from primacy.cluster.features import cluster_level, require_level
 from primacy.config import Config, ConfigRejected, Problem
 from primacy.config.changes import (
+    PRELOAD_KEY,
     changes,
     digest,
     is_reload,
@@ -212,8 +213,7 @@ _LEVELS_OF_KEYS = {
 }
 
 
-async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId]:
-    """Return the nodes that cannot be reached. Raises `ConfigRejected` if another objects."""
+async def _require_levels(store: Store, plan: Plan) -> None:
     if plan.after.router.mode == "session":
         await require_level(store, Level.V4, 'router.mode = "session"')
     if plan.after.router.allow is not None:
@@ -222,10 +222,17 @@ async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId
         await require_level(store, Level.V8, 'router.unreplicated_writes = "strict"')
     if UNCONDITIONAL in plan.after.backup.url:
         await require_level(store, Level.V8, f"{UNCONDITIONAL} in backup.url")
+    if any(each.key == PRELOAD_KEY for each in changes(plan.before, plan.after)):
+        await require_level(store, Level.V8, PRELOAD_KEY)
     for name, level in _LEVELS_OF_KEYS.items():
         section, key = name.split(".")
         if key in getattr(plan.after, section).model_fields_set:
             await require_level(store, level, name)
+
+
+async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId]:
+    """Return the nodes that cannot be reached. Raises `ConfigRejected` if another objects."""
+    await _require_levels(store, plan)
     if await cluster_level(store) < Level.V4:
         warn("warning: the nodes do not check the file until all of them are upgraded")
         return []

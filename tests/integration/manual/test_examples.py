@@ -37,15 +37,6 @@ def test_examples_of_page(name, venv, reader_of):
 
 
 @pytest.mark.soak
-def test_postgresql_walkthrough_with_the_role_grants_of_version_18(venv, reader_of):
-    reader = reader_of(PAGES["postgresql-walkthrough"], venv)
-    reader.sh(f"PATH=$VIRTUAL_ENV/bin:{servers.directory('postgresql-18')}/bin:$PATH")
-    PREPARATIONS["postgresql-walkthrough"](reader)
-    assert " GRANTED BY postgres;" in reader.sh("cat old-roles.sql")
-    assert "version 18." in reader.sh("primacy doctor || true")
-
-
-@pytest.mark.soak
 @pytest.mark.parametrize("engine", ["postgresql", "mariadb", "mysql"])
 def test_restoring_a_table_of_a_server(engine, venv, reader_of):
     reader = reader_of(PAGES["restoring-a-table"], venv)

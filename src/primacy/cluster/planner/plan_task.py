@@ -148,7 +148,10 @@ def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
     )
 
 
-REVERT_HINT = "If a setting is the cause, apply the previous file."
+REVERT_HINT = (
+    "If a setting is the cause, apply the previous file. If it was edited on the hosts, correct it"
+    " there, and run `primacy restart --agents --node` with this node's name."
+)
 SWITCHOVER_HINT = "ask for a switchover first"
 
 

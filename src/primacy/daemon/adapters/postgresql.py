@@ -4,7 +4,7 @@ import os
 import re
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.directory import MARK_NAME
 from primacy.engines.installations import program_version
 from primacy.engines.postgresql.config_file import is_managed, overrides, render_parameters
-from primacy.engines.postgresql.parameters import DEFAULTS
+from primacy.engines.postgresql.parameters import DEFAULTS, PRELOAD
 from primacy.engines.postgresql.programs import (
     bin_dir_of,
     chosen_bin_dir,
@@ -41,6 +41,9 @@ from primacy.model import NodeId
 from primacy.routing.postgresql import error_response
 from primacy.routing.refusals import Refusal
 from primacy.security.redaction import shown_setting
+
+_CONTROL_BYTES = 8192
+_SAYS_NOTHING = re.compile(r"postgresql\.auto\.conf|contains errors|is shut down")
 
 
 class PostgresAdapter:
@@ -133,13 +136,16 @@ class PostgresAdapter:
         with tempfile.TemporaryDirectory() as folder:
             text = render_parameters({**DEFAULTS, **settings.parameters})
             Path(folder, "postgresql.conf").write_text(text, encoding="utf-8")
+            loads = PRELOAD in settings.parameters and _copy_control_files(settings, Path(folder))
+            asked = "shared_memory_size" if loads else "port"  # The first loads the libraries.
             if owner := settings.owner:
-                os.chown(Path(folder, "postgresql.conf"), *owner)
-                os.chown(folder, *owner)
+                for path in (*Path(folder).rglob("*"), Path(folder)):
+                    os.chown(path, *owner)
             program = str(bin_dir_of(settings) / "postgres")
-            done = run_briefly([program, "-C", "port", "-D", folder], owner=owner)
+            done = run_briefly([program, "-C", asked, "-D", folder], owner=owner)
         if done.returncode != 0:
-            reasons = re.findall(r"(?:LOG|HINT): +(.*?)(?: in file .*)?$", done.stderr, re.M)
+            found = re.findall(r"(?:LOG|HINT|FATAL): +(.*?)(?: in file .*)?$", done.stderr, re.M)
+            reasons = [each for each in found if not _SAYS_NOTHING.search(each)]
             yield Problem("postgresql.settings", "", "; ".join(reasons) or done.stderr.strip())
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
@@ -198,6 +204,19 @@ class PostgresAdapter:
 def postgres_settings(config: Config, node: NodeId) -> PostgresSettings:
     settings = _without_credentials(config, node)
     return replace(settings, secret=config.secret(), network=config.network(node))
+
+
+def _copy_control_files(settings: PostgresSettings, folder: Path) -> bool:
+    """Return whether this host has data. The server's user gets no file that is not its own."""
+    (folder / "global").mkdir()
+    with suppress(OSError):
+        for name in ("PG_VERSION", "global/pg_control"):
+            with (settings.layout.pgdata / name).open("rb") as file:
+                if settings.owner and os.fstat(file.fileno()).st_uid != settings.owner[0]:
+                    return False
+                (folder / name).write_bytes(file.read(_CONTROL_BYTES))
+        return True
+    return False
 
 
 def _of_this_host(config: Config) -> PostgresSettings:

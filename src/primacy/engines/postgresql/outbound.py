@@ -18,6 +18,7 @@ from primacy.engines.postgresql.config_file import (
     overrides,
     render_parameters,
 )
+from primacy.engines.postgresql.parameters import PRELOAD, PRELOADABLE
 from primacy.engines.postgresql.programs import bin_dir_of
 from primacy.engines.postgresql.settings import AGENT_ROLE, PostgresSettings
 from primacy.engines.programs import server_owner
@@ -28,14 +29,7 @@ from primacy.runtime.files import replace_file, sync_tree
 ARCHIVING = re.compile(r"archive_mode|(archive|recovery)\w*_(command|library)")
 """The parameters with which a server writes to a WAL archive or deletes from it."""
 
-_LIBRARIES = "shared_preload_libraries"
-_PASSIVE_LIBRARIES = {
-    "auto_explain",
-    "passwordcheck",
-    "pg_prewarm",
-    "pg_stat_statements",
-    "pgaudit",
-}
+_PASSIVE_LIBRARIES = {*PRELOADABLE, "passwordcheck", "pgaudit"}
 _ISOLATED = {"archive_mode": "off", "max_worker_processes": 0}
 """Without worker processes, the schedulers of extensions that are not known here stay off too."""
 _OPTIONS = (
@@ -75,7 +69,7 @@ def find_outbound(settings: PostgresSettings, pgdata: Path, report: Report) -> O
     kept = {k: v for k, v in overrides(pgdata).items() if v and not is_managed(settings, k)}
     commands = sorted(filter(ARCHIVING.fullmatch, kept.keys() - {"archive_mode"}))
     outbound = Outbound(active=[f"the {name} of ALTER SYSTEM" for name in commands])
-    preloaded = str(settings.parameters.get(_LIBRARIES, kept.get(_LIBRARIES, "")))
+    preloaded = str(settings.parameters.get(PRELOAD, kept.get(PRELOAD, "")))
     libraries = {Path(each).stem for each in re.findall(r'[^\s,"]+', preloaded)}
     for name in sorted(libraries - _PASSIVE_LIBRARIES - {"pg_cron"}):
         outbound.active.append(f"any background workers of the library {name}")

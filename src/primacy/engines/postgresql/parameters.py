@@ -54,6 +54,10 @@ RUNS_CODE = (
 """A pattern for parameters that name code to run or a file to write. They are never accepted
 from the store."""
 
+PRELOAD = "shared_preload_libraries"
+PRELOADABLE = frozenset({"auto_explain", "pg_prewarm", "pg_stat_statements"})
+"""PostgreSQL's own modules that run no command. The store may add or remove only these."""
+
 STANDBY_MINIMUMS = {
     "max_connections": ("max_connections setting", 100),
     "max_worker_processes": ("max_worker_processes setting", 8),

@@ -1,5 +1,5 @@
 -- What the provider of a managed server does.
-CREATE ROLE admin LOGIN CREATEROLE CREATEDB;
+CREATE ROLE admin LOGIN CREATEROLE CREATEDB REPLICATION;
 GRANT pg_monitor TO admin;
 ALTER ROLE ALL SET DateStyle = 'ISO, DMY';
 ALTER ROLE ALL SET temp_tablespaces = '', pg_default;
@@ -44,5 +44,5 @@ SELECT lo_from_bytea(7, 'receipt');
 CREATE TABLE payments AS SELECT 2 AS amount;
 GRANT SELECT ON payments TO accountant;
 SET ROLE accountant;
-CREATE MATERIALIZED VIEW billing.totals AS SELECT sum(amount) AS total FROM payments;
+CREATE MATERIALIZED VIEW billing.totals AS SELECT 2 * count(*) AS total FROM payments;
 GRANT SELECT ON billing.totals TO web;

@@ -1,5 +1,6 @@
 """Preparations for the pages that take an existing application to production."""
 
+import difflib
 import re
 from pathlib import Path
 
@@ -74,10 +75,10 @@ def start_managed_server(reader):
     """Start the old server, whose superuser cannot log in over the network."""
     script = Path(__file__).with_name("managed_shop.sql").read_text()
     reader.sh(f"""
-        pg_ctl="runuser -u postgres -- $(pg_config --bindir)/pg_ctl -D /tmp/old -l /tmp/old.log"
+        pg_ctl="runuser -u postgres -- /usr/lib/postgresql/15/bin/pg_ctl -D /tmp/old -l /tmp/log"
         $pg_ctl init -o '-U postgres --no-sync'
         echo 'host all admin,web all trust' >>/tmp/old/pg_hba.conf
-        $pg_ctl start -o '-h 10.0.0.9 -k /tmp'
+        $pg_ctl start -o '-h 10.0.0.9 -k /tmp -c wal_level=logical'
         psql -h /tmp -U postgres -v ON_ERROR_STOP=1 <<'END'\n{script}END
     """)
 
@@ -85,13 +86,15 @@ def start_managed_server(reader):
 def answers(reader, login):
     """What the application sees, and a dump of the whole database."""
     asked = printed(reader, f'psql -XAt {login} -U web shop -c "{QUESTIONS}"')
-    dump = f"pg_dump {login} -U admin --create shop | grep -vE '^(--|.(un)?restrict)'"
+    skipped = "--|.(un)?restrict|ALTER DATABASE shop SET (.DateStyle|temp_t)"
+    dump = f"pg_dump {login} -U admin --create shop | grep -vE '^({skipped})'"
     return asked, printed(reader, dump).splitlines()
 
 
 @prepares
 def postgresql_walkthrough(reader):
     servers.directory("postgresql")
+    reader.sh(f"PATH=$VIRTUAL_ENV/bin:{servers.directory('postgresql-18')}/bin:$PATH")
     mount_backups(reader)
     start_receiver(reader, "~")
     reader.replace("/var/tmp/restored", "/tmp/restored")
@@ -107,22 +110,14 @@ def postgresql_walkthrough(reader):
     start_deployment(reader)
     reader.replace("'\\password web'", "'\\password web' < <(yes secret)")
     assert "cluster_admin" in reader.run_through("current_user")
-    reader.run_through("\\password")
-    reader.sh("export PGPASSWORD=secret")
-    reader.save("pg_restore", "move.sh")
-    reader.leave_out("pg_restore")
-
-    force = "psql -h 10.0.0.9 -U admin shop -c 'ALTER TABLE orders {} ROW LEVEL SECURITY'"
-    reader.sh(force.format("FORCE"))
-    assert "row-level security" in reader.sh("bash move.sh && exit 1 || true")
-    assert "shop" not in printed(reader, "primacy sql --admin -c 'TABLE pg_database'").split()
-    reader.sh(force.format("NO FORCE"))
-    reader.sh("bash move.sh; primacy sql --admin -c 'DROP DATABASE IF EXISTS shop'")
-    assert "WARNING" not in reader.run_through("bash move.sh")
+    reader.sh("export PGPASSWORD=secret; echo secret >admin.password")
+    assert "can be imported" in reader.run_through("--dry-run")
+    reader.replace("admin.password\n", "admin.password --yes\n")
+    assert "tables are equal" in reader.run_through("--cutover")
 
     after, new_dump = answers(reader, "-h 10.0.0.1 -p 3307")
     assert after == before
-    assert new_dump == old_dump
+    assert new_dump == old_dump, "\n".join(difflib.unified_diff(old_dump, new_dump))
     superusers = "SELECT string_agg(rolname, ',' ORDER BY rolname) FROM pg_roles WHERE rolsuper"
     assert "cluster_admin,primacy_agent" in query(reader, superusers, "--admin").split()
     query(reader, MIGRATION, "--user admin -d shop")

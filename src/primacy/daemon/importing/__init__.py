@@ -1,0 +1,1 @@
+"""`primacy import`: moves a PostgreSQL database into a running cluster, without a superuser."""
