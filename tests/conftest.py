@@ -14,6 +14,19 @@ UNAVAILABLE = ("unavailable: ", "could not import ")
 # These depend on the kernel, so no installation can provide them.
 OPTIONAL_IN_CI = ("Landlock", "cgroup v2")
 
+# These support modules hold the assertions of tests, whose failures should show the values.
+pytest.register_assert_rewrite(
+    "tests.integration.adoption.adopting",
+    "tests.integration.mariadb.ack_relay_cases",
+    "tests.integration.mariadb.acknowledgement_cases",
+    "tests.integration.mariadb.administration_cases",
+    "tests.integration.mariadb.mistake_cases",
+    "tests.integration.mariadb.statement_cases",
+    "tests.integration.mariadb.waiting_commits",
+    "tests.integration.upgrade.installations",
+    "tests.unit.coordination.members",
+)
+
 
 class Folder(pytest.Package):
     """A folder of tests, whose fixtures of the scope "package" end with its last test.

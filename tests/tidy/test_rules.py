@@ -5,6 +5,7 @@ import re
 import tomllib
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import grimp
@@ -14,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
 BENCHMARKS = sorted((ROOT / "benchmarks").rglob("*.py"))
+SCRIPTS = sorted((ROOT / "scripts").rglob("*.py"))
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 
 FUNCTION_LINES_MAX = 60
@@ -26,6 +28,11 @@ BANNED = {
 }
 
 MODULE_NAMES_NOT_ALLOWED = {"utils", "helpers", "common"}
+
+IMPORTS_FROM_EARLIER_RELEASES = {
+    ("tests/integration/notify/test_earlier_sender.py", "tests.unit.notify.test_what_is_sent"),
+}
+"""Scripts that run in the files of a release, where the shared code has not moved."""
 
 
 def relative(path: Path) -> str:
@@ -72,6 +79,57 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
     modules = graph.modules - {"primacy"}  # The package imports its functions when they are called.
     imports = {name: graph.find_modules_directly_imported_by(name) for name in modules}
     assert set(TopologicalSorter(imports).static_order()) >= modules
+
+
+def imported_test_modules(source: str, package: str) -> list[str]:
+    """Find imports, and dotted names in strings such as those that `monkeypatch` takes."""
+    names = re.findall(r"""["'](tests(?:\.\w+)+)["']""", source)
+    # Parsing only the statements that may concern a test module saves most of the time.
+    statements = re.findall(r"^ *((?:from [\w.]+ )?import (?:\([^)]*\)|.*))", source, re.M)
+    for statement in (each for each in statements if "test_" in each):
+        match ast.parse(statement).body[0]:
+            case ast.Import(names=aliases):
+                names += [each.name for each in aliases]
+            case ast.ImportFrom(module=module, names=aliases, level=level):
+                origin = resolve_name("." * level + (module or ""), package)
+                names += [f"{origin}.{each.name}" for each in aliases]
+    modules = (re.match(r"(\w+\.)*?test_\w+", name) for name in names)
+    return [each[0] for each in modules if each and is_module(each[0], package)]
+
+
+def is_module(name: str, package: str) -> bool:
+    file = f"{name.replace('.', '/')}.py"
+    return (ROOT / file).exists() or (ROOT / package.replace(".", "/") / file).exists()
+
+
+def test_nothing_imports_a_test_module() -> None:
+    found = [
+        f"{relative(path)}: {module}"
+        for path in [*TESTS, *BENCHMARKS, *SCRIPTS]
+        if path != Path(__file__)
+        for module in imported_test_modules(
+            path.read_text(), ".".join(path.parent.relative_to(ROOT).parts)
+        )
+        if (relative(path), module) not in IMPORTS_FROM_EARLIER_RELEASES
+    ]
+    assert not found, "Move what these share to a support module beside the tests:" + lines(found)
+
+
+@pytest.mark.parametrize(
+    ("source", "is_found"),
+    [
+        ("from tests.tidy.test_rules import ROOT", True),
+        ("from tests.tidy import (\n    other,\n    test_rules as rules,\n)", True),
+        ("def late():\n    import tests.tidy.test_rules", True),
+        ("from .test_rules import ROOT", True),
+        ("from ..tidy import test_rules", True),
+        ("import test_rules", True),
+        ('monkeypatch.setattr("tests.tidy.test_rules.ROOT", None)', True),
+        ("from tests.releases import test_rules", False),
+    ],
+)
+def test_each_way_to_import_a_test_module_is_found(source: str, *, is_found: bool) -> None:
+    assert bool(imported_test_modules(source, "tests.tidy")) == is_found
 
 
 def test_every_benchmark_is_described() -> None:

@@ -1,22 +1,23 @@
 """Adopts real servers under a write load with the command line, and leaves primacy again."""
 
-import itertools
-import json
 import random
 import shutil
-import subprocess
-import sys
-import tempfile
-import threading
 import tomllib
-from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
 import tomlkit
+from tests.integration.adoption.adopting import (
+    begin,
+    check_nodes,
+    cluster_of,
+    primacy,
+    settings_for,
+    writing,
+)
+from tests.integration.adoption.adopting import source as source
 from tests.integration.adoption.sources import (
     DRIVER_ERRORS,
-    PASSWORD,
     MariaDb,
     MySql,
     Postgres,
@@ -32,85 +33,11 @@ from primacy.local.cluster import Cluster
 from primacy.local.engines.postgresql import superuser
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import merged
-from primacy.local.setup import existing, is_local
 from primacy.net.tls import Identity, Kind
 from primacy.runtime.ports import PortBlocks
 from primacy.security.authority import Authority, chain_pem
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
-
-
-@pytest.fixture
-def source(request):
-    with ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="adopt-")))
-        root.chmod(0o755)
-        ports = stack.enter_context(PortBlocks(random.Random()))
-        server = request.param(root / "source", ports.take(1)[0])
-        stack.callback(server.stop)
-        server.create()
-        server.query("CREATE TABLE ledger (id int PRIMARY KEY)")
-        yield server
-        if is_local(root / ".primacy"):
-            cluster_of(server).close()
-        for log in root.glob("*/*/agent.log"):
-            sys.stdout.write(log.read_text()[-4000:])
-
-
-def cluster_of(source):
-    return Cluster(existing(source.root.parent / ".primacy"))
-
-
-def primacy(source, *arguments, code=0):
-    """Return the command's JSON, or its error message if it printed none."""
-    argv = [sys.executable, "-m", "primacy.cli.main", *arguments, "--json"]
-    done = subprocess.run(argv, cwd=source.root.parent, capture_output=True, text=True, check=False)
-    sys.stdout.write(done.stdout + done.stderr)
-    assert done.returncode == code
-    assert "p@ss" not in done.stdout + done.stderr
-    return json.loads(done.stdout) if done.stdout else done.stderr
-
-
-def settings_for(source):
-    return [*source.settings, f"{source.engine}.user=nobody", "cluster.lease_ttl_s=10.0"]
-
-
-def begin(source, *options, code=0):
-    sets = [f"--set={each}" for each in settings_for(source)]
-    return primacy(source, "adopt", source.url, *sets, *options, code=code)
-
-
-@contextmanager
-def writing(source, user="app"):
-    """Yield the growing list of acknowledged rows. The writer reconnects after an error."""
-    acknowledged, done, numbers = [], threading.Event(), itertools.count(1)
-
-    def write():
-        while not done.wait(0.01):
-            with suppress(*DRIVER_ERRORS), source.connect(user=user) as connection:
-                while not done.wait(0.05):
-                    number = next(numbers)
-                    connection.cursor().execute("INSERT INTO ledger VALUES (%s)", [number])
-                    acknowledged.append(number)
-
-    thread = threading.Thread(target=write)
-    thread.start()
-    try:
-        eventually(lambda: acknowledged)
-        yield acknowledged
-    finally:
-        done.set()
-        thread.join()
-
-
-def check_nodes(source, acknowledged):
-    """Every node has every acknowledged row, and none had to be copied a second time."""
-    config = cluster_of(source).config
-    for name, node in config.nodes.items():
-        found = source.query("SELECT id FROM ledger", port=node.database_port)
-        assert set(acknowledged) <= set(found)
-        assert "database-cloned" not in (config.state_dir(name) / "agent.log").read_text()
-        assert not (config.state_dir(name) / "adoption.json").exists()
 
 
 @pytest.mark.parametrize("source", [MariaDb, Postgres, MySql], indirect=True)

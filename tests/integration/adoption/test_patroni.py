@@ -13,8 +13,8 @@ from pathlib import Path
 import psycopg
 import pytest
 from tests import servers
+from tests.integration.adoption.adopting import begin, check_nodes, cluster_of, primacy, writing
 from tests.integration.adoption.sources import PASSWORD, Postgres, eventually
-from tests.integration.adoption.test_adopt import begin, check_nodes, cluster_of, primacy, writing
 from tests.integration.mariadb.conftest import folder_for_all
 from tests.ports import free_ports
 

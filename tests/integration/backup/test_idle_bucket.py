@@ -5,8 +5,8 @@ from contextlib import closing
 from datetime import datetime
 
 import pytest
+from tests.integration.backup import buckets
 from tests.integration.backup import clusters as in_place
-from tests.integration.backup import test_transfers as transfers
 from tests.integration.backup.clusters import connect, run, sql
 from tests.integration.backup.server_clusters import start
 from tests.integration.backup.sqlite_clusters import state
@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.soak,
     pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
-engine, server, bucket = in_place.engine, transfers.server, transfers.bucket
+engine, server, bucket = in_place.engine, buckets.server, buckets.bucket
 SHORT_OF_THE_IDLE_UPLOAD_S = 20
 
 

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 from tests import releases
 from tests.integration.backup import server_clusters as servers
-from tests.integration.backup import test_sqlite_backups as sqlite
+from tests.integration.backup import sqlite_clusters as sqlite
 from tests.integration.backup.conftest import ENGINES
 from tests.integration.backup.server_clusters import cli
 

@@ -5,21 +5,18 @@ import json
 import random
 import shutil
 import signal
-import sqlite3
 import subprocess
 import sys
 import time
 import urllib.request
-from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
 import pytest
 from tests.integration.backup.object_stores import azurite, minio
-from tests.integration.backup.sqlite_clusters import state
+from tests.integration.backup.sqlite_clusters import cluster_of, column, sql, state
 from tests.polling import until
 
-import primacy
 from primacy.cli.main import exit_code_of
 from primacy.config.backup import Backup
 from primacy.daemon.backup.access import storage_of
@@ -47,21 +44,6 @@ def run(capsys, tmp_path, monkeypatch):
     handler = signal.getsignal(signal.SIGTERM)
     yield command
     signal.signal(signal.SIGTERM, handler)
-
-
-def cluster_of(*, tuning=(), more=(), **options):
-    settings = {"cluster": {"lease_ttl_s": 6}, "backup": {"log_every_s": 0.2, **dict(tuning)}}
-    return primacy.local_cluster(partitions=False, settings=settings | dict(more), **options)
-
-
-def sql(cluster, *statements):
-    with closing(primacy.connect(cluster.url, isolation_level=None)) as db:
-        return [db.execute(each).fetchall() for each in statements][-1]
-
-
-def column(path, query="SELECT x FROM t"):
-    with closing(sqlite3.connect(path)) as db:
-        return [value for (value,) in db.execute(query)]
 
 
 def fetch(cluster, path):

@@ -3,7 +3,6 @@
 import base64
 import hashlib
 import io
-import itertools
 import os
 import random
 import signal
@@ -14,8 +13,9 @@ from contextlib import ExitStack
 
 import msgspec
 import pytest
-from tests.integration.backup.faulty_proxy import proxied
-from tests.integration.backup.object_stores import SECRET, minio
+from tests.integration.backup.buckets import bucket as bucket
+from tests.integration.backup.buckets import server as server
+from tests.integration.backup.object_stores import SECRET
 from tests.integration.backup.server_clusters import admin, cli, sql, start
 from tests.integration.postgresql.conftest import eventually
 
@@ -33,22 +33,6 @@ pytestmark = [
     pytest.mark.servers,
     pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
-_PREFIXES = itertools.count()
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with minio(tmp_path_factory.mktemp("minio")) as found:
-        yield found
-
-
-@pytest.fixture
-def bucket(server, tmp_path):
-    """The proxy, with the URL, credentials and storage of a new prefix behind it."""
-    with proxied(server[0].replace("shop", f"shop{next(_PREFIXES)}")) as (proxy, url):
-        proxy.url, proxy.credentials = url, str(server[1])
-        proxy.storage = storage_of(Backup(url=url, credentials_file=proxy.credentials), tmp_path)
-        yield proxy
 
 
 def fail_with(proxy, *faults):

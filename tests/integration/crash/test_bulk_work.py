@@ -16,8 +16,7 @@ from tests.integration.crash.dialects import query
 from tests.integration.crash.explanations import Causes
 from tests.integration.crash.faults import frozen
 from tests.integration.crash.report import Report
-from tests.integration.crash.test_crash import SETUP
-from tests.integration.crash.test_stalls import LEASE_S
+from tests.integration.crash.short_rounds import LEASE_S, SETUP
 from tests.integration.crash.work import commit_row
 from tests.integration.partial import clients
 

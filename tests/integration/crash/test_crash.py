@@ -9,7 +9,8 @@ import pytest
 from tests.integration.crash.groups.shards import Shards
 from tests.integration.crash.report import Report
 from tests.integration.crash.run import play
-from tests.integration.crash.schedule import FREQUENT_WORK, Fault, Setup
+from tests.integration.crash.schedule import FREQUENT_WORK, Fault
+from tests.integration.crash.short_rounds import SETUP
 from tests.integration.partial.syncs import Syncs
 
 pytestmark = [
@@ -19,14 +20,6 @@ pytestmark = [
 ]
 
 LEASE_S = 10.0
-SETUP = Setup(
-    seed=1,
-    work=("update", "delete", "large-value", "savepoints", "readers"),
-    log_file_bytes=1 << 16,
-    statement_bytes_max=1 << 20,
-    commit_every_s=0.2,
-    backup_every_s=86400.0,
-)
 ONLY_REPLICAS_RETURN = [Fault("power-cut", "all", stays_away=True)]
 
 

@@ -14,12 +14,11 @@ from tests.integration.crash.dialects import query
 from tests.integration.crash.explanations import Causes
 from tests.integration.crash.faults import frozen
 from tests.integration.crash.report import Report
-from tests.integration.crash.test_crash import SETUP
+from tests.integration.crash.short_rounds import LEASE_S, SETUP
 from tests.integration.crash.work import commit_row
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-LEASE_S = 3.0
 STALLS_S = (2.5, 10, 28)
 """The printed URLs make clients give up after 30 s, and the SQLite driver somewhat sooner."""
 SQLITE_STALLS_S = (2.5, 10, 20)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.integration.mariadb.comparing import contents, in_one_session
 from tests.integration.mariadb.conftest import STEADY, A, B, folder_for_all, patient_with_guards
-from tests.integration.mariadb.test_truncation import crash_while_waiting
+from tests.integration.mariadb.waiting_commits import crash_while_waiting
 from tests.loops import why_no_loop
 from tests.power import Disk, cut_power
 

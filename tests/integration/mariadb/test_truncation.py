@@ -1,11 +1,11 @@
 """A primary that crashes while a commit waits comes back with the data of its position."""
 
-import asyncio
 import zlib
 
 import pytest
 from tests.integration.mariadb.comparing import contents, in_one_session
 from tests.integration.mariadb.conftest import A, B
+from tests.integration.mariadb.waiting_commits import crash_while_waiting
 
 from primacy.engines.api import Branch
 from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
@@ -46,21 +46,6 @@ def tear_next_transaction(data):
     with path.open("ab") as file:
         file.write(gtid + zlib.crc32(gtid).to_bytes(4, "little"))
         file.write(content[size : len(content) // 2])
-
-
-async def crash_while_waiting(node, statement, behind=None):
-    """The statement `behind` is logged after the first, and then waits for its turn."""
-    running = [asyncio.create_task(in_one_session(node, statement))]
-    waiting = await node.until(lambda seen: seen.sending.waiting_commits > 0)
-    if behind is not None:
-        running.append(asyncio.create_task(in_one_session(node, *behind.split("; "))))
-        data = node.settings.layout.data
-        while (
-            await asyncio.to_thread(last_logged, data)
-        ).gtid.sequence == waiting.applied.sequence:
-            assert not running[-1].done(), running[-1].result()
-    await node.engine.kill()
-    await asyncio.gather(*running, return_exceptions=True)
 
 
 async def crash_behind_a_commit(pair, statement, file_bytes):

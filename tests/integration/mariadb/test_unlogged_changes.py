@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.integration.mariadb.comparing import contents, in_one_session
 from tests.integration.mariadb.conftest import A, B
-from tests.integration.mariadb.test_interrupted_schema_changes import CHANGES, SCHEMA, logged
+from tests.integration.mariadb.schema_changes import CHANGES, SCHEMA, logged
 
 from primacy.engines.mariadb.binlog import events
 from primacy.engines.mariadb.binlog.transactions import last_logged

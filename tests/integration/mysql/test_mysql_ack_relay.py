@@ -1,7 +1,7 @@
 """MySQL's replicas use the acknowledgement relay as MariaDB's do."""
 
 import pytest
-from tests.integration.mariadb import test_ack_relay as shared
+from tests.integration.mariadb import ack_relay_cases as shared
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 

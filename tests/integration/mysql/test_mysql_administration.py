@@ -1,8 +1,8 @@
 """What an administrator does to single MySQL servers."""
 
 import pytest
-from tests.integration.mariadb import test_administration as shared
-from tests.integration.mariadb import test_statement_kinds
+from tests.integration.mariadb import administration_cases as shared
+from tests.integration.mariadb import statement_cases
 from tests.integration.mariadb.conftest import A, B
 from tests.integration.mariadb.reconfiguring import configure, warns
 from tests.integration.mysql.conftest import SMALL
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
         shared.test_replica_with_a_filter_cannot_be_promoted,
         shared.test_held_log_does_not_expire_until_it_is_released,
         shared.test_port_in_use_is_no_reason_for_a_copy,
-        test_statement_kinds.test_replica_runs_every_statement,
+        statement_cases.test_replica_runs_every_statement,
     ],
 )
 async def test_as_on_mariadb(trio, test):

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 from tests import servers
-from tests.integration.mariadb import test_operator_mistakes as shared
-from tests.integration.mariadb.conftest import TIMING, A, B, C
-from tests.integration.mariadb.test_acknowledgements import (
+from tests.integration.mariadb import mistake_cases as shared
+from tests.integration.mariadb.acknowledgement_cases import (
     late_acknowledgement_covers_what_was_received,
 )
+from tests.integration.mariadb.conftest import TIMING, A, B, C
+from tests.integration.mariadb.reconfiguring import warns
 
 from primacy.daemon.adapters.mysql import MySqlAdapter
 from primacy.engines.api import Branch, ServerState
@@ -28,7 +29,7 @@ async def test_stopped_primary_confirms_no_waiting_commit_and_rejoins_by_clone(t
     async with trio:
         await trio.up(acks=2)
         await trio[A].sql("SET PERSIST rpl_semi_sync_source_timeout = 1000")
-        await trio[A].until(shared.warns("rpl_semi_sync_source_timeout"))
+        await trio[A].until(warns("rpl_semi_sync_source_timeout"))
         await trio[B].sql("STOP REPLICA SQL_THREAD")
         await trio[A].app("INSERT INTO shop.t VALUES (1, 1)")
         await trio[B].engine.kill()  # It has row 1 only in its relay log.
@@ -69,7 +70,7 @@ async def test_flush_on_a_replica_is_removed_and_a_write_is_saved(trio):
         found = await trio[B].engine.save_diverged([FIRST])
         assert (found.count, found.own_count, found.is_errant) == (1, 0, True)
         await trio[A].sql("SET GLOBAL gtid_purged = '+3e11fa47-71ca-11e1-9e33-c80aa9429562:1-9'")
-        warned = await trio[A].until(shared.warns("--set-gtid-purged=OFF"))
+        warned = await trio[A].until(warns("--set-gtid-purged=OFF"))
         assert warned.received == seen.received
 
 

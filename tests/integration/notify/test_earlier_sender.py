@@ -14,8 +14,8 @@ from tests.unit.cluster.situations import (
     B,
     status,
 )
-from tests.unit.notify.test_codes import DECISIONS, EXPIRING, decision_in, hangs
-from tests.unit.notify.test_what_is_sent import (
+from tests.unit.notify.decisions import DECISIONS, EXPIRING, decision_in, hangs
+from tests.unit.notify.timelines import (
     DEAD_REPLICA,
     HEALTHY,
     STARTING,
@@ -34,6 +34,7 @@ from primacy.replication.records import (
 
 pytestmark = pytest.mark.integration
 
+# This runs in the files of release 0.5.0, so it imports from the tests of that release.
 EARLIER_SENDER = """
 import sys
 import msgspec

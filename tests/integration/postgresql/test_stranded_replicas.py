@@ -12,8 +12,7 @@ from tests.integration.postgresql.conftest import (
     query,
     start_cluster,
 )
-from tests.integration.postgresql.test_wal_endings import LEDGER, add_row
-from tests.integration.postgresql.test_wal_retention import write_segments
+from tests.integration.postgresql.writing import LEDGER, add_row, write_segments
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 

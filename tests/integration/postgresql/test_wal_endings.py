@@ -8,6 +8,7 @@ from tests import servers
 from tests.integration.backup.server_clusters import cli
 from tests.integration.postgresql.conftest import admin, eventually, query, start_cluster
 from tests.integration.postgresql.torn_wal import ENDINGS, crash_at
+from tests.integration.postgresql.writing import LEDGER, add_row
 
 from primacy.engines.directory import MARK_NAME
 from primacy.local.engines.postgresql import superuser
@@ -15,14 +16,7 @@ from primacy.local.engines.postgresql import superuser
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 RESUMED_WITHIN_S = 15
-LEDGER = "SELECT array_agg(id ORDER BY id) FROM ledger"
 STARTED = "SELECT pg_postmaster_start_time()"
-
-
-def add_row(cluster, ledger):
-    statement = f"INSERT INTO ledger VALUES ({len(ledger)}) ON CONFLICT (id) DO UPDATE SET id ="
-    eventually(lambda: query(cluster.url, f"{statement} excluded.id RETURNING true"))
-    ledger.append(len(ledger))
 
 
 def identity(cluster, node):

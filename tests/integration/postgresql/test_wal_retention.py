@@ -12,9 +12,9 @@ from tests.integration.postgresql.conftest import (
     command,
     eventually,
     findings,
-    query,
     start_cluster,
 )
+from tests.integration.postgresql.writing import write_segments
 
 from primacy.engines.postgresql.handover import ARCHIVER_S
 
@@ -27,14 +27,6 @@ def archive():
     path.chmod(0o777)
     yield path
     shutil.rmtree(path)
-
-
-def write_segments(cluster, count):
-    """Return the name of the last one."""
-    for _ in range(count):
-        query(cluster.url, "SELECT pg_logical_emit_message(true, 'test', '')")
-        name = admin(cluster, cluster.primary, "SELECT pg_walfile_name(pg_switch_wal())")
-    return name
 
 
 @pytest.mark.release

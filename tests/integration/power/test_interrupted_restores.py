@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from tests.integration.backup import server_clusters as servers
-from tests.integration.backup import test_sqlite_backups as sqlite
+from tests.integration.backup import sqlite_clusters as sqlite
 from tests.integration.backup.conftest import engine as engine
 from tests.integration.power.commands import PRIMACY, cut_before, run
 from tests.power import cut_power

@@ -3,9 +3,9 @@
 import re
 
 import pytest
+from tests.integration.adoption.adopting import settings_for
+from tests.integration.adoption.adopting import source as source
 from tests.integration.adoption.sources import MariaDb, MySql, Postgres
-from tests.integration.adoption.test_adopt import settings_for
-from tests.integration.adoption.test_adopt import source as source
 from tests.integration.backup.conftest import engine as engine
 from tests.integration.power.commands import run
 from tests.power import cut_power

@@ -9,10 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from urllib.parse import urlsplit
 
-import psycopg
-import pymysql
 import pytest
 from tests import servers
+from tests.integration.routing.real_clients import connect
 
 import primacy
 from primacy.runtime.descriptors import allow_open_files
@@ -20,23 +19,6 @@ from primacy.runtime.descriptors import allow_open_files
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 CLIENTS = 2000
-WITHIN_S = 300
-
-
-def connect(url, port):
-    if url.startswith("postgresql"):
-        return psycopg.connect(url, port=port, autocommit=True, connect_timeout=WITHIN_S)
-    parts = urlsplit(url)
-    return pymysql.connect(
-        host="127.0.0.1",
-        port=port,
-        user=parts.username,
-        password=parts.password,
-        database="app",
-        autocommit=True,
-        connect_timeout=WITHIN_S,
-        ssl_disabled=True,
-    )
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 from tests import servers
-from tests.integration.routing.test_reconnecting_clients import connect
+from tests.integration.routing.real_clients import connect
 from tests.integration.sessions.mysql_support import root_of, rows
 from tests.polling import until
 

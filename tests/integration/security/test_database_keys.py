@@ -9,7 +9,7 @@ import pytest
 from tests import servers
 from tests.integration.security.high_rights import needs_root
 from tests.integration.security.tls_clients import first_message, reply_to
-from tests.integration.upgrade.test_last_release import WITHIN_S, machine
+from tests.integration.upgrade.installations import WITHIN_S, machine
 from tests.polling import until
 
 from primacy.config import load

@@ -13,8 +13,8 @@ import pytest
 from tests import servers
 from tests.integration.manual.blocks import FENCED, ROOT
 from tests.integration.membership.hosts import PRIMACY
-from tests.integration.upgrade.test_last_release import WITHIN_S, connect, rows
-from tests.integration.upgrade.test_last_release import machine as machine
+from tests.integration.upgrade.installations import WITHIN_S, connect, rows
+from tests.integration.upgrade.installations import machine as machine
 from tests.polling import until
 
 from primacy.local.processes import node_processes

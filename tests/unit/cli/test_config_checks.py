@@ -90,7 +90,7 @@ def test_port_of_a_new_service_must_be_free(tmp_path):
 def test_absent_node_checks_when_it_returns_after_two_changes(tmp_path, monkeypatch):
     monkeypatch.setattr("primacy.daemon.config_sync.CHECK_AGAIN_AFTER_S", 0)
     monkeypatch.setattr("primacy.daemon.config_sync.LOOK_AGAIN_AFTER_S", 0.05)
-    monkeypatch.setattr("tests.unit.cli.test_config_apply.WITHIN_S", 120)
+    monkeypatch.setattr("tests.unit.cli.hosts.WITHIN_S", 120)
     hosts, first = Hosts(tmp_path), FILE + "priority = 5\n"
     second = first + '[backup]\nurl = "../archive"\nkey_file = "key"\n'
     write_key(tmp_path / "a/key")

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from tests.unit.coordination.test_member import NAMES, World, put
+from tests.unit.coordination.members import NAMES, World, put
 
 from primacy.consensus.machine import Entry, Persist, Persisted
 from primacy.consensus.membership import Membership

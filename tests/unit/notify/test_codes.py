@@ -4,7 +4,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace as changed
 from tests.unit.cluster.situations import (
-    INC,
     POLICY,
     A,
     B,
@@ -12,12 +11,17 @@ from tests.unit.cluster.situations import (
     primary,
     record,
     replica,
-    seen,
     status,
     store,
 )
-from tests.unit.daemon.evidences import MOVE, NOW_S, evidence, failover, reports
-from tests.unit.notify.test_what_is_sent import (
+from tests.unit.daemon.evidences import MOVE, evidence, failover, reports
+from tests.unit.notify.decisions import (
+    DECISIONS,
+    EXPIRING,
+    decision_in,
+    hangs,
+)
+from tests.unit.notify.timelines import (
     DEAD_REPLICA,
     FAILING_ARCHIVE,
     HEALTHY,
@@ -35,10 +39,8 @@ from primacy.cluster.view import DiskView, HostView
 from primacy.codes import FindingCode, ReasonCode
 from primacy.daemon.doctor.checks import GIB, results
 from primacy.daemon.doctor.restarts import Restarts
-from primacy.daemon.doctor.results import DAY_S
 from primacy.daemon.notify import observation
 from primacy.daemon.notify.rendering import json_body
-from primacy.engines.api import Replication, ServerState
 from primacy.engines.postgresql.risks import of_unlogged
 from primacy.interventions import SECTIONS
 from primacy.model import Finding
@@ -49,69 +51,9 @@ from primacy.replication.records import (
     decoded,
     encoded,
 )
-from primacy.replication.suspicion import SuspectRecord
-from primacy.runtime.features import Level
-from primacy.telemetry import Event
 
 NONSENSE = "c has colourless green ideas"
 BROKEN_DISK = HostView(disk=DiskView(error="Input/output error"))
-EXPIRING = evidence(vitals={"certificates": {"node": NOW_S + 20 * DAY_S}})
-
-
-def decision_in(view):
-    step = plan(view, POLICY)
-    action = type(step.action).__name__
-    return Decision(
-        node=view.node,
-        number=1,
-        action=action,
-        reason=step.reason,
-        code=step.code,
-        epoch=1,
-        wall_s=NOW_S,
-    )
-
-
-def ready_store():
-    return store(primary=record(), nodes={A: status(A), B: status(B)})
-
-
-def damaged_primary():
-    mark = SuspectRecord(node=A, incarnation=INC[A], cause="damaged", detail="a bad page")
-    marked = store(primary=record(), level=Level.V6, suspects={A: mark}, switchover_for_s=60)
-    return primary(store=marked)
-
-
-def hangs(*processes):
-    restarts = Restarts(B)
-    for process in processes:
-        restarts.note(Event("process-hung", {"process": process, "reason": "slept", "pid": 0}), 0)
-    return restarts.findings(1)
-
-
-DECISIONS = [
-    (
-        replica(engine=seen(B, state=ServerState.HUNG), state_for_s=11),
-        ReasonCode.REPLICA_HUNG,
-        [("repair", B, "database-restarted")],
-    ),
-    (damaged_primary(), ReasonCode.PRIMARY_DATA_WRONG, [("failover", A, "primary-handed-over")]),
-    (
-        replica(
-            store=ready_store(),
-            engine=seen(B, replication=Replication(upstream=A, error="a bad record")),
-            error_for_s=60,
-        ),
-        ReasonCode.REPLICATION_BROKEN,
-        [("repair", B, "data-replaced")],
-    ),
-    (
-        replica(store=ready_store(), engine=seen(B, state=ServerState.ABSENT)),
-        ReasonCode.NO_DATA,
-        [],
-    ),
-    (replica(engine=seen(B, is_read_only=False)), ReasonCode.REPLICA_WRITABLE, []),
-]
 
 
 def summary(timeline):

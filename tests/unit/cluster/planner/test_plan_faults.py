@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from tests.unit.cluster.planner.stopped_nodes import stopped
 from tests.unit.cluster.situations import (
     BOTH_SEALED,
     E1,
@@ -27,9 +28,9 @@ from primacy.cluster.planner.plan import plan
 from primacy.cluster.planner.plan_rejoin import HOPELESS_STARTS
 from primacy.cluster.planner.plan_step_down import STARTS_PER_CLAIM
 from primacy.cluster.view import HOPELESS_SALVAGES, LeaseView, PageView, View
-from primacy.engines.api import Diverged, Observation, Sending, ServerState
-from primacy.model import ORIGIN, Epoch, NodeId, Position
-from primacy.replication.records import BranchRecord, DurabilityRecord, Pause
+from primacy.engines.api import Observation, Sending, ServerState
+from primacy.model import ORIGIN, Epoch, NodeId
+from primacy.replication.records import DurabilityRecord, Pause
 
 
 def full(view: View, **more: object) -> View:
@@ -128,26 +129,6 @@ def test_full_disk_is_reported() -> None:
 def test_member_with_full_disk_is_unfit() -> None:
     assert status(B).is_healthy_replica
     assert not status(B, is_disk_full=True).is_healthy_replica
-
-
-def stopped(node: NodeId, record_of: DurabilityRecord, *, failed_starts: int) -> View:
-    """An old primary whose logs were read; `b` leads epoch 2."""
-    view = replica(
-        node,
-        store=store(
-            primary=record(B, E2),
-            epoch=E2,
-            durability=record_of,
-            branches={E2: BranchRecord(epoch=E2, node=B, first_sequence=11)},
-            nodes={
-                B: status(B, applied=Position(E2, 11), received=Position(E2, 11)),
-                C: status(C, applied=Position(E2, 11), following_epoch=E2, upstream=B),
-            },
-        ),
-        diverged={E2: Diverged()},
-        failures={"Start": failed_starts},
-    )
-    return replace(view, engine=replace(view.engine, state=ServerState.STOPPED))
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.unit.cluster.planner.test_plan_faults import stopped
+from tests.unit.cluster.planner.stopped_nodes import stopped
 from tests.unit.cluster.situations import E1, E2, INC, POLICY, A, B, C, durability, status
 
 from primacy.cluster import actions as do

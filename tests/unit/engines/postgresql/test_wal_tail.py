@@ -4,7 +4,7 @@ import random
 import struct
 
 import pytest
-from tests.unit.engines.postgresql.test_wal_records import SEGMENT_BYTES, random_wal
+from tests.unit.engines.postgresql.wal_samples import SEGMENT_BYTES, random_wal
 
 from primacy.engines.postgresql.backup.records import PAGE_BYTES
 from primacy.engines.postgresql.timelines import segment_name

@@ -1,0 +1,162 @@
+"""Cases for the acknowledgement relay, which run on MariaDB and on MySQL."""
+
+import asyncio
+import errno
+import json
+import os
+import signal
+from dataclasses import replace
+
+import pytest
+from tests.freezing import freeze
+from tests.integration.mariadb.conftest import TIMING, A, B, C, Trio
+from tests.integration.mariadb.reconfiguring import warns
+from tests.integration.mariadb.relays import relay_of
+
+from primacy.engines.api import ServerState
+from primacy.engines.mariadb.relay_control import RelayControl
+from primacy.model import Epoch
+
+
+async def syncs_every(node):
+    return await node.number("SELECT @@sync_relay_log")
+
+
+async def replicas_use_their_relays(trio):
+    trio[B].restart_agent()
+    assert await trio[B].engine.attach()
+    for acknowledge in (False, True):
+        await trio[B].engine.follow(A, Epoch(1), acknowledge=acknowledge)
+        seen = await trio[B].until(lambda seen: seen.replication.is_receiving)
+        assert (seen.replication.upstream, seen.findings) == (A, ())
+        assert await syncs_every(trio[B]) == 0
+
+
+async def a_dead_relay_takes_its_server_along(trio):
+    os.kill(relay_of(trio[C].settings.state_dir).pid, signal.SIGKILL)
+    await trio[C].until(lambda seen: seen.state is ServerState.STOPPED)
+    await trio[C].engine.kill()
+    status = json.loads((trio[C].settings.layout.guard / "guard.json").read_bytes())
+    assert status["why_killed"] == "its acknowledgement relay exited"
+
+
+async def a_frozen_relay_acknowledges_nothing(trio):
+    relay = relay_of(trio[B].settings.state_dir).pid
+    await freeze(relay)
+    commit = asyncio.create_task(trio[A].app("INSERT INTO shop.t VALUES (1, 1)"))
+    await trio[A].until(lambda seen: seen.sending.waiting_commits > 0)
+    assert not (await asyncio.wait([commit], timeout=0.3))[0]
+    seen = await trio[B].until(lambda seen: seen.state is ServerState.HUNG)
+    assert seen.detail == "its acknowledgement relay is stopped"
+    os.kill(relay, signal.SIGCONT)
+    await commit
+    await trio[B].until(lambda seen: seen.state is ServerState.RUNNING)
+
+
+async def a_relay_that_does_not_answer_is_bypassed(trio):
+    node = trio[B]
+    await node.engine.seal(Epoch(2))
+    await trio[A].until(lambda seen: not seen.sending.acknowledging_count)
+    await freeze(relay_of(node.settings.state_dir).pid)
+    node.settings = replace(node.settings, timing=replace(TIMING, peer_s=3.0))
+    node.restart_agent()
+    assert await node.engine.attach()
+    await node.engine.follow(A, Epoch(2), acknowledge=True)
+    await node.until(warns("cannot reach a through its acknowledgement relay"))
+    assert await syncs_every(node) == 1
+    await node.until(lambda seen: seen.replication.is_receiving)
+    await trio[A].app("INSERT INTO shop.t VALUES (2, 1)")
+
+
+async def without_its_relay_a_replica_must_sync_every_event(trio):
+    await trio[B].sql("SET GLOBAL sync_relay_log = 0")
+    await trio[B].until(warns("sync_relay_log was changed"))
+    assert await syncs_every(trio[B]) == 1
+    await trio[B].engine.follow(A, Epoch(2), acknowledge=False)
+    assert await syncs_every(trio[B]) == 1000
+
+
+async def test_acknowledged_events_are_synced_by_the_relay_or_the_server(trio: Trio):
+    async with trio:
+        await trio.up()
+        await replicas_use_their_relays(trio)
+        await a_dead_relay_takes_its_server_along(trio)
+        await a_frozen_relay_acknowledges_nothing(trio)
+        await a_relay_that_does_not_answer_is_bypassed(trio)
+        await without_its_relay_a_replica_must_sync_every_event(trio)
+
+
+async def impatient_pair(trio):
+    """b is the only replica, and gives up on a login or a silent upstream after two seconds."""
+    node = trio[B]
+    further = {name: it for name, it in node.settings.further.items() if "net_timeout" not in name}
+    node.settings = replace(node.settings, timing=replace(TIMING, peer_s=2.0), further=further)
+    node.restart_agent()
+    del trio.nodes[C]
+    await trio.up()
+    return node, relay_of(node.settings.state_dir).pid
+
+
+async def test_a_silent_relay_counts_as_hung_and_a_silent_upstream_does_not(trio, monkeypatch):
+    monkeypatch.setattr(RelayControl, "is_stopped", False)  # Other hangs do not show in /proc.
+    async with trio:
+        node, relay = await impatient_pair(trio)
+        await freeze(trio[A].pid)
+        with pytest.raises(TimeoutError):
+            await node.until(lambda seen: seen.state is ServerState.HUNG, within_s=18)
+        trio[A].signal_server(signal.SIGCONT)
+        await node.until(lambda seen: seen.replication.is_receiving)
+
+        await freeze(relay)
+        seen = await node.until(lambda seen: seen.state is ServerState.HUNG)
+        assert seen.detail == "its acknowledgement relay does not answer"
+        await node.engine.kill()
+        await node.engine.start(as_primary=True)
+        await node.engine.follow(A, Epoch(1), acknowledge=True)
+        await trio[A].app("INSERT INTO shop.t VALUES (1, 1)")
+        assert (await node.engine.observe()).state is ServerState.RUNNING
+
+
+async def test_a_replica_returns_to_its_relay_while_clients_commit(trio):
+    async def write():
+        count = 0
+        while not is_done.is_set():
+            await trio[A].app(f"INSERT INTO shop.t VALUES ({(count := count + 1)}, 1)")
+        return count
+
+    is_done = asyncio.Event()
+    async with trio:
+        node, relay = await impatient_pair(trio)
+        await node.sql("STOP REPLICA IO_THREAD")
+        await trio[A].until(lambda seen: not seen.sending.acknowledging_count)
+        await freeze(relay)
+        await node.engine.follow(A, Epoch(1), acknowledge=True)
+        assert await syncs_every(node) == 1
+        writing = asyncio.create_task(write())
+        await node.until(lambda seen: seen.state is ServerState.HUNG)
+
+        os.kill(relay, signal.SIGCONT)
+        await node.until(
+            lambda seen: seen.state is ServerState.RUNNING and seen.replication.upstream is None
+        )
+        await node.engine.follow(A, Epoch(1), acknowledge=True)  # As the planner then does.
+        seen = await node.until(lambda seen: seen.replication.is_receiving and not seen.findings)
+        assert (seen.replication.upstream, await syncs_every(node)) == (A, 0)
+        is_done.set()
+        count = await writing
+        await trio.caught_up(A, B)
+        assert await node.number("SELECT COUNT(*) FROM shop.t") == count
+
+
+async def test_a_failed_sync_by_the_agent_stops_the_server(trio, monkeypatch):
+    def fail(_fd):
+        raise OSError(errno.EIO, "Input/output error")
+
+    async with trio:
+        await trio.up()
+        await trio[B].sql("STOP REPLICA SQL_THREAD")
+        await trio[A].app("INSERT INTO shop.t VALUES (1, 1)")
+        monkeypatch.setattr(os, "fdatasync", fail)
+        seen = await trio[B].until(lambda seen: seen.state is ServerState.STOPPED)
+        assert "cannot be synced: Input/output error" in seen.detail
+        assert trio[B].engine.guardian is None

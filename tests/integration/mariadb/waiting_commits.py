@@ -1,0 +1,22 @@
+"""Crashes a primary while a commit waits for its acknowledgement."""
+
+import asyncio
+
+from tests.integration.mariadb.comparing import in_one_session
+
+from primacy.engines.mariadb.binlog.transactions import last_logged
+
+
+async def crash_while_waiting(node, statement, behind=None):
+    """The statement `behind` is logged after the first, and then waits for its turn."""
+    running = [asyncio.create_task(in_one_session(node, statement))]
+    waiting = await node.until(lambda seen: seen.sending.waiting_commits > 0)
+    if behind is not None:
+        running.append(asyncio.create_task(in_one_session(node, *behind.split("; "))))
+        data = node.settings.layout.data
+        while (
+            await asyncio.to_thread(last_logged, data)
+        ).gtid.sequence == waiting.applied.sequence:
+            assert not running[-1].done(), running[-1].result()
+    await node.engine.kill()
+    await asyncio.gather(*running, return_exceptions=True)
