@@ -1,7 +1,8 @@
 """The entry point: dispatches to a command and turns every error into a message and an exit code.
 
 The exit codes are 0 for success, 1 for a temporary failure or an unknown outcome, 2 for invalid
-input, 70 for a bug in primacy (the traceback is saved to a file) and 130 for an interrupt.
+input, 70 for a bug in primacy (the traceback is saved to a file) and 130 for an interrupt. A
+command whose standard output is closed early ends with 1 and no message.
 
 Slow imports are inside the functions, where Ctrl-C is handled and prints no traceback.
 """
@@ -12,6 +13,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from primacy.cli.pipes import OutputClosed, flush_output, guard_streams
 from primacy.errors import InvariantBroken, PrimacyError, Rejected
 
 if TYPE_CHECKING:
@@ -157,7 +159,12 @@ def _application_for(arguments: Sequence[str]) -> "typer.Typer":
 def main() -> None:
     """The entry point of the `primacy` program."""
     gc.set_threshold(GARBAGE_AFTER)
+    guard_streams()
     code = exit_code_of(sys.argv[1:])
+    try:
+        flush_output()
+    except OSError as error:
+        code = code or _explained(error)
     gc.freeze()  # Spares the collection of every imported module at exit.
     sys.exit(code)
 
@@ -190,6 +197,8 @@ def _explained(error: BaseException) -> int:
     if is_due_to_system(error):
         error = needs_linux("this command")
     match error:
+        case OutputClosed():
+            return EXIT_NOT_NOW
         case Rejected():
             complain(str(error))
             return EXIT_REJECTED

@@ -47,6 +47,13 @@ class _Root(TyperGroup):
         _hide_types_of_flags(self, ctx)
         return super().parse_args(ctx, args)
 
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except BrokenPipeError as error:
+            # Typer takes every EPIPE for a closed output and exits silently, even for a socket.
+            raise OSError(None, error.strerror or str(error), error.filename) from error
+
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
         if args and args[0] in EXPECTED_COMMANDS:
             raise Rejected(f"there is no command {args[0]}", hint=EXPECTED_COMMANDS[args[0]])
