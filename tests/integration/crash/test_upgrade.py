@@ -63,11 +63,6 @@ path.write_text(tomlkit.dumps(merged(tables, {"nodes": new["nodes"]})))
 bundles.create_certificates(load(path))
 """
 ROLLING_RESTART = ("restart", "--rolling", "--agents", "--databases")
-MARIADB_STEPS = (
-    ("verify",),
-    ("backup", "create", "--full"),
-    ("verify",),
-)
 
 
 def reconfigure(path, settings):
@@ -149,10 +144,7 @@ def is_upgraded(bed):
 
 def follow_upgrade_notes(bed):
     if bed.config.cluster.engine == "mariadb":
-        for node in sorted(set(bed.nodes) - {bed.logs.primary}):
-            run(bed, "restart", "--node", node, "--agents")
-        for step in MARIADB_STEPS:
-            run(bed, *step)
+        run(bed, "verify")  # The notes ask for it before the next change of primary.
     run(bed, *ROLLING_RESTART)
     bed.wait(lambda: is_upgraded(bed), "every process runs this release")
 

@@ -155,7 +155,8 @@ def test_upgrade_under_load_loses_no_write(engine, release, machine, monkeypatch
             return machine.level() == NEWEST_LEVEL
 
         until(is_upgraded, "the newest feature level")
-        if release == "0.5.0":  # Its renewals are in the store's log, and the new ones are not.
+        # No lease ends early, although only 0.5.0 keeps its renewals in the store's log.
+        if release in releases.since("0.5.0"):
             assert [kind for kind in claims(machine) if kind != "switchover"] == ["bootstrap"]
         if engine in ("mariadb", "mysql"):
             check_replication_passwords(machine, ledger)
