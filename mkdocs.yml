@@ -11,7 +11,6 @@ not_in_nav: |
   /protocols/
   /formats/
   /decisions.md
-  /verification.md
   /simulator.md
   /spec.md
   /engines/sqlite-server.md
@@ -23,9 +22,20 @@ nav:
       - concepts.md
       - faq.md
       - comparison.md
-      - guarantees.md
       - faults.md
       - performance.md
+  - Guarantees:
+      - guarantees.md
+      - guarantees/durability.md
+      - guarantees/availability.md
+      - guarantees/engines.md
+      - guarantees/sites.md
+      - guarantees/shards.md
+      - guarantees/locks.md
+      - verification.md
+  - Walk-throughs:
+      - guides/sqlite-walkthrough.md
+      - guides/postgresql-walkthrough.md
   - Applications:
       - guides/driver.md
       - guides/frameworks.md
@@ -44,8 +54,6 @@ nav:
       - guides/etcd-api.md
       - guides/election-algorithms.md
   - Deployment:
-      - guides/sqlite-walkthrough.md
-      - guides/postgresql-walkthrough.md
       - guides/installing.md
       - guides/deployment.md
       - guides/configuration-file.md
