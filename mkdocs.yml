@@ -119,6 +119,7 @@ nav:
       - reference/locks.md
       - reference/conflicts.md
       - reference/hosts.md
+      - reference/security.md
       - reference/shard-administration.md
       - reference/sharded-sql.md
       - reference/sharded-routines.md
