@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -19,17 +20,19 @@ from primacy.local.engines.postgresql import superuser
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
-KILLED_AT = """
-import os, pkgutil, sys
+STOPPING_AT = """
+import os, pkgutil, signal, sys
 owner, name = sys.argv.pop(1).rsplit(".", 1)
 owner = pkgutil.resolve_name("primacy.daemon.importing." + owner)
 step = getattr(owner, name)
-def step_and_die(*arguments, **options):
-    step(*arguments, **options)
-    os.kill(os.getpid(), 9)
-setattr(owner, name, step_and_die)
+def step_and_stop(*arguments, **options):
+    setattr(owner, name, step)
+    result = step(*arguments, **options)
+    os.kill(os.getpid(), signal.SIGSTOP)
+    return result
+setattr(owner, name, step_and_stop)
 from primacy.cli.main import exit_code_of
-exit_code_of(sys.argv[1:])
+sys.exit(exit_code_of(sys.argv[1:]))
 """
 LEFT_BEHIND = """
 SELECT (SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ 'import')
@@ -78,18 +81,31 @@ def run(cluster, *words, code=0):
     return json.loads(done.stdout) if done.stdout else done.stderr
 
 
+@contextmanager
+def stopped_after(step, cluster, *words):
+    argv = [sys.executable, "-c", STOPPING_AT, step, "import", *words]
+    argv += ["--config", cluster.config_path]
+    with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            change = os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            assert change.si_code == os.CLD_STOPPED, process.stderr.read()
+            yield process
+        finally:
+            process.kill()
+
+
 def killed_after(step, cluster, *words):
-    argv = [
-        sys.executable,
-        "-c",
-        KILLED_AT,
-        step,
-        "import",
-        *words,
-        "--config",
-        cluster.config_path,
-    ]
-    assert subprocess.run(argv, check=False).returncode == -9
+    with stopped_after(step, cluster, *words):
+        pass
+
+
+def primary_crashes_after(step, cluster, *words):
+    with stopped_after(step, cluster, *words) as process:
+        cluster.kill()
+        cluster.start()
+        process.send_signal(signal.SIGCONT)
+        errors = process.communicate()[1]
+    assert (process.returncode, "Traceback" in errors) == (1, False), errors
 
 
 def url_of(cluster, user):
@@ -161,22 +177,25 @@ def test_a_live_database_arrives_whole_through_a_failover(source, cluster):
     assert query(url_of(cluster, "web"), "SHOW statement_timeout") == "1min"
 
 
-def test_each_step_can_be_killed_and_repeated(source, cluster):
+@pytest.mark.parametrize("interrupt", [killed_after, primary_crashes_after])
+def test_each_step_can_be_interrupted_and_repeated(source, cluster, interrupt):
     with moved_under_load(source, cluster):
-        for step in (
-            *("gate.briefly", "following.publish", "roles:Roles.create_database", "gate.set_copy"),
-            "roles:Roles.hand_over",
-        ):
+        for step in ("gate.briefly", "following.publish"):  # These do not use the cluster.
             killed_after(step, cluster, source.url(), "--yes")
+        for step in ("roles:Roles.create_database", "loading:Load.run", "roles:Roles.hand_over"):
+            interrupt(step, cluster, source.url(), "--yes")
             assert not refuses_writes(source.url())
         admin(cluster, "ALTER ROLE web PASSWORD 'web-secret'")
-        for step in ("comparing.require_equal", "comparing.copy_the_rest", "gate.set_source"):
-            killed_after(step, cluster, "--cutover")
+        for step in ("comparing.require_equal", "comparing.copy_the_rest"):
+            interrupt(step, cluster, "--cutover", "--max-pause=120")
             assert refuses_writes(url_of(cluster, "admin"))
-            assert refuses_writes(source.url()) == (step == "gate.set_source")
+            assert not refuses_writes(source.url())
+        interrupt("gate.set_source", cluster, "--cutover", "--max-pause=120")
+        assert refuses_writes(url_of(cluster, "admin"))
+        assert refuses_writes(source.url())
         killed_after("gate.set_copy", cluster, "--cutover")
         assert "has been opened" in run(cluster, "--cancel", code=1)
-        killed_after("following.unsubscribe", cluster, "--cutover")
+        interrupt("following.unsubscribe", cluster, "--cutover")
         run(cluster, "--cutover")
 
 
@@ -185,7 +204,8 @@ def test_an_owner_without_any_other_right_imports_offline(source, cluster):
     [obstacle, *_] = run(cluster, source.url(), "--dry-run", code=1)["findings"]
     assert "cannot use replication" in obstacle["problem"]
     with moved_under_load(source, cluster):
-        killed_after("loading:Load.run", cluster, source.url(), "--offline", "--yes")
+        killed_after("gate.set_copy", cluster, source.url(), "--offline", "--yes")
+        primary_crashes_after("loading:Load.run", cluster, source.url(), "--offline")
         assert run(cluster, source.url(), "--offline")["roles_without_password"] == ["web"]
 
 
