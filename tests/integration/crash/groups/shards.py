@@ -28,7 +28,8 @@ from primacy.sharding.status import read_status
 from primacy.sqlwire.shards import GUARD_MESSAGE
 
 WORK = ("update", "delete", "rewrite", "drop", "index", "truncate", "savepoints", "contention")
-STATEMENT_BYTES_MAX = 1 << 20
+STATEMENT_BYTES_MAX = 640 << 10
+"""With the keys and quotes of its rows, a statement must stay below the limit of 1 MB."""
 DECLARED_PER_ROUND = 4
 """Any further table of a round is unsharded."""
 MOMENT_WITHIN_S = 15.0
