@@ -48,6 +48,7 @@ LOCK_TTL_S = 10.0
 PROGRESS_EVERY_S = 1.0
 FINISHED_KEPT = 50
 
+_REFUSAL = "refusal"
 _CANCELLING = "cancelling"
 
 Report = Callable[[str], None]
@@ -229,13 +230,6 @@ class Jobs:
             if await self._was_cancelled(job_id):
                 raise LeaseLost(f"job {job_id} was cancelled", hint="See `primacy jobs`.") from None
             raise
-        except Rejected:
-            with contextlib.suppress(PrimacyError):
-                job = await self.get(job_id)
-                failed = steps[job.steps_done :][:1] if job.state == "failed" else ()
-                if any(each.cancels_if_rejected for each in failed):
-                    await self.cancel(job_id, steps)
-            raise
 
     async def _was_cancelled(self, job_id: str) -> bool:
         """A cancellation is recorded just after it has taken the lock."""
@@ -261,9 +255,12 @@ class Jobs:
                     hint="Resume it with the release that started it.",
                 )
             await run.update(state="running", steps=names, error="")
+            if run.job.can_cancel and (refusal := run.job.data.get(_REFUSAL)):
+                await _undo(run, steps, report)
+                raise Rejected(f"job {job_id} was cancelled: {refusal}", hint="Start a new one.")
             for index in range(run.job.steps_done, len(steps)):
                 report(f"[{index + 1}/{len(steps)}] {names[index]}")
-                await _run_step(run, steps[index])
+                await _run_step(run, steps, index)
                 await run.update(steps_done=index + 1, progress="", fraction=None)
             await run.update(state="done")
             return run.job
@@ -277,12 +274,8 @@ class Jobs:
             await self.store.revoke(item.lease)
         async with self._locked(job_id, report) as run:
             _check_cancellable(run.job)
-            for index, step in reversed(list(enumerate(steps[: run.job.steps_done + 1]))):
-                await run.update(state="failed", error=_CANCELLING, steps_done=index)
-                if step.undo is not None:
-                    report(f"Undoing: {step.name}")
-                    await step.undo(run)
-            await run.update(state="cancelled", error="", progress="", fraction=None)
+            await run.update(state="failed", error=_CANCELLING)
+            await _undo(run, steps, report)
             return run.job
 
     @contextlib.asynccontextmanager
@@ -305,15 +298,29 @@ class Jobs:
             await self.store.txn(Txn((unchanged(item.key, item.mod),), (Delete(item.key),)))
 
 
-async def _run_step(run: JobRun, step: Step) -> None:
-    if step.is_irreversible:
+async def _run_step(run: JobRun, steps: Sequence[Step], index: int) -> None:
+    """A job that cancels itself counts as running until it has done so, and is thus resumed."""
+    if (step := steps[index]).is_irreversible:
         await run.update(can_cancel=False)
     try:
         await step.run(run)
     except Exception as error:
         with contextlib.suppress(PrimacyError):
-            await run.update(state="failed", error=str(error) or type(error).__name__)
+            if isinstance(error, Rejected) and step.cancels_if_rejected and run.job.can_cancel:
+                await run.save(**{_REFUSAL: error.what})
+                await _undo(run, steps, _no_report)
+            else:
+                await run.update(state="failed", error=str(error) or type(error).__name__)
         raise
+
+
+async def _undo(run: JobRun, steps: Sequence[Step], report: Report) -> None:
+    for index, step in reversed(list(enumerate(steps[: run.job.steps_done + 1]))):
+        await run.update(steps_done=index)
+        if step.undo is not None:
+            report(f"Undoing: {step.name}")
+            await step.undo(run)
+    await run.update(state="cancelled", error="", progress="", fraction=None)
 
 
 def _check_cancellable(job: Job) -> None:

@@ -42,19 +42,33 @@ async def test_failed_job_resumes_at_the_failed_step(jobs):
     assert await jobs.unfinished() == []
 
 
+async def reject(run):
+    raise Rejected("it is impossible", hint="Give up.")
+
+
 @pytest.mark.parametrize(("cancels", "state"), [(True, "cancelled"), (False, "failed")])
 @in_loop
-async def test_a_rejected_step_can_cancel_a_resumed_job(jobs, cancels, state):
-    async def reject(run):
-        raise Rejected("it is impossible", hint="Give up.")
-
+async def test_a_rejected_step_can_cancel_its_job(jobs, cancels, state):
     job = await jobs.create("k", "title", {})
-    with pytest.raises(Unavailable):
-        await jobs.run(job.id, [Step("one", fail, count, cancels_if_rejected=cancels)])
     with pytest.raises(Rejected, match="impossible"):
         await jobs.run(job.id, [Step("one", reject, count, cancels_if_rejected=cancels)])
     job = await jobs.get(job.id)
-    assert (job.state, job.data) == (state, {"count": 1} if cancels else {})
+    assert (job.state, job.data.get("count")) == (state, 1 if cancels else None)
+
+
+@in_loop
+async def test_a_job_that_dies_while_it_cancels_itself_is_resumed_to_finish_that(jobs):
+    async def die(run):
+        raise asyncio.CancelledError
+
+    job = await jobs.create("k", "title", {})
+    with pytest.raises(asyncio.CancelledError):
+        await jobs.run(job.id, [Step("one", reject, die, cancels_if_rejected=True)])
+    assert await jobs.is_interrupted(await jobs.get(job.id))
+    with pytest.raises(Rejected, match="cancelled: it is impossible"):
+        await jobs.run(job.id, [Step("one", fail, count, cancels_if_rejected=True)])
+    job = await jobs.get(job.id)
+    assert (job.state, job.data["count"]) == ("cancelled", 1)
 
 
 @in_loop

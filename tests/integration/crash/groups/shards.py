@@ -209,8 +209,9 @@ class Shards(GroupBed):
         return run_blocking(read())
 
     def _have_jobs_ended(self) -> bool:
-        """One that is refused counts as failed until it has cancelled itself."""
-        return set(self._job_states().values()) <= {"done", "cancelled"}
+        states = set(self._job_states().values())
+        assert "failed" not in states, "a job has failed"
+        return not states & {"running", "interrupted"}
 
     def _finish_schema_change(self) -> None:
         """Follow the remedy. None of the work's statements may be left to the operator."""
