@@ -26,6 +26,15 @@ REOPEN_AFTER_S = 2.0
 """A shard that stays closed for this long has lost its mover, and a waiting client reopens it."""
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109 - asyncio's signature.
+        """Leave this to `close`, which needs no further thread.
+
+        The watch often ends just as the program does, and before Python 3.11.6 a thread that
+        starts then can crash the interpreter.
+        """
+
+
 class MapWatcher:
     """Thread-safe."""
 
@@ -34,7 +43,7 @@ class MapWatcher:
     def __init__(self, store_url: str) -> None:
         self._changed = threading.Condition()
         self._store: Future[Any] = Future()
-        self._loop = asyncio.new_event_loop()
+        self._loop = _Loop()
         self._task = self._loop.create_task(self._watch(store_url))
         self._pid = os.getpid()
         threading.Thread(target=self._run, name="primacy-shard-map", daemon=True).start()
