@@ -201,6 +201,18 @@ def test_swap_of_equal_tables_is_not_repeated(group, db):
     assert (values(db, one), values(db, two)) == ({2: 20}, {1: 20})
 
 
+@JOURNALLED
+def test_late_resume_does_not_empty_a_column_that_is_added_again(group, db):
+    table = new_table(group, db)
+    sql = f"ALTER TABLE {table} DROP n, ADD n bigint"
+    die_on_second_shard(group, sql, has_run=False)
+    with pytest.raises(Error, match="written since"):
+        command(group, "schema", "--resume")
+    assert run_on(group, "s2", f"SELECT DISTINCT n FROM {table}") == [(1,)]
+    db.execute(sql)
+    assert (values(db, table), command(group, "schema")) == ({None: 20}, CLEAN)
+
+
 def test_drop_is_finished_only_by_sending_it_again(group, db):
     table = new_table(group, db)
     leave_old_journal(group, sql := f"DROP TABLE {table}", "s2")

@@ -1,12 +1,14 @@
 """What the text of a schema change says about repeating it, or finishing it late. No I/O."""
 
 from primacy.sharding.query.ddl import forms
-from primacy.sharding.query.sql.lexer import find, qualified_name, split_list, top_level
+from primacy.sharding.query.sql.lexer import find, identifier, qualified_name, split_list, top_level
 from primacy.sqlwire.lexer import Token
 
 _VISIBLE_ACTIONS = {"ADD", "DROP", "MODIFY", "CHANGE", "ALTER", "RENAME", "CONVERT"}
 _MODIFIERS = {"ALGORITHM", "LOCK"}
 _PARTITION_ROWS = tuple(f"{verb} PARTITION" for verb in ("TRUNCATE", "DROP", "EXCHANGE", "CONVERT"))
+_BEFORE_NAME = {"COLUMN", "IF", "NOT", "EXISTS", "TO"}
+_NOT_A_COLUMN = {"INDEX", "KEY", "PRIMARY", "UNIQUE", "FOREIGN", "CONSTRAINT", "CHECK"}
 _REPLACES_TABLE = "CREATE OR REPLACE TABLE"
 
 
@@ -27,7 +29,7 @@ def shows_in_schema(sql: str, engine: str) -> bool:
 
 
 def moves_rows(sql: str, engine: str) -> bool:
-    """Whether it deletes, converts or swaps the rows that its tables have when it runs."""
+    """Whether it deletes, converts or swaps the rows or columns that its tables have by then."""
     found, actions = _parts(sql, engine)
     if (
         not found
@@ -38,7 +40,7 @@ def moves_rows(sql: str, engine: str) -> bool:
         return len(forms.renames(sql, engine)) > 1
     if find(found, "DROP") == 0:
         return found[-1].keyword == "CASCADE"
-    return any(
+    return _reuses_column(actions, engine) or any(
         find(each, *_PARTITION_ROWS, "CONVERT TABLE") == 0
         or (each[0].keyword == "ALTER" and find(each, "USING") < len(each))
         for each in actions
@@ -51,6 +53,27 @@ def empties(sql: str, engine: str) -> bool:
     if actions:
         return find(actions[0], "TRUNCATE PARTITION") == 0
     return bool(found) and find(found, "TRUNCATE", _REPLACES_TABLE) == 0
+
+
+def _reuses_column(actions: list[list[Token]], engine: str) -> bool:
+    """Whether a column gets the name that another loses, which hides the values written to it."""
+    lost, given = set[str](), set[str]()
+    for verb, *rest in actions:
+        words = [each for each in rest if each.keyword not in _BEFORE_NAME]
+        if not words or words[0].keyword in _NOT_A_COLUMN:
+            continue
+        names = [identifier(each, engine).casefold() for each in words[:2]]
+        if verb.keyword == "DROP":
+            lost.add(names[0])
+        elif verb.keyword == "ADD" and words[0].kind == "group":
+            inside = top_level(words[0].text[1:-1], engine)
+            given |= {identifier(each, engine).casefold() for each in inside}
+        elif verb.keyword == "ADD":
+            given.add(names[0])
+        elif verb.keyword in ("CHANGE", "RENAME") and names[0] != names[-1]:
+            lost.add(names[0])
+            given.add(names[-1])
+    return bool(lost & given)
 
 
 def _may_cancel_out(actions: list[list[Token]]) -> bool:
