@@ -37,6 +37,7 @@ ON_EACH_HOST = (
 ABSENT = "(absent)"
 SETTINGS = ("mariadb.settings.", "mysql.settings.")
 PRELOAD_KEY = f"postgresql.settings.{PRELOAD}"
+_OF_LIBRARIES = f"only {', '.join(sorted(PRELOADABLE))} can be applied. Any other library "
 _POOL_KEY = "innodb_buffer_pool_mb"
 _SERVER_PATHS = ("postgresql.bin_dir", "mariadb.server", "mysql.server")
 
@@ -148,7 +149,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
     ]
     found += [
-        Problem(each.key, each.after, ON_EACH_HOST)
+        Problem(each.key, each.after, _OF_LIBRARIES * (each.key == PRELOAD_KEY) + ON_EACH_HOST)
         for each in changes(before, after)
         if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
     ]

@@ -89,7 +89,8 @@ class Cluster(Section):
     """Switch over to the preferred location once the cluster has been stable for a minute."""
     on_left_behind: Literal["warn", "refuse"] = "warn"
     """What a switchover without `--force` does if a logical slot or unreplicated data would stay on
-    the former primary. `primacy init` writes `refuse`, except for SQLite, which has neither."""
+    the former primary. `primacy init` writes `refuse`, except for SQLite, which has neither.
+    PostgreSQL's unlogged tables are emptied in either case."""
     minor_updates: Literal["manual", "automatic"] = "manual"
     """Whether the servers are restarted in turn when a package update has replaced their programs
     within a major version. `primacy init` writes `automatic`, except for SQLite."""

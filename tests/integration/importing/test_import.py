@@ -34,6 +34,13 @@ setattr(owner, name, step_and_stop)
 from primacy.cli.main import exit_code_of
 sys.exit(exit_code_of(sys.argv[1:]))
 """
+NEEDING_A_PATH = """
+CREATE FUNCTION rank_count() RETURNS int LANGUAGE plpgsql AS
+  'BEGIN RETURN count(*) FROM ranks; END';
+CREATE FUNCTION is_ranked(int) RETURNS bool LANGUAGE plpgsql AS
+  'BEGIN RETURN $1 < rank_count(); END';
+CREATE TABLE checked (id int PRIMARY KEY CHECK (is_ranked(id)));
+CREATE MATERIALIZED VIEW counted AS SELECT rank_count()"""
 LEFT_BEHIND = """
 SELECT (SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ 'import')
   + (SELECT count(*) FROM pg_publication)
@@ -195,6 +202,7 @@ def test_each_step_can_be_interrupted_and_repeated(source, cluster, interrupt):
         assert refuses_writes(source.url())
         killed_after("gate.set_copy", cluster, "--cutover")
         assert "has been opened" in run(cluster, "--cancel", code=1)
+        admin(cluster, "ALTER TABLE public.hits SET LOGGED", "shop")  # A crash would empty it.
         interrupt("following.unsubscribe", cluster, "--cutover")
         run(cluster, "--cutover")
 
@@ -231,6 +239,24 @@ def test_a_difference_is_refused_and_cancelling_restores_the_source(
     assert (
         admin(cluster, "SELECT rolname FROM pg_roles WHERE rolname ~ '^(admin|web)|import'") == []
     )
+
+
+def test_a_function_that_needs_a_search_path_is_named_before_and_when_it_fails(source, cluster):
+    query(source.url(), NEEDING_A_PATH)
+    notes = [each["problem"] for each in run(cluster, source.url(), "--dry-run")["findings"]]
+    [named] = [each for each in notes if "naming its schema" in each]
+    assert ("public.is_ranked" in named, "public.rank_count" in named) == (True, True)
+    assert "public.note" not in named
+    assert any("unlogged" in each and "public.hits" in each for each in notes)
+    errors = run(cluster, source.url(), "--offline", "--yes", code=1)
+    assert "cannot refresh public.counted" in errors
+    assert "still refuses writes" in errors
+    run(cluster, "--cancel")
+    run(cluster, source.url(), "--yes")
+    query(source.url(), "INSERT INTO checked VALUES (1)")
+    errors = run(cluster, "--cutover", code=1)
+    assert "fails to receive or apply" in errors
+    assert "still refuses writes" not in errors
 
 
 def test_the_dry_run_reports_all_obstacles_together(source, cluster):

@@ -78,16 +78,18 @@ def import_(  # noqa: PLR0913 - one parameter per option.
         record = record if is_new else _continued(steps.read_record(found.directory), record)
     with servers.translating_errors(), _target(found, record.source["dbname"]) as target:
         if url is not None and (is_new or dry_run):
-            _check(record, target, as_json=as_json, is_dry_run=dry_run)
+            with servers.translating_errors("Check the URL, and any --password-file."):
+                _check(record, target, as_json=as_json, is_dry_run=dry_run)
             _confirm(yes=yes, is_offline=offline)
         report = progress_printer()
         work = steps.Import(
             found.directory, record, target, lambda text: report(printable(text)), max_pause_s
         )
-        if url is not None:
-            work.begin()
         if cutover or offline:
-            _print_cutover(work.cut_over(), as_json=as_json)
+            _print_cutover(_cut_over(work, is_offline=offline), as_json=as_json)
+        elif url is not None:
+            work.begin()
+            _print_status(work.status(), as_json=as_json)
         elif cancel:
             _cancel(work, as_json=as_json)
         else:
@@ -163,6 +165,17 @@ def _confirm(*, yes: bool, is_offline: bool) -> None:
         raise Rejected("nothing was changed", hint="To begin without being asked, pass --yes.")
 
 
+def _cut_over(work: "Import", *, is_offline: bool) -> "Cutover":
+    try:
+        if is_offline:
+            work.begin()
+        return work.cut_over()
+    except BaseException:
+        if work.is_source_closed():
+            complain("warning: the source still refuses writes. Repeat this, or use --cancel.")
+        raise
+
+
 def _print_status(status: "Status", *, as_json: bool) -> None:
     if as_json:
         echo_json(msgspec.to_builtins(status))
@@ -176,7 +189,8 @@ def _print_status(status: "Status", *, as_json: bool) -> None:
         echo(f"The source keeps {status.retained_wal_bytes / 1e6:,.0f} MB of WAL for it.")
         if status.roles_without_password:
             echo(printable(f"Set passwords for: {', '.join(status.roles_without_password)}"))
-        echo("To finish, run: primacy import --cutover")
+        if not status.problems:
+            echo("To finish, run: primacy import --cutover")
     if status.is_source_closed and not as_json:
         echo("The source refuses writes.")
     for each in () if as_json else status.problems:

@@ -79,6 +79,29 @@ _LEFT_OUT = {
     " WHERE datname = current_database()",
     "rows of extensions' tables": EXTENSION_TABLES,
 }
+_WITHOUT_PATH = """
+SELECT DISTINCT p.oid::regproc::text FROM pg_depend JOIN pg_proc p ON p.oid = refobjid
+JOIN pg_language l ON l.oid = prolang LEFT JOIN pg_rewrite r ON r.oid = objid
+WHERE refclassid = 'pg_proc'::regclass AND lanname NOT IN ('c', 'internal') AND prosrc <> ''
+  AND NOT EXISTS (SELECT FROM unnest(proconfig) AS setting WHERE setting ~ '^search_path=')
+  AND CASE classid WHEN 'pg_rewrite'::regclass
+    THEN ev_class IN (SELECT oid FROM pg_class WHERE relkind = 'm')
+    WHEN 'pg_attrdef'::regclass THEN objid IN (SELECT d.oid FROM pg_attrdef d JOIN pg_attribute
+      ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> '')
+    ELSE classid IN ('pg_constraint'::regclass, 'pg_class'::regclass) END"""
+"""The functions that constraints, indexes, generated columns and materialized views call."""
+_NOTES = (
+    (
+        _WITHOUT_PATH,
+        "the import fails if these functions use a table or function without naming its schema",
+        "If they do, run ALTER FUNCTION ... SET search_path = public for them before you begin.",
+    ),
+    (
+        "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u'",
+        "the cluster empties these unlogged tables at every change of primary",
+        "To keep their rows, run ALTER TABLE ... SET LOGGED before you begin.",
+    ),
+)
 _FIRING_TWICE = f"""
 SELECT tgrelid::regclass || '.' || tgname FROM pg_trigger
 WHERE tgenabled IN ('A', 'R') AND tgname <> '{NAME}' AND tgrelid IN ({RELATIONS})"""
@@ -103,6 +126,8 @@ def check(login: Mapping[str, str], target: Target, *, is_offline: bool) -> list
 def _of_source(source: Connection) -> Iterator[Finding]:
     for query, problem, remedy in _BLOCKING:
         yield from about(column(source, query), problem, remedy)
+    for query, problem, remedy in _NOTES:
+        yield from about(column(source, query), problem, remedy, is_blocking=False)
     if gate.is_installed(source):
         yield Finding(
             f"the source has the schema {NAME} of another import",
@@ -198,6 +223,6 @@ def _of_following(
     yield from about(
         ["sequences", "large objects", *map(str, sorted(late, key=lambda it: -it.size_bytes))],
         f"these are copied while the cutover pauses writes ({size_bytes / 1e6:,.1f} MB)",
-        "A table is followed instead if it is logged and has a primary key.",
+        "A logged table is followed instead if it has a primary key or a replica identity index.",
         is_blocking=False,
     )

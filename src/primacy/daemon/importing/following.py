@@ -23,6 +23,9 @@ from primacy.errors import Unavailable
 from primacy.verification.waiting import attempts
 
 SLOT_FREE_WITHIN_S = 30.0
+CANNOT_APPLY = "the cluster fails to receive or apply a change"
+SEE_LOG = "For the error, run `primacy logs NODE --process database` for the primary."
+_APPLY_ERRORS = f"SELECT apply_error_count FROM pg_stat_subscription_stats WHERE subname = '{NAME}'"
 _SLOT_NAME = f"SELECT '{NAME}_' || oid FROM pg_database WHERE datname = current_database()"
 _SLOT = f"""
 SELECT active, wal_status = 'lost', coalesce(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::int8,
@@ -106,12 +109,19 @@ def unsubscribe(admin: Connection) -> None:
         admin.execute(f"DROP SUBSCRIPTION {NAME}")
 
 
+def error_count(cluster: Connection) -> int:
+    return int(value(cluster, _APPLY_ERRORS) or 0)
+
+
 def catch_up(source: Connection, copy: Connection, within_s: float, report: Report) -> None:
     """Wait until the copy has all that the source has committed so far."""
     mark = value(source, f"UPDATE {NAME}.marks SET number = number + 1 RETURNING number")
+    errors = error_count(copy)
     for _ in attempts(within_s):
         if value(copy, f"SELECT number FROM {NAME}.marks") >= mark:
             return
+        if error_count(copy) > errors + 1:
+            raise Unavailable(CANNOT_APPLY, hint=SEE_LOG)
         report("waiting for the cluster to catch up")
     what = f"the cluster has not caught up with the source within {within_s:g} s"
     raise Unavailable(what, hint="See `primacy import --status`.")

@@ -137,8 +137,8 @@ def reason_of(error: psycopg.Error) -> str:
 
 
 @contextmanager
-def translating_errors() -> Iterator[None]:
+def translating_errors(hint: str = AGAIN) -> Iterator[None]:
     try:
         yield
     except psycopg.Error as error:
-        raise Unavailable(f"a server failed: {reason_of(error)}", hint=AGAIN) from None
+        raise Unavailable(f"a server failed: {reason_of(error)}", hint=hint) from None

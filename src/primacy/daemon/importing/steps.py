@@ -25,6 +25,7 @@ from primacy.daemon.importing.servers import (
     composed,
     connect_source,
     major_version,
+    reason_of,
     value,
 )
 from primacy.engines.seed import Report
@@ -44,7 +45,6 @@ _SNAPSHOT = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"
 _USERS = """
 SELECT DISTINCT usename FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
 WHERE datname = current_database() AND NOT rolsuper AND pid <> pg_backend_pid()"""
-_APPLY_ERRORS = f"SELECT apply_error_count FROM pg_stat_subscription_stats WHERE subname = '{NAME}'"
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,7 +77,7 @@ def read_record(directory: Path) -> Record:
         record = msgspec.json.decode((directory / RECORD_NAME).read_bytes(), type=Record)
     except FileNotFoundError:
         hint = "Begin with `primacy import postgresql://USER@HOST/DATABASE --dry-run`."
-        raise NotFound(f"no import has begun in {directory}", hint=hint) from None
+        raise NotFound(f"no import is under way in {directory}", hint=hint) from None
     except msgspec.DecodeError as error:
         hint = "The guide to importing says how to end an import by hand."
         raise Corrupt(f"{directory / RECORD_NAME} is damaged: {error}", hint=hint) from None
@@ -94,6 +94,8 @@ class Import:
         self._target = target
         self._report = report
         self._pause_max_s = pause_max_s
+        self._clock = SystemClock()
+        self._began_s = self._clock.now_s()
 
     def _save(self, record: Record) -> None:
         replace_file(self._path, [msgspec.json.encode(record)], mode=0o600)
@@ -109,6 +111,11 @@ class Import:
             except psycopg.errors.LockNotAvailable:
                 raise Conflict("another `primacy import` is running", hint="Wait for it.") from None
             yield source
+
+    def is_source_closed(self) -> bool:
+        with suppress(psycopg.Error), connect_source(self._record.source) as source:
+            return gate.is_source_closed(source)
+        return False
 
     def _copy_admin(self) -> Connection:
         return self._target.admin(self._target.database)
@@ -185,7 +192,7 @@ class Import:
             return Status(state=state)
         with connect_source(self._record.source) as source, self._target.admin() as admin:
             slot, is_closed = following.read_slot(source), gate.is_source_closed(source)
-            problems = [*self._slot_problems(slot, state, value(admin, _APPLY_ERRORS))]
+            problems = [*self._slot_problems(slot, state, following.error_count(admin))]
             if state == "copied" and self._has_schema_changed(source, admin):
                 problems.append(f"{_SCHEMA_CHANGED}. {_BEGIN_AGAIN}")
             return Status(
@@ -199,7 +206,7 @@ class Import:
             )
 
     def _slot_problems(
-        self, slot: following.Slot | None, state: State, errors: int | None
+        self, slot: following.Slot | None, state: State, errors: int
     ) -> Iterator[str]:
         if state == "copied" and not self._record.is_offline and (slot is None or slot.is_lost):
             yield f"the source has lost the slot. {_BEGIN_AGAIN}"
@@ -210,7 +217,7 @@ class Import:
                     " which can fill its disk. Cut over or cancel soon."
                 )
             if errors and not slot.is_active:
-                yield "the cluster fails to apply a change. See `primacy logs` for the database."
+                yield f"{following.CANNOT_APPLY}. {following.SEE_LOG}"
 
     # ---- ending
 
@@ -231,7 +238,7 @@ class Import:
         return result
 
     def _switch(self, source: Connection) -> Cutover:
-        clock, is_online = SystemClock(), not self._record.is_offline
+        clock, is_online = self._clock, not self._record.is_offline
         with (
             connect_source(self._record.source) as holder,
             self._copy_admin() as admin,
@@ -245,7 +252,7 @@ class Import:
             self._refresh_views(copy, found)
             if is_online:
                 following.catch_up(source, copy, CATCH_UP_S, self._report)
-            began_s = clock.now_s()
+            began_s = clock.now_s() if is_online else self._began_s
             with gate.paused(holder, self._pause_max_s):
                 if is_online:
                     following.catch_up(source, copy, self._pause_max_s, self._report)
@@ -295,7 +302,12 @@ class Import:
         filled = {(it.schema, it.name) for it in found if it.kind == "m" and it.is_populated}
         for view in (it for it in relations(copy, "m") if (it.schema, it.name) in filled):
             self._report(f"refreshing {view}")
-            copy.execute(composed("REFRESH MATERIALIZED VIEW {}", view.sql))
+            try:
+                copy.execute(composed("REFRESH MATERIALIZED VIEW {}", view.sql))
+            except psycopg.ProgrammingError as error:
+                what = f"the cluster cannot refresh {view}: {reason_of(error)}"
+                hint = f"The functions that it calls may need `SET search_path`. {_BEGIN_AGAIN}"
+                raise Conflict(what, hint=hint) from None
 
     def cancel(self) -> None:
         """The copy goes first, so that the two databases are never both open."""
