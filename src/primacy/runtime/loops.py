@@ -16,6 +16,12 @@ TIMER_SLACK_S = 0.0015
 LAST_LOOK_S = 0.001
 """A pause in which the loop reads its sockets. After a stall, uvloop runs all timers first."""
 
+COLLECT_AFTER = 2000
+"""The most new objects between two garbage collections. Commands allow far more, to start quickly.
+
+A closed TLS connection is a cycle of a few dozen objects, which holds 30 kB or more outside Python.
+"""
+
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     try:
@@ -35,6 +41,7 @@ def call_not_before(delay_s: float, callback: Callable[[], object]) -> asyncio.T
 def run(main: Coroutine[object, object, T]) -> T:
     """Like `asyncio.run`, but first freeze existing objects to shorten garbage collections."""
     gc.freeze()
+    gc.set_threshold(min(gc.get_threshold()[0], COLLECT_AFTER))
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         # Importing this class by name would fail in a thread that has outlived the main thread.
         pool = concurrent.futures.ThreadPoolExecutor
