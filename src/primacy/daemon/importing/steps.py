@@ -34,7 +34,6 @@ from primacy.runtime.features import check_version
 from primacy.runtime.files import replace_file
 
 RECORD_NAME = "import.json"
-CATCH_UP_S = 600.0
 OTHER_COMMAND_WAIT_MS = 5000
 WAL_WARNING_BYTES = 1 << 30
 
@@ -251,7 +250,7 @@ class Import:
                 self._compare_published(holder, source, copy, found)
             self._refresh_views(copy, found)
             if is_online:
-                following.catch_up(source, copy, CATCH_UP_S, self._report)
+                following.draw_level(source, copy, self._report)
             began_s = clock.now_s() if is_online else self._began_s
             with gate.paused(holder, self._pause_max_s):
                 if is_online:
@@ -287,7 +286,7 @@ class Import:
         self, holder: Connection, source: Connection, copy: Connection, found: Sequence[Relation]
     ) -> None:
         """Take a snapshot of the same moment on both sides, and read them while writes go on."""
-        following.catch_up(source, copy, CATCH_UP_S, self._report)
+        following.draw_level(source, copy, self._report)
         with gate.paused(holder, self._pause_max_s):
             following.catch_up(source, copy, self._pause_max_s, self._report)
             for each in (source, copy):
