@@ -1,6 +1,8 @@
 """Short rounds of the crash test, and proof that it can fail."""
 
+import multiprocessing.util
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -69,8 +71,17 @@ def test_replica_that_acknowledges_without_syncing_is_noticed() -> None:
 @pytest.mark.soak
 @pytest.mark.release
 def test_shard_that_decides_without_syncing_is_noticed() -> None:
+    """The syncs are left out only briefly, because a node notices a longer loss by itself."""
     syncs = Syncs()
-    syncs.skipped = "s1/a/data/log/*"
+
+    def cut_power_after_a_decision(bed, _victims, _doomed, _work, rng) -> None:
+        syncs.skipped = "s1/a/data/log/*"
+        (bed.root / "reached").unlink(missing_ok=True)
+        time.sleep(0.3)
+        bed.strike(["s1.a"], [], rng)
+        syncs.skipped = ""
+
+    multiprocessing.util.get_temp_dir()  # That of the clients must outlast the test's.
     with (
         tempfile.TemporaryDirectory() as kept,
         pytest.MonkeyPatch.context() as patch,
@@ -79,9 +90,11 @@ def test_shard_that_decides_without_syncing_is_noticed() -> None:
         Path(kept).chmod(0o755)
         patch.setattr(tempfile, "tempdir", kept)
         patch.setattr("tests.integration.crash.groups.bed.FAULTS", {"power-cut": 1})
-        patch.setattr(Shards, "draw_victims", lambda *_: ["s1.a"])
         patch.setattr(Shards, "_draw_operation", lambda *_: ())
-        setup = replace(SETUP, shape="shards")
-        run = thread.submit(play, "sqlite", setup, [[]] * 5, Report(), LEASE_S)
-        with pytest.raises(AssertionError, match=r"lost or torn|missing|wrong balance"):
+        patch.setattr(Shards, "_draw_moment", lambda *_: "prepared")
+        patch.setattr(Shards, "_strike_all", cut_power_after_a_decision)
+        setup = replace(SETUP, shape="shards", log_file_bytes=None)
+        run = thread.submit(play, "sqlite", setup, [[]] * 8, Report(), LEASE_S)
+        with pytest.raises(AssertionError, match=r"lost or torn|missing|wrong balance") as failure:
             run.result()
+    print(failure.value)  # noqa: T201 - it shows which check has noticed.

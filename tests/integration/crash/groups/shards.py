@@ -127,9 +127,7 @@ class Shards(GroupBed):
     def play(self, number: int) -> None:
         rng = random.Random(f"{self.setup.seed}/{number}")
         operation = self._draw_operation(rng)
-        has_all_moments = self.server.startswith(("mariadb", "mysql"))
-        moments = [each for each in MOMENTS if has_all_moments or each != "half-changed"]
-        moment = "random" if operation else rng.choice(["random", *moments])
+        moment = "random" if operation else self._draw_moment(rng)
         self.say(f"round {number}: {' '.join(map(str, operation)) or 'a fault'} at {moment}")
         self._declare(*(f"t{number}_{each}" for each in range(DECLARED_PER_ROUND)))
         work = ShardWork(self, number)
@@ -149,6 +147,11 @@ class Shards(GroupBed):
         if operation[:1] == ("add",):
             self.run("shard", *operation)
         self._check()
+
+    def _draw_moment(self, rng: random.Random) -> str:
+        has_all_moments = self.server.startswith(("mariadb", "mysql"))
+        moments = [each for each in MOMENTS if has_all_moments or each != "half-changed"]
+        return rng.choice(["random", *moments])
 
     def _draw_operation(self, rng: random.Random) -> tuple:
         members = self.group.members
