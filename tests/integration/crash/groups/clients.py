@@ -26,6 +26,7 @@ MOMENTS = {
 }
 """Only MariaDB and MySQL have a moment at which the first shard alone has a schema change."""
 TIMEOUT_S = 20
+_DURING_A_MOVE = "TRUNCATE cannot run while rows are being moved"
 _ERRORS = (primacy.Error, primacy.errors.PrimacyError, psycopg.Error)
 
 _processes = multiprocessing.get_context("forkserver")
@@ -103,7 +104,7 @@ def _run(connection, sql: str, copied: bytes | None) -> tuple[list | None, list]
 
 def _driver_class(error: Exception) -> str:
     """`Unavailable` promises that nothing was done, and the ledger holds it to that."""
-    if isinstance(error, primacy.errors.Unavailable):
+    if isinstance(error, primacy.errors.Unavailable) or _DURING_A_MOVE in str(error):
         return "Unavailable"
     names = (each.__name__ for each in type(error).__mro__)
     return next((each for each in names if hasattr(exceptions, each)), "OperationalError")
