@@ -10,5 +10,5 @@ def test_the_backlog_that_grows_while_catching_up_is_applied_too(monkeypatch):
     clock = SimpleNamespace(now_s=lambda: sum(elapsed))
     monkeypatch.setattr(following, "SystemClock", lambda: clock)
     monkeypatch.setattr(following, "catch_up", lambda *_: elapsed.append(durations.pop(0)))
-    following.draw_level(None, None, print)
+    following.catch_up_closely(None, None, print)
     assert elapsed == [120.0, 40.0, 2.0, 0.1]

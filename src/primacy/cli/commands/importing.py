@@ -69,13 +69,8 @@ def import_(  # noqa: PLR0913 - one parameter per option.
     found = _postgresql_cluster(config)
     from primacy.daemon.importing import servers, steps
 
-    password = read_first_line(password_file) if password_file else ""
     is_new = not (found.directory / steps.RECORD_NAME).exists()
-    if url is None:
-        record = steps.read_record(found.directory)
-    else:
-        record = steps.Record(source=servers.parse_source(url, password), is_offline=offline)
-        record = record if is_new else _continued(steps.read_record(found.directory), record)
+    record = _record(found.directory, url, password_file, is_new=is_new, is_offline=offline)
     with servers.translating_errors(), _target(found, record.source["dbname"]) as target:
         if url is not None and (is_new or dry_run):
             with servers.translating_errors("Check the URL, and any --password-file."):
@@ -87,12 +82,11 @@ def import_(  # noqa: PLR0913 - one parameter per option.
         )
         if cutover or offline:
             _print_cutover(_cut_over(work, is_offline=offline), as_json=as_json)
-        elif url is not None:
-            work.begin()
-            _print_status(work.status(), as_json=as_json)
         elif cancel:
             _cancel(work, as_json=as_json)
         else:
+            if url is not None:
+                work.begin()
             _print_status(work.status(), as_json=as_json)
 
 
@@ -120,6 +114,18 @@ def _target(config: Config, database: str) -> Iterator["Target"]:
         login = {"host": str(socket.parent), "hostaddr": "", "port": socket.suffix[1:]}
         login |= {"user": section.superuser, "dbname": "postgres"}
         yield Target(login, database, section.bin_dir and str(config.directory / section.bin_dir))
+
+
+def _record(
+    directory: Path, url: str | None, password_file: Path | None, *, is_new: bool, is_offline: bool
+) -> "Record":
+    from primacy.daemon.importing import servers, steps
+
+    password = read_first_line(password_file) if password_file else ""
+    if url is None:
+        return steps.read_record(directory)
+    given = steps.Record(source=servers.parse_source(url, password), is_offline=is_offline)
+    return given if is_new else _continued(steps.read_record(directory), given)
 
 
 def _continued(begun: "Record", given: "Record") -> "Record":

@@ -28,7 +28,7 @@ CANNOT_APPLY = "the cluster fails to receive or apply a change"
 SEE_LOG = "For the error, run `primacy logs NODE --process database` for the primary."
 _APPLY_ERRORS = f"SELECT apply_error_count FROM pg_stat_subscription_stats WHERE subname = '{NAME}'"
 CATCH_UP_S = 600.0
-LEVEL_S = 0.5
+CLOSE_BEHIND_S = 0.5
 _SLOT_NAME = f"SELECT '{NAME}_' || oid FROM pg_database WHERE datname = current_database()"
 _SLOT = f"""
 SELECT active, wal_status = 'lost', coalesce(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::int8,
@@ -130,13 +130,13 @@ def catch_up(source: Connection, copy: Connection, within_s: float, report: Repo
     raise Unavailable(what, hint="See `primacy import --status`.")
 
 
-def draw_level(source: Connection, copy: Connection, report: Report) -> None:
+def catch_up_closely(source: Connection, copy: Connection, report: Report) -> None:
     """Catch up until hardly anything is committed meanwhile, so that a pause will be short."""
     clock = SystemClock()
     for _ in attempts(CATCH_UP_S):
         began_s = clock.now_s()
         catch_up(source, copy, CATCH_UP_S, report)
-        if clock.now_s() - began_s < LEVEL_S:
+        if clock.now_s() - began_s < CLOSE_BEHIND_S:
             return
     hint = "Run the command again when the source is less busy."
     raise Unavailable("the source commits faster than the cluster can follow", hint=hint)

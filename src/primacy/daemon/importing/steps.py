@@ -250,7 +250,7 @@ class Import:
                 self._compare_published(holder, source, copy, found)
             self._refresh_views(copy, found)
             if is_online:
-                following.draw_level(source, copy, self._report)
+                following.catch_up_closely(source, copy, self._report)
             began_s = clock.now_s() if is_online else self._began_s
             with gate.paused(holder, self._pause_max_s):
                 if is_online:
@@ -286,7 +286,7 @@ class Import:
         self, holder: Connection, source: Connection, copy: Connection, found: Sequence[Relation]
     ) -> None:
         """Take a snapshot of the same moment on both sides, and read them while writes go on."""
-        following.draw_level(source, copy, self._report)
+        following.catch_up_closely(source, copy, self._report)
         with gate.paused(holder, self._pause_max_s):
             following.catch_up(source, copy, self._pause_max_s, self._report)
             for each in (source, copy):
