@@ -238,5 +238,5 @@ def test_a_move_does_not_cut_over_without_its_record_of_changes(db):
     [name] = db.on("s1", "SELECT min(trigger_name) FROM information_schema.triggers" + ON_MOVED)[0]
     db.on("s1", f"DROP TRIGGER {name}" + " ON moved" * (db.engine == "postgresql"))
     assert "has been dropped or disabled" in db.run(f"jobs resume {job.id}", 2)
-    db.run(f"jobs cancel {job.id}")
+    assert "is already cancelled" in db.run(f"jobs cancel {job.id}", 2)
     assert db.stored("moved") == [20, 0]

@@ -88,7 +88,7 @@ class FeedLog:
                 yield batch
             self._feed = reader
         except (feed.PositionPurged, feed.PositionLost) as error:
-            raise Rejected(error.what, hint="Cancel the job and start the move again.") from error
+            raise Rejected(error.what, hint="Start the move again.") from error
         finally:
             if self._feed is None:
                 reader.close()
