@@ -102,7 +102,7 @@ def test_every_test_in_the_table_of_losses_exists() -> None:
     }
     table = GUARANTEES.read_text().partition("| --- |\n")[2].partition("\n\n")[0]
     cases = [row for row in table.splitlines() if not row.startswith("| | **")]
-    named = {row.split("|")[-2].strip(" `") for row in cases} - {"None"}
+    named = {row.split("|")[-2].strip(" `") for row in cases}
     assert len(named) > 30
     assert named - defined == set()
 

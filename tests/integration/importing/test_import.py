@@ -184,6 +184,18 @@ def test_a_live_database_arrives_whole_through_a_failover(source, cluster):
     assert query(url_of(cluster, "web"), "SHOW statement_timeout") == "1min"
 
 
+def test_what_the_closed_source_still_accepts_does_not_reach_the_cluster(source, cluster):
+    run(cluster, source.url(), "--yes")
+    run(cluster, "--cutover")
+    state = """SELECT to_regclass('later') IS NOT NULL, lo_get(7000, 0, 4) = 'late',
+      (SELECT last_value = 9000 FROM notes_id_seq)"""
+    changes = "SELECT lo_put(7000, 0, 'late'), setval('notes_id_seq', 9000); CREATE TABLE later ()"
+    with psycopg.connect(source.url(), autocommit=True) as old:
+        old.execute(changes)
+        assert old.execute(state).fetchall() == [(True, True, True)]
+    assert admin(cluster, state, "shop") == [(False, False, False)]
+
+
 @pytest.mark.parametrize("interrupt", [killed_after, primary_crashes_after])
 def test_each_step_can_be_interrupted_and_repeated(source, cluster, interrupt):
     with moved_under_load(source, cluster):

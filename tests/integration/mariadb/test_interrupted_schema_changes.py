@@ -1,6 +1,7 @@
 """A replica that crashes within a schema change can still apply its relay log and be promoted."""
 
 import asyncio
+import os
 import subprocess
 from itertools import count
 
@@ -10,7 +11,7 @@ from tests.integration.mariadb.comparing import contents, in_one_session, saved_
 from tests.integration.mariadb.conftest import WITHIN_S, A, B
 from tests.integration.mariadb.schema_changes import CHANGES, SCHEMA, logged
 
-from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.engines.mariadb.binlog.files import binary_logs, relay_logs
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.lifecycle import Lifecycle
 from primacy.model import Epoch
@@ -80,6 +81,26 @@ async def test_replica_has_the_primarys_data_and_log_after_a_crash(pair, moment,
                 assert await contents(b) == await contents(a), number
             assert await logged(b) == await logged(a), number
             await b.engine.kill()
+
+
+@pytest.mark.soak
+async def test_replica_keeps_an_emptied_table_if_its_relay_log_loses_the_truncate(pair):
+    a, b = pair[A], pair[B]
+    async with pair:
+        await pair.up()
+        await in_one_session(a, *SCHEMA)
+        await pair.caught_up(A, B)
+        await b.sql("STOP SLAVE SQL_THREAD")
+        before, history = relay_logs(b.settings.layout.data)[-1], await logged(b)
+        synced_bytes = before.stat().st_size
+        await in_one_session(a, CHANGES["truncate"])
+        await b.engine.kill()
+        assert await crash_while_applying(b, 0)
+        os.truncate(before, synced_bytes)
+        b.restart_agent()
+        await b.engine.seal(Epoch(2))
+        assert await logged(b) == history
+        assert await b.number("SELECT COUNT(*) FROM shop.u") == 0
 
 
 async def interrupt_start(node, monkeypatch, step):

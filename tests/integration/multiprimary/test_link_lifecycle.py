@@ -177,6 +177,22 @@ def test_site_gets_its_lost_writes_back_under_a_new_origin(start, failover):
 
 
 @pytest.mark.soak
+def test_destroyed_site_takes_only_its_unsent_writes_with_it(start):
+    east, west = start("east"), start("west")
+    command(east, "link", "add", "west", west.config_path)
+    write(east, TABLE)
+    write(east, "INSERT INTO t(v) VALUES ('sent')")
+    verify(west)
+    command(west, "link", "pause")
+    write(east, "INSERT INTO t(v) VALUES ('unsent')")
+    east.close()
+    command(west, "link", "resume")
+    wait_for(lambda: links(west), {"east": "unreachable"})
+    write(west, "INSERT INTO t(v) VALUES ('west')")
+    assert rows(west, VALUES) == [("sent",), ("west",)]
+
+
+@pytest.mark.soak
 def test_restored_site_rejoins_under_a_new_origin(start, tmp_path):
     east, west = start("east", backup=str(tmp_path / "archive")), start("west")
     origin = command(east, "link", "add", "west", west.config_path)["origin"]

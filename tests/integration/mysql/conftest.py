@@ -5,12 +5,14 @@ import os
 import pytest
 from tests import servers
 from tests.integration.mariadb.conftest import (
+    STEADY,
     A,
     Trio,
     folder_for_all,
     make_template,
     patient_with_guards,
     run,
+    template,  # noqa: F401 - a fixture.
 )
 
 from primacy.engines.mariadb.settings import Programs
@@ -37,3 +39,12 @@ def mysql_template():
 def trio(mysql_template):
     with folder_for_all() as root, patient_with_guards():
         yield Trio(root, mysql_template, further=SMALL, make_settings=mysql_settings)
+
+
+@pytest.fixture(params=["mariadb", "mysql"])
+def nodes(request):
+    if request.param == "mysql":
+        yield request.getfixturevalue("trio")
+        return
+    with folder_for_all() as root, patient_with_guards():
+        yield Trio(root, request.getfixturevalue("template"), further=STEADY)

@@ -9,15 +9,10 @@ from unittest.mock import patch
 import pymysql
 import pytest
 from tests.integration.mariadb.conftest import (
-    STEADY,
     A,
     B,
     C,
-    Trio,
-    folder_for_all,
-    patient_with_guards,
     run,
-    template,  # noqa: F401 - a fixture.
 )
 from tests.integration.mariadb.reconfiguring import warns
 from tests.integration.partial.syncs import SyncFault, Syncs
@@ -33,15 +28,6 @@ from primacy.model import Epoch
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
 WAITING = "SELECT ID FROM information_schema.PROCESSLIST WHERE STATE LIKE '%semi-sync ACK%'"
-
-
-@pytest.fixture(params=["mariadb", "mysql"])
-def nodes(request):
-    if request.param == "mysql":
-        yield request.getfixturevalue("trio")
-        return
-    with folder_for_all() as root, patient_with_guards():
-        yield Trio(root, request.getfixturevalue("template"), further=STEADY)
 
 
 def client(node, charset):

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -45,6 +45,23 @@ def test_writer_timeout_reports_that_nothing_was_executed(
 
 
 MANY = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000) SELECT i FROM n"
+
+
+@pytest.mark.parametrize(("first", "stored"), [("SELECT 1", 1), ("BEGIN", 10)])
+def test_a_loop_overwrites_another_change_unless_it_begins_a_transaction(tmp_path, first, stored):
+    with (
+        Served(tmp_path) as server,
+        closing(server.connect(isolation_level=None)) as looping,
+        closing(server.connect(isolation_level=None)) as other,
+    ):
+        other.execute("CREATE TABLE t AS SELECT 0 AS n")
+        looping.execute(first)
+        with suppress(db.OperationalError):
+            for (n,) in looping.execute("SELECT n FROM t"):
+                other.execute("UPDATE t SET n = n + 10")
+                looping.execute("UPDATE t SET n = ?", (n + 1,))
+        looping.commit()
+        assert other.execute("SELECT n FROM t").fetchall() == [(stored,)]
 
 
 def test_dropped_cursor_releases_its_reader(tmp_path: Path) -> None:
