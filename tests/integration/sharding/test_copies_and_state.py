@@ -15,6 +15,7 @@ from tests.polling import until
 import primacy
 from primacy.cli.main import exit_code_of
 from primacy.coordination.api import Put, Txn
+from primacy.driver.exceptions import TransactionAborted
 from primacy.local.shards import local_shards
 from primacy.sharding.client import batches
 from primacy.sharding.map.storage import PREFIX
@@ -409,6 +410,23 @@ def test_sqlalchemy_transaction_covers_settings_and_schema_changes(db):
         assert connection.exec_driver_sql("UPDATE items SET n = 0").rowcount == 12
     engine.dispose()
     assert {len(db.on(each, "SELECT * FROM items")[0]) for each in SHARDS} == {3}
+
+
+@pytest.mark.only_on("postgresql", "mariadb", "mysql")
+@pytest.mark.parametrize("next_shard", SHARDS)
+def test_loss_of_a_transaction_is_reported_if_planning_meets_it(db, connection, next_shard):
+    own_id, kill = "CONNECTION_ID()", "KILL {}"
+    if db.engine == "postgresql":
+        own_id, kill = "pg_backend_pid()", "SELECT pg_terminate_backend({}, 60000)"
+    [(pid,)] = connection.execute(f"SELECT {own_id}")
+    [(key,)] = db.on(next_shard, "SELECT min(id) FROM items")
+    connection.execute("UPDATE items SET n = n")
+    db.on("s1", kill.format(pid))
+    create(db, f"planned_before_{next_shard}", "(id int PRIMARY KEY)")
+    with pytest.raises(primacy.Unavailable, match="the transaction was rolled back"):
+        connection.execute(f"UPDATE items SET n = n WHERE id = {key}")
+    with pytest.raises(TransactionAborted):
+        connection.commit()
 
 
 @pytest.mark.only_on("postgresql", "mariadb", "mysql")

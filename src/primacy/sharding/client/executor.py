@@ -75,8 +75,9 @@ class Executor:
         deadline_s = 0.0
         was_open = transaction.is_open
         had_started = bool(transaction.participants)
-        if transaction.is_aborted:
-            transaction.check_not_aborted()
+        transaction.check_not_aborted()
+        if had_started and not transaction.is_broken:
+            work = partial(transaction.reporting_losses, work)
         while True:
             if self._maps.current is not sessions.map:
                 self._adopt_map()

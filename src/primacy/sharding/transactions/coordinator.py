@@ -11,6 +11,7 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from typing import TypeVar
 
 from primacy.clock import SystemClock
 from primacy.driver.core import FROM_THE_BEGINNING
@@ -25,11 +26,14 @@ from primacy.sharding.sessions.errors import (
     explain,
     is_denied,
     needs_decisions,
+    transaction_lost,
 )
 from primacy.sharding.sessions.group import SessionGroup, name_shard
 from primacy.sharding.sessions.results import Parameters
 from primacy.sharding.transactions.commit import Committer, InDoubt
 from primacy.sharding.transactions.tickets import ticket_requests
+
+T = TypeVar("T")
 
 ORDERED_TRANSACTIONS = 32
 """After a deadlock on SQLite, this many transactions lock the shards involved in name order."""
@@ -111,6 +115,21 @@ class Coordinator:
             raise TransactionAborted(
                 "the transaction was rolled back and cannot be continued", hint=FROM_THE_BEGINNING
             )
+
+    def reporting_losses(self, statement: Callable[[], T]) -> T:
+        """Run a statement, and raise `Unavailable` if a shard's part is lost unnoticed meanwhile.
+
+        Planning tolerates a shard that is down. Without this, the application's first error
+        would be `TransactionAborted`, which does not tell it to try again.
+        """
+        try:
+            result = statement()
+            if not self.is_broken:
+                return result
+        except TransactionAborted:
+            if not (self.is_broken or self.is_aborted):
+                raise
+        raise transaction_lost("the connection to one of its shards was lost")
 
     def enlist(self, shard: str) -> Participant:
         """Add a shard to the transaction, without sending anything."""
