@@ -180,9 +180,14 @@ async def test_a_former_primary_is_examined_before_it_follows(pair):
 
 
 @pytest.mark.soak
-async def test_a_clean_stop_raises_no_doubt(pair):
+@pytest.mark.parametrize("has_crashed_before", [False, True])
+async def test_a_clean_stop_raises_no_doubt(pair, has_crashed_before):
     async with pair:
         await prepare(pair)
+        if has_crashed_before:
+            await pair[A].engine.kill()
+            await pair[A].engine.start(as_primary=True)
+            await pair.lead(A, 2, B)
         await in_one_session(pair[A], CHANGES["add_partition"])
         await pair[A].engine.stop()
         await pair[A].engine.start(as_primary=True)

@@ -76,9 +76,12 @@ class RelayLogSyncer:
                 self._stop(f"{path} cannot be synced: {error.strerror}")
 
 
-def has_crashed(data: Path) -> bool:
-    """Return whether a stopped server has left its binary log open. Blocks."""
-    for path in binary_logs(data)[-2:]:
+def has_crashed(data: Path, *, last_files: int = 2) -> bool:
+    """Return whether a stopped server has left its binary log open. Blocks.
+
+    Recovery leaves that file marked as open, so by default a crash still shows after the next stop.
+    """
+    for path in binary_logs(data)[-last_files:]:
         with path.open("rb") as file:
             header = file.read(len(MAGIC) + HEADER.size)[len(MAGIC) :]
         if len(header) < HEADER.size or header[FLAGS_OFFSET] & FILE_IN_USE:

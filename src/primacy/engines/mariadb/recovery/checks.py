@@ -60,8 +60,9 @@ class CrashChecks:
 
     async def before_launch(self, wants_truncation: bool) -> bool:  # noqa: FBT001 - a callback.
         """Record a crash of the stopped server, and return whether it may truncate its log."""
-        if not await asyncio.to_thread(has_crashed, self._data):
+        if not await asyncio.to_thread(has_crashed, self._data, last_files=1):
             await self._catalog.note_clean_stop()
+        if not await asyncio.to_thread(has_crashed, self._data):
             return False
         truncation = Truncation(is_allowed=False)
         if wants_truncation:
