@@ -180,7 +180,7 @@ def main() -> int:
                 )
             if is_time_up():
                 break
-        if second_faults() < options.second_faults:
+        if not options.seeds and second_faults() < options.second_faults:
             failures += 1
             say(f"FAILED: only {second_faults()} second faults have reached their moment")
         return 1 if failures else 0
