@@ -25,6 +25,8 @@ from tests.integration.upgrade.support import NEWER, newer
 from primacy.local.cluster import run_blocking
 from primacy.security.bundles import issue_node
 
+JOB_WITHIN_S = 3 * WITHIN_S
+"""A job may have to restart each of three servers before it reaches a moment or its end."""
 SCRIPTS = {
     "change_nodes": "three",
     "change_policy": "pair",
@@ -184,7 +186,7 @@ class Script(Faults):
     def _await(self, pattern: str) -> str:
         """Wait for a decision that matches "NODE ACTION REASON", and return its node."""
         decisions = self._bed.logs.decisions
-        earlier, deadline_s = len(decisions), time.monotonic() + WITHIN_S
+        earlier, deadline_s = len(decisions), time.monotonic() + JOB_WITHIN_S
         while time.monotonic() < deadline_s:
             self._bed.watch()
             for each in decisions[earlier:]:
@@ -216,7 +218,7 @@ class Script(Faults):
             states = {each["state"] for each in self._jobs(kind)}
             return set() if states & {"running", "interrupted"} else states
 
-        return self._bed.wait(ended, "the job ends", 3 * WITHIN_S)
+        return self._bed.wait(ended, "the job ends", JOB_WITHIN_S)
 
     def _reload(self) -> None:
         bed = self._bed
