@@ -39,6 +39,7 @@ FOUND = {
     4565: "the simulator: a request to the store was refused, and a late copy of it carried out",
     5067: "no durability record: equally advanced nodes waited for a never_promote node",
     20819033: "the checker: a leader that committed and stepped down in one step was a follower",
+    20820011: "the simulator: it wiped one of the two voters of an uncommitted configuration",
 }
 """The bug that each seed originally exposed."""
 

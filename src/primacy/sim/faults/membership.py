@@ -10,8 +10,7 @@ import msgspec
 
 from primacy.consensus.raft.node import Raft
 from primacy.coordination.api import Put
-from primacy.coordination.embedded.kv import Kv
-from primacy.coordination.embedded.member import TARGET_KEY
+from primacy.coordination.embedded.member import TARGET_KEY, StoreMember
 from primacy.model import NodeId
 from primacy.sim.faults.context import FaultContext
 
@@ -133,21 +132,25 @@ class MembershipFaults:
         self._context.write(Put(TARGET_KEY, self._value))
 
     def _change_to(self, voters: list[NodeId], then: Callable[[], None]) -> None:
-        def is_reached(kv: Kv) -> bool:
-            now = kv.membership
-            is_settled = now is not None and not now.outgoing and not now.learners
-            return is_settled and now is not None and list(now.voters) == voters
+        """The leader may have begun another change just before it applied this target. That
+        configuration is in effect at once, and the loss of a disk could take its majority."""
+
+        def is_reached(member: StoreMember) -> bool:
+            now = member.kv.membership
+            if now is None or not isinstance(member.raft, Raft) or member.raft.membership != now:
+                return False
+            return not now.outgoing and not now.learners and list(now.voters) == voters
 
         self._want(voters)
         self._when(is_reached, then)
 
-    def _when(self, holds: Callable[[Kv], bool], then: Callable[[], None]) -> None:
+    def _when(self, holds: Callable[[StoreMember], bool], then: Callable[[], None]) -> None:
         """Wait until a leader has applied the latest target and its state satisfies `holds`."""
         context = self._context
         leader = self._context.leader()
         member = None if leader is None else context.nodes[leader].member.member
         item = None if member is None else member.kv.get(TARGET_KEY)
-        if member and item and item.value == self._value and holds(member.kv):
+        if member and item and item.value == self._value and holds(member):
             then()
         else:
             context.after(context.ttl_s / CHECKS_PER_LEASE, self._when, holds, then)
