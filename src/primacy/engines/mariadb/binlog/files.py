@@ -77,9 +77,10 @@ class RelayLogSyncer:
 
 
 def has_crashed(data: Path, *, last_files: int = 2) -> bool:
-    """Return whether a stopped server has left its binary log open. Blocks.
+    """Return whether a stopped server has left one of its last binary log files open. Blocks.
 
-    Recovery leaves that file marked as open, so by default a crash still shows after the next stop.
+    Recovery begins a new file and leaves the old one marked as open. The last file therefore shows
+    whether the last run crashed, and the one before it can show a crash of the run before that.
     """
     for path in binary_logs(data)[-last_files:]:
         with path.open("rb") as file:
