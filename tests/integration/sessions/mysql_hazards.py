@@ -20,6 +20,9 @@ INDEX = "CREATE FULLTEXT INDEX words ON t (name)"
 STOP_WORDS = "SET innodb_ft_enable_stopword = {}"
 SEARCH = "SELECT id FROM t WHERE MATCH (name) AGAINST ('who')"
 WEEK = "ALTER TABLE t ADD week int DEFAULT (WEEK('2021-01-02'))"
+WEEKLY = "CREATE TABLE t (id int PRIMARY KEY, day date, week int DEFAULT (WEEK(day)))"
+WEEKLY_VIEW = "CREATE SQL SECURITY INVOKER VIEW v AS SELECT WEEK('2021-01-02') AS week"
+FRACTIONS = "CREATE UNIQUE INDEX fractions ON t ((1 / id))"
 PARTITIONED = "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2"
 PLACES = "CREATE TABLE t (id int {}, spot point NOT NULL, SPATIAL INDEX (spot))"
 TWO_PLACES = ["INSERT INTO t VALUES (1, POINT(1, 1)), (2, POINT(2, 2))", "DELETE FROM t LIMIT 1"]
@@ -92,6 +95,30 @@ CASES = {
         "SET default_week_format = DEFAULT",
         ["SET default_week_format = DEFAULT", WEEK],
         ROWS,
+    ),
+    "weeks-in-a-new-table": Case(
+        ["SET default_week_format = 3"],
+        WEEKLY,
+        "SET default_week_format = DEFAULT",
+        ["SET default_week_format = DEFAULT", WEEKLY],
+        "SHOW CREATE TABLE t",
+        "mysql",
+    ),
+    "weeks-in-a-view": Case(
+        ["SET default_week_format = 3"],
+        WEEKLY_VIEW,
+        "SET default_week_format = DEFAULT",
+        ["SET default_week_format = DEFAULT", WEEKLY_VIEW],
+        "SELECT * FROM v",
+        "mysql",
+    ),
+    "indexed-division": Case(
+        [*BANDS, "SET div_precision_increment = 9"],
+        FRACTIONS,
+        "SET div_precision_increment = DEFAULT",
+        ["SET div_precision_increment = DEFAULT", FRACTIONS],
+        "SHOW EXTENDED COLUMNS FROM t",
+        "mysql",
     ),
     "partitions": Case(
         ["SET default_storage_engine = MyISAM"],
@@ -188,7 +215,8 @@ HARMLESS = [
     "CREATE FUNCTION total() RETURNS int RETURN (SELECT COUNT(*) FROM few)",
     "CREATE TABLE report SELECT total() AS n",
     "SET innodb_ft_enable_stopword = ON, default_storage_engine = INNODB, default_week_format = 3",
-    "CREATE TABLE texts (id int PRIMARY KEY, n int DEFAULT (WEEK(id)), body text, FULLTEXT (body))",
+    "CREATE TABLE texts (id int PRIMARY KEY, body text, FULLTEXT (body))",
+    "CREATE TABLE weeks SELECT WEEK('2021-01-02') AS n",
     "SET innodb_ft_enable_stopword = OFF",
     "ALTER TABLE few ADD at date",
     "SET innodb_ft_enable_stopword = 1; CREATE FULLTEXT INDEX words ON few (name)",

@@ -80,6 +80,24 @@ def test_mysql_is_spared_the_hazards_of_mariadb():
     assert open_hazards(text, reader_for("mysql")) == []
 
 
+@pytest.mark.parametrize(
+    ("statement", "engines"),
+    [
+        ("CREATE UNIQUE INDEX i ON t (computed)", ["mariadb", "mysql"]),
+        ("CREATE TABLE t (day date, CHECK (WEEK(day) > 0))", ["mysql"]),
+        ("CREATE TABLE t (n int, CONSTRAINT c UNIQUE ((1 / n)))", ["mysql"]),
+        ("ALTER ALGORITHM = MERGE DEFINER = 'a'@'b' VIEW v AS SELECT week(day) FROM t", ["mysql"]),
+        ("CREATE OR REPLACE VIEW v AS SELECT 1 / n FROM t", []),
+        ("CREATE TABLE t (id int PRIMARY KEY, n float DEFAULT (1 / id), KEY (n))", []),
+        ("CREATE TABLE t SELECT WEEK(day) FROM u", []),
+    ],
+)
+def test_only_mysql_stores_a_sessions_setting_in_a_new_definition(statement, engines):
+    text = f"SET default_week_format = 3, div_precision_increment = 9; {statement}"
+    readers = {"mariadb": READER, "mysql": reader_for("mysql")}
+    assert [name for name, reader in readers.items() if open_hazards(text, reader)] == engines
+
+
 def test_requests_that_differ_in_a_literal_share_no_hazards():
     watch = HazardWatch()
     watch.on_sent(sql_text.read(b"SET old_mode = ''", READER))

@@ -1,6 +1,5 @@
 """Remembers what a session has done that rules a hazard in or out. No I/O."""
 
-import re
 from collections.abc import Iterator
 
 from primacy.routing.moving.mysql.effects import ITEMS_MAX, Name
@@ -36,7 +35,7 @@ class HazardWatch:
 
     def settings_for(self, hazard: Hazard) -> list[bytes]:
         assigned = sorted(self._assigned.union(each.name for each in hazard.assignments))
-        return [it for it in assigned if re.search(UNLOGGED_SETTINGS[it].statement, hazard.words)]
+        return [it for it in assigned if UNLOGGED_SETTINGS[it].concerns(hazard)]
 
     def on_sent(self, request: Request) -> None:
         self._assigned |= request.effects.settings & UNLOGGED_SETTINGS.keys()

@@ -61,6 +61,7 @@ class Hazard:
     """For SETTINGS, the statement as `spelled` gives it."""
     assignments: tuple[Assignment, ...] = ()
     """For SETTINGS, what the request has assigned before the statement runs."""
+    is_on_mysql: bool = False
 
 
 class Use(NamedTuple):
@@ -69,17 +70,32 @@ class Use(NamedTuple):
     statement: str
     feature: str = ""
     """If given, the statement or the definition of its table must have this too."""
+    also_on_mysql: str = "(?!)"
+    """The statements with which MySQL, unlike MariaDB, stores the value in a definition."""
+
+    def concerns(self, hazard: Hazard) -> bool:
+        is_stored = hazard.is_on_mysql and re.search(self.also_on_mysql, hazard.words)
+        return bool(is_stored or re.search(self.statement, hazard.words))
 
 
-_ANY_CHANGE, _COMPUTING = r"^(?!\w+ USER )", r"^(ALTER|OPTIMIZE) "
+_ANY_CHANGE = r"^(?!\w+ USER )"
+_COMPUTING = r"^(ALTER (ONLINE |IGNORE )*TABLES?|OPTIMIZE|CREATE (OR REPLACE )?(\w+ )?INDEX) "
+_VIEW = (
+    r"(CREATE|ALTER) (OR REPLACE )?(ALGORITHM = \w+ )?(DEFINER (\S+ ){2,6})?"
+    r"(SQL SECURITY \w+ )?VIEW "
+)
+_NEW_TABLE = r"CREATE TABLE (?!.* SELECT )"
+"""With a query, the log gets the definition as the server has stored it."""
+_WITH_WEEK = rf"^({_NEW_TABLE}|{_VIEW}).*\bWEEK \("
+_WITH_INDEXED_DIVISION = rf"^{_NEW_TABLE}(?>.*? [,(] (CONSTRAINT (\S+ )?)?(KEY|INDEX|UNIQUE) ).* / "
 _FULL_TEXT = Use(_ANY_CHANGE, r"\bFULLTEXT\b")
 _VECTORS = Use(r"\bVECTOR\b")
 _PARTITIONS = Use(r"^CREATE (?!.* ENGINE ).* PARTITION BY ")
 UNLOGGED_SETTINGS = {
     b"innodb_ft_enable_stopword": _FULL_TEXT,
     b"innodb_ft_user_stopword_table": _FULL_TEXT,
-    b"default_week_format": Use(_COMPUTING, r"\bWEEK \("),
-    b"div_precision_increment": Use(_COMPUTING, r" / "),
+    b"default_week_format": Use(_COMPUTING, r"\bWEEK \(", _WITH_WEEK),
+    b"div_precision_increment": Use(_COMPUTING, r" / ", _WITH_INDEXED_DIVISION),
     b"block_encryption_mode": Use(_COMPUTING, r"\bAES_(EN|DE)CRYPT \("),
     b"default_regex_flags": Use(_COMPUTING, r"\b(REGEXP\w*|RLIKE) "),
     b"old_mode": Use(r"\bUTF8(\b|_)"),
@@ -198,12 +214,15 @@ class _Walk:
             yield from self._of_table(code[head[0].count(" ") :], head[0], words)
         elif _OWN_ROLE.match(words):
             yield Hazard(Kind.OWN_ROLE, is_certain=True)
-        elif re.match(r"(CREATE|ALTER) (OR REPLACE )?(DATABASE|SCHEMA|USER) ", words):
+        elif re.match(rf"(CREATE|ALTER) (OR REPLACE )?(DATABASE|SCHEMA|USER) |{_VIEW}", words):
             yield self._of_settings(None, words)
 
     def _of_settings(self, table: TableName | None, words: str) -> Hazard:
         assignments = (*self.lasting.values(), *self.for_statement)
-        return Hazard(Kind.SETTINGS, table, words=words, assignments=assignments)
+        is_mysql = self.syntax.engine == "mysql"
+        return Hazard(
+            Kind.SETTINGS, table, words=words, assignments=assignments, is_on_mysql=is_mysql
+        )
 
     def _of_table(self, rest: Sequence[Token], head: str, words: str) -> Iterator[Hazard]:
         """`rest` begins with the table's name."""
