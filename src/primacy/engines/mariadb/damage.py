@@ -9,7 +9,7 @@ twice.
 import asyncio
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -85,10 +85,10 @@ class InnoDbDamage(NodeDamage):
         if lost := await self.check_definitions():
             return lost
         data = self._settings.layout.data
-        named, self._named = self._named, set()
+        named, self._named = {data / each for each in self._named}, set()
         files = await asyncio.to_thread(_tablespaces, data)
-        files.sort(key=lambda path: str(path.relative_to(data)) not in named)
-        return await self._first_damage(data, files)
+        files.sort(key=lambda path: path not in named)
+        return await self._first_damage(data, files, named)
 
     async def check_copy(self, folder: Path, donor: str) -> None:
         """Raise `DamagedCopy` if a page in `folder` fails its checksum."""
@@ -96,19 +96,26 @@ class InnoDbDamage(NodeDamage):
         if damage := await self._first_damage(folder, files):
             raise damaged_copy(donor, damage)
 
-    async def _first_damage(self, folder: Path, files: Iterable[Path]) -> str:
+    async def _first_damage(
+        self, folder: Path, files: Iterable[Path], named: Container[Path] = ()
+    ) -> str:
         for path in files:
-            if (page := await self._bad_page(path)) is None:
+            if (page := await self._bad_page(path, is_named=path in named)) is None:
                 continue
             await self._clock.sleep(CONFIRM_AFTER_S)
-            if await self._bad_page(path) == page:
+            if await self._bad_page(path, is_named=path in named) == page:
                 return f"page {page} of {path.relative_to(folder)} fails its checksum"
         return ""
 
-    async def _bad_page(self, path: Path) -> int | None:
+    async def _bad_page(self, path: Path, *, is_named: bool) -> int | None:
+        """MariaDB can write a new tablespace's other pages before its first. Without the format
+        that the first page states, they all look damaged, so only the server can judge them."""
+        is_mysql = self._settings.dialect.engine == "mysql"
         with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
-            flags = int.from_bytes(os.pread(file.fileno(), 4, _FLAGS_AT))
-            if self._settings.dialect.engine == "mysql" and flags & _ENCRYPTED_IN_MYSQL:
+            header = os.pread(file.fileno(), _FLAGS_AT + 4, 0)
+            if is_mysql and int.from_bytes(header[_FLAGS_AT:]) & _ENCRYPTED_IN_MYSQL:
+                return None
+            if not (is_mysql or is_named or any(header)):
                 return None
             argv = [self._program(), "-"]
             _, output = await run_collecting(argv, stdin=file, owner=self._settings.owner)
