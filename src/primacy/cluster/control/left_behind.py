@@ -80,16 +80,20 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
         others = opponents(mark, snapshot.suspects)
         copies = f", which also replaces the data of {', '.join(side[1:])}" if side[1:] else ""
         names = ", ".join(others)
-        how = f"from which {names} may differ"
+        how, first = f"from which {names} may differ", ""
         if mark.is_vote:
             how = f"which differs from that of {names}, and either side may be wrong"
+            first = (
+                "Each side may have rows that you need, so first save those of every table that"
+                " `primacy verify` lists. "
+            )
         yield Finding(
             "writers",
             "critical",
             f"clients have seen the data of {origin}, {how}: {mark.detail}",
-            f"{_how_to_keep(snapshot, side, others)}. To discard it, run `primacy reinit {origin}"
-            f" --yes`{copies}. If you have backups, then run `primacy backup create`. If the copies"
-            " are equal after all, `primacy verify` clears this.",
+            f"{first}{_how_to_keep(snapshot, side, others)}. To discard it, run `primacy reinit"
+            f" {origin} --yes`{copies}. If you have backups, then run `primacy backup create`. If"
+            " the copies are equal after all, `primacy verify` clears this.",
             is_problem=True,
             code=FindingCode.UNREPLICATED_CHANGE,
             item=origin,

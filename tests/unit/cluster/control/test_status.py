@@ -147,6 +147,12 @@ def test_dispute_has_one_finding_that_covers_the_copies_of_its_origin() -> None:
     )
 
 
+def test_remedy_for_a_vote_begins_with_saving_the_rows_of_both_sides() -> None:
+    suspects = {A: mark(A, B, seen_on=A, is_vote=True), B: mark(B, A, seen_on=A, is_vote=True)}
+    (finding,) = unreplicated_findings(well(suspects=suspects))
+    assert "first save those of every table" in finding.remedy.partition("To keep it")[0]
+
+
 def test_agent_that_never_reported_is_shown() -> None:
     snapshot = well(nodes={A: primary()}, stores={A: store(A), B: store(B)})
     assert health(snapshot, B) == "its agent has not reported yet"
