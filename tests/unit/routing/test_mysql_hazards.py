@@ -16,6 +16,7 @@ HAZARDS = {
     "ALTER TABLE t MODIFY id int SERIAL DEFAULT VALUE": "ROW_ORDER t",
     "BEGIN NOT ATOMIC IF 1 THEN ALTER TABLE t ADD id SERIAL; END IF; END": "ROW_ORDER t",
     "CREATE TABLE IF NOT EXISTS t (n int); ALTER TABLE t ADD id SERIAL": "ROW_ORDER t",
+    "CREATE VIEW v AS SELECT 1; ALTER TABLE t ADD id SERIAL": "ROW_ORDER t",
     "CREATE OR REPLACE TABLE a.t (LIKE b.model)": "TEMPORARY b.model",
     "RENAME TABLES IF EXISTS t TO u": "TEMPORARY t",
     "CREATE SPATIAL INDEX i ON t (spot)": "NEEDS_KEY t",
@@ -93,9 +94,12 @@ def test_mysql_is_spared_the_hazards_of_mariadb():
     ],
 )
 def test_only_mysql_stores_a_sessions_setting_in_a_new_definition(statement, engines):
-    text = f"SET default_week_format = 3, div_precision_increment = 9; {statement}"
-    readers = {"mariadb": READER, "mysql": reader_for("mysql")}
-    assert [name for name, reader in readers.items() if open_hazards(text, reader)] == engines
+    setting = "SET default_week_format = 3, div_precision_increment = 9"
+    for engine, reader in (("mariadb", READER), ("mysql", reader_for("mysql"))):
+        watch = HazardWatch()
+        watch.on_sent(sql_text.read(setting.encode(), reader))
+        assert watch.needs_review(sql_text.read(statement.encode(), reader)) == (engine in engines)
+        assert bool(open_hazards(f"{setting}; {statement}", reader)) == (engine in engines)
 
 
 def test_requests_that_differ_in_a_literal_share_no_hazards():

@@ -187,8 +187,13 @@ def _bulk(code: bytes, reader: Reader) -> Request | None:
 
 def _request(code: bytes, normalised: bytes, reader: Reader) -> Request:
     parts = [terms for piece in reader.pieces(code) if (terms := reader.terms(piece))] or [[]]
-    if _is_definition(parts[0]):
-        request = of_steps([Step(parts[0][0].keyword, Effects(), frozenset(), uses_table=False)])
+    defined, verb = _kind_defined(parts[0]), term_at(parts[0], 0).keyword
+    if defined == b"view" and len(parts) == 1:  # Its verb has it searched for hazards.
+        return of_steps(
+            [Step(verb, Effects(names=frozenset({verb})), frozenset(), uses_table=False)]
+        )
+    if defined and defined != b"view":  # What follows may be its body.
+        request = of_steps([Step(verb, Effects(), frozenset(), uses_table=False)])
         return replace(request, after_definition=_block(parts[1:]) if parts[1:] else None)
     if any(map(_opens_block, parts)):
         return _block(parts)
@@ -225,11 +230,13 @@ def _block(parts: list[list[Term]]) -> Request:
     return replace(of_steps([step]), is_block=True)
 
 
-def _is_definition(terms: list[Term]) -> bool:
-    if term_at(terms, 0).keyword not in (b"create", b"alter"):
-        return False
+def _kind_defined(terms: list[Term]) -> bytes:
+    """Return the member of `_STORED` that the statement creates or alters, or nothing."""
+    is_temporary = term_at(terms, 1).keyword == b"temporary"
+    if term_at(terms, 0).keyword not in (b"create", b"alter") or is_temporary:
+        return b""
     kinds = (t.keyword for t in terms[:HEAD_TERMS] if t.keyword in _STORED or t.keyword == b"table")
-    return next(kinds, b"table") != b"table" and term_at(terms, 1).keyword != b"temporary"
+    return kind if (kind := next(kinds, b"")) in _STORED else b""
 
 
 def _opens_block(terms: list[Term]) -> bool:
