@@ -3,6 +3,7 @@
 import asyncio
 import ipaddress
 import os
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -32,6 +33,8 @@ from primacy.telemetry import Sink
 EVERY_S = 3.0
 SCAN_SHARE = 0.01
 """The share of the time that listing the tables may take, which matters if there are many."""
+SCAN_REST_MAX_S = 600.0
+SCANS_COMPARED = 5
 BLOCKED_AFTER_S = 10.0
 FAILING_FOR_S = 60.0
 LOG_BYTES_MAX = 64 << 10
@@ -50,6 +53,8 @@ class Audit:
         self._session = maintenance_session(settings, "audit", read_s=settings.timing.command_s)
         self._task: asyncio.Task[None] | None = None
         self._due_s = self._scan_due_s = float("-inf")
+        self._scans_s = deque([0.0], maxlen=SCANS_COMPARED)
+        """The last scans' durations. The shortest shows their cost, since load slows the others."""
         self._applied = (0, 0.0)
         """The applied sequence, and when it was reached."""
         self._log_bytes: int | None = None
@@ -123,7 +128,8 @@ class Audit:
                     partial(of_sequences, catalog=catalog_of(settings.layout.data)),
                     within_s=settings.timing.command_s,
                 )
-        self._scan_due_s = began_s + min((self._clock.now_s() - began_s) / SCAN_SHARE, 600.0)
+        self._scans_s.append(self._clock.now_s() - began_s)
+        self._scan_due_s = began_s + min(min(self._scans_s) / SCAN_SHARE, SCAN_REST_MAX_S)
 
     async def _examine_tables(self, now_s: float) -> None:
         settings = self._settings
