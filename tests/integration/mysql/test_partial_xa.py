@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from tests.integration.mariadb.comparing import in_one_session
 from tests.integration.mariadb.conftest import A, B, C
 
+from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.connection import rows
 from primacy.model import Epoch
 
@@ -16,6 +16,21 @@ ROWS = 100
 
 def replica_status(connection):
     return rows(connection, "SHOW REPLICA STATUS")[0]
+
+
+async def write_overlapping(primary):
+    """Commit a row within a large XA transaction, so that a replica applies both at once."""
+    session = primary.session(Login("app", "app"))
+
+    async def run(*statements):
+        await session.run(lambda it: [rows(it, each) for each in statements], within_s=120)
+
+    inserts = ["INSERT INTO shop.big (body) VALUES (REPEAT('x', 500000))"] * (ROWS - 1)
+    await run("INSERT INTO shop.big (body) VALUES ('')")  # A started applier runs its first alone.
+    await run("XA START 'x'", *inserts, "XA END 'x'")
+    await primary.app("INSERT INTO shop.t VALUES (1, 0)")
+    await run("XA PREPARE 'x'", "XA COMMIT 'x'")
+    session.reset()
 
 
 async def receive_a_part(trio):
@@ -35,7 +50,7 @@ async def receive_a_part(trio):
     return start
 
 
-@pytest.mark.parametrize("then", ["follows", "is promoted", "restarts"])
+@pytest.mark.parametrize("then", ["follows", "is promoted", "restarts", "is held up"])
 async def test_applier_passes_the_parts_of_an_xa_transaction(trio, then):
     async with trio:
         await trio.up()
@@ -43,21 +58,21 @@ async def test_applier_passes_the_parts_of_an_xa_transaction(trio, then):
         await trio.caught_up(A, B)
         await trio[B].sql("STOP REPLICA IO_THREAD")
         await trio[B].sql("STOP REPLICA SQL_THREAD")
-        await trio[A].app("INSERT INTO shop.t VALUES (1, 0)")
-        inserts = ["INSERT INTO big (body) VALUES (REPEAT('x', 500000))"] * ROWS
-        await in_one_session(
-            trio[A], "XA START 'x'", *inserts, "XA END 'x'", "XA PREPARE 'x'", "XA COMMIT 'x'"
-        )
+        await write_overlapping(trio[A])
         await trio[A].app("INSERT INTO shop.t VALUES (2, 0)")
         end = (await trio[A].engine.observe()).received
         await receive_a_part(trio)
         options = await receive_a_part(trio)
+        reader = trio[B].session()
+        if then == "is held up":  # The transaction before the parts cannot end.
+            await reader.run(lambda it: rows(it, "LOCK TABLES shop.t READ"), within_s=60)
         await trio[B].sql(f"START REPLICA{options}")
         async with asyncio.timeout(120):
             while (await trio[B].sql("SHOW REPLICA STATUS"))[0]["Last_SQL_Errno"] != 1399:
                 await asyncio.sleep(0.05)
         seen = await trio[B].until(lambda seen: seen.received >= end)
         assert (seen.replication.error, seen.replication.upstream) == (None, None)
+        reader.reset()
 
         if then == "restarts":
             await trio[B].engine.kill()

@@ -170,6 +170,7 @@ class Follower:
             and not upstream.is_io_stopped
             and not upstream.is_sql_stopped
             and not upstream.is_denied
+            and not upstream.partial_xa
         )
         if is_attached and not is_returning:
             if {status.acknowledges, status.acknowledges_next} != {acknowledge}:

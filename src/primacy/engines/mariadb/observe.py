@@ -7,6 +7,7 @@ transactions do not count.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Literal
 
 import pymysql
 
@@ -65,6 +66,10 @@ class EpochRow:
     sequence: int
 
 
+PartialXa = Literal["ahead", "reached"]
+"""Whether earlier transactions are left before a partly received XA transaction, or none."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upstream:
     """The relevant columns of SHOW SLAVE STATUS."""
@@ -90,8 +95,8 @@ class Upstream:
     relay_file: str = ""
     relay_offset: int = 0
     """The place in the relay log after the last applied transaction."""
-    is_at_partial_xa: bool = False
-    """Whether MySQL's applier has stopped with an error that attaching the replica again cures."""
+    partial_xa: PartialXa | None = None
+    """Set if MySQL's applier has an error that attaching the replica again cures."""
     is_stopped_by_dump: bool = False
     """The same for MariaDB, whose `sql_error_code` is then 0. See `position_table.py`."""
 
@@ -485,7 +490,7 @@ def _replication(status: Status, known: Known) -> Replication:
         )
     if upstream.io_error_code and not upstream.is_unreachable and upstream.io_running != "Yes":
         errors.append(f"{upstream.io_error_code}: {upstream.io_error}")
-    if upstream.sql_error_code and not upstream.is_at_partial_xa:
+    if upstream.sql_error_code and not upstream.partial_xa:
         errors.append(f"{upstream.sql_error_code}: {upstream.sql_error}")
     codes = {upstream.io_error_code, upstream.sql_error_code}
     is_own_log_wrong = known.refusal is not None or is_errant
@@ -496,7 +501,7 @@ def _replication(status: Status, known: Known) -> Replication:
     is_receiving = upstream.io_running == "Yes"
     # A receiver stopped by a seal or an incomplete `follow` counts as detached, although the server
     # still remembers its upstream. So does one that needs another password or a skip in its log.
-    is_detached = upstream.is_io_stopped or upstream.is_denied or upstream.is_at_partial_xa
+    is_detached = upstream.is_io_stopped or upstream.is_denied or bool(upstream.partial_xa)
     is_attached = bool(errors) or not (is_detached or upstream.is_stopped_by_dump)
     return Replication(
         upstream=known.upstream if is_attached else None,

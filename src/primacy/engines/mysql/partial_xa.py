@@ -7,6 +7,7 @@ XA transaction refuses (MySQL bug 87385). It fails there again after every start
 
 import re
 
+from primacy.engines.mariadb.observe import PartialXa
 from primacy.engines.mysql.gtids import parse_set, written_by
 from primacy.replication.gtid import Gtid
 
@@ -16,15 +17,20 @@ FORMAT_DESCRIPTION_ENDS = ("126", "127")
 _FAILURE = re.compile(r"transaction '([0-9a-f-]{36}):(\d{1,19})' at .*?end_log_pos (\d+)")
 
 
-def is_at_partial_xa(code: int, message: str, *, received: str, executed: str) -> bool:
-    """Whether only that part lies between the applier and the next relay log file.
+def partial_xa_of(code: int, message: str, *, received: str, executed: str) -> PartialXa | None:
+    """Return how far the applier is from such a part, or None for any other error.
 
-    Commits keep their order, so this holds once the preceding transaction has been executed.
+    Commits keep their order, so only the part is left once the preceding transaction has been
+    executed. Another worker can still be busy with that one when the error appears.
     """
     failure = _FAILURE.search(message) if code == XA_WRONG_STATE else None
     if failure is None or failure[3] not in FORMAT_DESCRIPTION_ENDS:
-        return False
+        return None
     done = parse_set(executed)
     unapplied = parse_set(received) - done
-    has_foreign = bool(unapplied - written_by(unapplied))  # Their place in the order is unknown.
-    return Gtid(failure[1], int(failure[2]) - 1) in done and not has_foreign
+    if unapplied - written_by(unapplied):  # The place of foreign ones in the order is unknown.
+        return None
+    preceding = Gtid(failure[1], int(failure[2]) - 1)
+    if preceding in done:
+        return "reached"
+    return "ahead" if preceding in unapplied else None

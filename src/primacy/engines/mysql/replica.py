@@ -131,9 +131,9 @@ class MySqlReceiver(Receiver):
         await self._server.execute("RESET REPLICA ALL")
 
     async def _revive_applier(self, upstream: Upstream) -> None:
-        if upstream.is_at_partial_xa:
+        if upstream.partial_xa == "reached":
             await self._skip_partial_xa(upstream)
-        elif upstream.sql_error_code:
+        elif upstream.sql_error_code and not upstream.partial_xa:
             await super()._revive_applier(upstream)
         try:
             await self._server.execute("START REPLICA SQL_THREAD")

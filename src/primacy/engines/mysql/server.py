@@ -18,7 +18,7 @@ from primacy.engines.mariadb.observe import (
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
-from primacy.engines.mysql.partial_xa import is_at_partial_xa
+from primacy.engines.mysql.partial_xa import partial_xa_of
 from primacy.engines.mysql.relay_log import close_relay_log
 from primacy.engines.mysql.shutdown import allow_shutdown, end_commits
 from primacy.errors import PrimacyError
@@ -97,13 +97,13 @@ def read_upstream(connection: Connection) -> Upstream | None:
     if row["Last_SQL_Errno"] == EARLIER_WORKER_FAILED:
         row.update(*rows(connection, _FIRST_WORKER_ERROR))
     upstream = upstream_of({**row, "Gtid_IO_Pos": row["Retrieved_Gtid_Set"]})
-    is_skippable = is_at_partial_xa(
+    partial_xa = partial_xa_of(
         upstream.sql_error_code,
         upstream.sql_error,
         received=upstream.received_text,
         executed=str(row["Executed_Gtid_Set"]),
     )
-    return replace(upstream, is_at_partial_xa=True) if is_skippable else upstream
+    return replace(upstream, partial_xa=partial_xa)
 
 
 def read_status(
