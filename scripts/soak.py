@@ -11,6 +11,7 @@ import argparse
 import ast
 import hashlib
 import json
+import os
 import re
 import subprocess
 import sys
@@ -345,5 +346,7 @@ def main() -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main())
+    except BrokenPipeError:
+        os._exit(1)  # An ordinary exit would flush the output, and fail again.
     except KeyboardInterrupt:
         sys.exit("Interrupted. The same command continues with the unfinished tests.")
