@@ -255,7 +255,9 @@ def test_common_habits_survive_and_unreplicated_writes_end_a_session(cluster):
         fetching.prepare("p", "SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3")
         fetching.execute("p", has_cursor=True)
         reader = reader_on(cluster, target, connect, lambda each: server_of(each) == port)
-        succeed(cluster, "diverged", "dismiss", cluster.primary)  # It would refuse the switchover.
+        # The report of the writes refuses a switchover until a comparison finds the copies equal.
+        # One begins by itself within seconds, so the report may be gone already.
+        succeed(cluster, "verify")
         switched = pool.submit(cluster.switchover, target)
         until(lambda: server_of(reader) != port, "the switchover has begun")
         assert [len(fetching.fetch("p", 2)) for _ in range(2)] == [3, 2]
