@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
 
+from tests.integration.postgresql.conftest import command
 from tests.integration.sharding import bank
 from tests.polling import until
 
@@ -40,8 +41,8 @@ class Run:
     def start_client(self):
         return self._start([bank.__file__, self.group.url], self._journal, self._errors)
 
-    def start_mover(self, *command):
-        arguments = ["-m", "primacy.cli.main", "shard", *command, "--url", self.group.url]
+    def start_mover(self, *words):
+        arguments = ["-m", "primacy.cli.main", "shard", *words, "--url", self.group.url]
         version = self.latest_map().version
         mover = self._start(arguments, self._mover_log, self._mover_log)
         until(lambda: self.latest_map().version > version or mover.poll(), within_s=TIMEOUT_S)
@@ -60,7 +61,12 @@ class Run:
             now = self.latest_map()
             return not now.job and now.keyspaces != before.keyspaces
 
-        until(is_moved, within_s=TIMEOUT_S)
+        try:
+            until(is_moved, within_s=TIMEOUT_S)
+        except AssertionError as error:
+            jobs = command(self.group.members["s1"], "jobs", "--json")
+            error.add_note(jobs.stdout + jobs.stderr)
+            raise
 
     def told(self, outcome):
         assert not self._errors.read_text()
