@@ -203,8 +203,9 @@ class MySqlFollower(Follower):
         own = written_by(parse_set(status.logged_text), GtidNotes.load(settings.layout).uuid)
         await to_its_end(GtidNotes.update, settings.layout, shared=str(own))
         await self._receiver.detach()
-        if status.upstream is None:  # A crash in this statement can leave the applier's position.
-            await self._server.execute("RESET REPLICA ALL")
+        if status.upstream is None:
+            # A crash during an earlier reset can have left a position in a deleted relay log.
+            await self._server.execute("RESET REPLICA ALL FOR CHANNEL ''")
         address = await self._route_to(primary)
         await self._server.execute(
             "SET GLOBAL rpl_semi_sync_source_enabled = 0",  # It would block the applier.
