@@ -26,7 +26,8 @@ async def write_overlapping(primary):
         await session.run(lambda it: [rows(it, each) for each in statements], within_s=120)
 
     inserts = ["INSERT INTO shop.big (body) VALUES (REPEAT('x', 500000))"] * (ROWS - 1)
-    await run("INSERT INTO shop.big (body) VALUES ('')")  # A started applier runs its first alone.
+    # After its start, an applier runs nothing in parallel until one transaction has committed.
+    await run("INSERT INTO shop.big (body) VALUES ('')")
     await run("XA START 'x'", *inserts, "XA END 'x'")
     await primary.app("INSERT INTO shop.t VALUES (1, 0)")
     await run("XA PREPARE 'x'", "XA COMMIT 'x'")

@@ -67,7 +67,7 @@ class EpochRow:
 
 
 PartialXa = Literal["ahead", "reached"]
-"""Whether earlier transactions are left before a partly received XA transaction, or none."""
+"""A partly received XA transaction is "ahead" of the applier until all earlier ones are applied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,7 +28,7 @@ def partial_xa_of(code: int, message: str, *, received: str, executed: str) -> P
         return None
     done = parse_set(executed)
     unapplied = parse_set(received) - done
-    if unapplied - written_by(unapplied):  # The place of foreign ones in the order is unknown.
+    if unapplied - written_by(unapplied):  # The order of other servers' GTIDs is unknown.
         return None
     preceding = Gtid(failure[1], int(failure[2]) - 1)
     if preceding in done:

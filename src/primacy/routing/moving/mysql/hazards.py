@@ -85,7 +85,7 @@ _VIEW = (
     r"(SQL SECURITY \w+ )?VIEW "
 )
 _NEW_TABLE = r"CREATE TABLE (?!.* SELECT )"
-"""With a query, the log gets the definition as the server has stored it."""
+"""CREATE TABLE ... SELECT is left out, because it is logged with the stored definition."""
 _WITH_WEEK = rf"^({_NEW_TABLE}|{_VIEW}).*\bWEEK \("
 _WITH_INDEXED_DIVISION = rf"^{_NEW_TABLE}(?>.*? [,(] (CONSTRAINT (\S+ )?)?(KEY|INDEX|UNIQUE) ).* / "
 _FULL_TEXT = Use(_ANY_CHANGE, r"\bFULLTEXT\b")

@@ -188,7 +188,8 @@ def _bulk(code: bytes, reader: Reader) -> Request | None:
 def _request(code: bytes, normalised: bytes, reader: Reader) -> Request:
     parts = [terms for piece in reader.pieces(code) if (terms := reader.terms(piece))] or [[]]
     defined, verb = _kind_defined(parts[0]), term_at(parts[0], 0).keyword
-    if defined == b"view" and len(parts) == 1:  # Its verb has it searched for hazards.
+    if defined == b"view" and len(parts) == 1:
+        # `read` searches for hazards only if the verb is among the names of the effects.
         return of_steps(
             [Step(verb, Effects(names=frozenset({verb})), frozenset(), uses_table=False)]
         )
