@@ -27,6 +27,9 @@ def test_every_kind_of_change_and_a_latin1_table_are_named(engine, tmp_path):
             cluster,
             "CREATE DATABASE old ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0",
             "CREATE TABLE early (id int); CREATE TABLE orders (id int); CREATE SEQUENCE numbers",
+            "CREATE TABLE wide AS SELECT md5(n::text) a, sha512(n::text::bytea) b"
+            " FROM generate_series(1, 100) n, generate_series(1, 3)",
+            "CREATE STATISTICS pairs ON a, b FROM wide",
             "BEGIN; INSERT INTO early VALUES (1); PREPARE TRANSACTION 'early'",
             "COMMENT ON TABLE orders IS 'the last commit before the target'",
         )
@@ -35,11 +38,11 @@ def test_every_kind_of_change_and_a_latin1_table_are_named(engine, tmp_path):
             with psycopg.connect(session.info.dsn, **login) as old:
                 old.execute('CREATE UNLOGGED TABLE "größe" (n int)')
         target = f"@{time.time()}"
-        admin(cluster, *DISCARDED)
+        admin(cluster, "ANALYZE", *DISCARDED)  # Autovacuum can do the same at any moment.
         done = run(cluster, "restore", "--in-place", "--to-time", target, "--yes")
         texts = {each["text"] for each in done["discards"]["statements"]}
-        expected = {*DISCARDED.values(), "INSERT INTO orders"}
-        assert texts - {"(changes to planner statistics)"} == expected
+        assert texts == {*DISCARDED.values(), "INSERT INTO orders"}
+        assert done["discards"]["transactions"] == len(DISCARDED)
         assert done["discards"]["emptied_tables"] == ['old.public."größe"']
         assert 'unlogged tables are empty: old.public."größe"' in done["warnings"]
         assert sql(cluster, "SELECT gid FROM pg_prepared_xacts") == ["early"]

@@ -50,11 +50,13 @@ _NAMED_IF_ALONE = {
     1247: "types",
     1259: "the definitions or privileges of tables",
     2609: "comments",
-    2619: "planner statistics",
     2620: "triggers",
     2964: "the settings of roles or databases",
     3256: "policies",
 }
+_PLANNER_STATISTICS = (2619, 2840, 3429, 3430)
+"""`pg_statistic`, `pg_statistic_ext_data` and their TOAST tables. Autovacuum writes to them by
+itself, so their changes are not reported as writes."""
 _PREPARED_AT_OFFSET = 16
 _HAS_FLAGS = 0x80
 _HAS_DATABASE = 0x01
@@ -183,7 +185,8 @@ class Summariser:
         block = blocks[0]
         is_batch = record.manager == records.HEAP2
         count = struct.unpack_from("=2xH", main)[0] if is_batch else 1
-        if not names.is_heartbeat(block.database, block.file):
+        is_statistics = block.file in _PLANNER_STATISTICS
+        if not is_statistics and not names.is_heartbeat(block.database, block.file):
             changes.rows[verb, block.database, block.file] += count
         if names.is_pg_database(block) and verb == _INSERT:
             names.write(block, struct.unpack_from("=H", main)[0])
