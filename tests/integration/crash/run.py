@@ -131,6 +131,8 @@ def _options() -> argparse.Namespace:
         parser.error(f"{options.server} cannot run {options.shape}")
     if options.rounds < 1 or not options.minutes >= 0 or not 1 <= options.lease <= 60:
         parser.error("give at least 1 round, 0 or more minutes, and a lease of 1 to 60 seconds")
+    if options.second_faults and options.shape not in (*SHAPES, "all"):
+        parser.error(f"{options.shape} has no second faults")
     if reason := why_no_loop() or why_no_namespaces():
         parser.error(f"cannot create disks and networks: {reason}")
     return options
@@ -142,6 +144,16 @@ def _shape_of(seed: int, wanted: str, server: str) -> str:
     turns = [each for each in among if is_supported(each, server) and each != "disaster"]
     first = 3 * list(DIALECTS).index(server.partition("-")[0])
     return turns[(first + seed) % len(turns)] if wanted in ("all", "groups") else wanted
+
+
+def _seeds(options: argparse.Namespace, began_s: float) -> Iterator[int]:
+    """A run that goes on for lack of second faults takes only seeds that begin with three."""
+    yield options.seed
+    for seed in itertools.count(options.seed + 1):
+        is_extended = options.second_faults and time.monotonic() - began_s > 60 * options.minutes
+        is_drawn = _shape_of(seed, options.shape, options.server) in SHAPES
+        if not is_extended or (is_drawn and all(len(draw_round(seed, n)) == 2 for n in (1, 2, 3))):
+            yield seed
 
 
 def main() -> int:
@@ -165,7 +177,7 @@ def main() -> int:
 
     say(f"testing the primacy in {Path(primacy.__file__).parent}")
     try:
-        for seed in options.seeds or itertools.count(options.seed):
+        for seed in options.seeds or _seeds(options, began_s):
             shape = _shape_of(seed, options.shape, options.server)
             setup = draw_setup(seed, SCRIPTS.get(shape, shape))
             planned = [shape] if shape in SCRIPTS else rounds(seed)
