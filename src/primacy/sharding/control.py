@@ -146,9 +146,10 @@ class Control:
 
     def retry(self, work: Callable[[], T], report: Callable[[str], None] = lambda _: None) -> T:
         """Repeat idempotent work until it succeeds or has made no progress for `RETRY_FOR_S`."""
+        is_outer_failing = self._failing_since_s is not None
         while True:
             try:
-                return work()
+                result = work()
             except (Unavailable, OutcomeUnknown, exceptions.Conflict) as error:
                 self._failing_since_s = self._failing_since_s or self.clock.now_s()
                 is_late = self.clock.now_s() - self._failing_since_s > RETRY_FOR_S
@@ -156,6 +157,10 @@ class Control:
                     raise
                 with suppress(Unavailable, OutcomeUnknown):
                     report(f"retrying: {error.what}")
+            else:
+                if not is_outer_failing:  # Otherwise this work may only have been repeated.
+                    self.made_progress()
+                return result
 
     def require_no_ddl(self) -> None:
         if self.call(self.store.range(f"{storage.PREFIX}ddl/pending")).items:
