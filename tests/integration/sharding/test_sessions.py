@@ -97,6 +97,26 @@ def test_eviction_ends_a_frozen_transaction(client, other):
     assert client.query(READ) == [(0,)]
 
 
+@pytest.mark.soak
+@pytest.mark.only_on("mariadb", "mysql", reason="only their routers translate the ID of a KILL")
+def test_eviction_does_not_wait_for_a_frozen_host(cluster, client):
+    version = client.fence()
+    client.begin()
+    client.execute(ADD, version=version)
+    with open_session(url_of_routers(cluster)) as mover:
+        with pytest.raises(LockTimeout):
+            mover.raise_fence(version + 1, wait_s=3)
+        mover.execute("SET wait_timeout = 5")  # Less than a router waits for another.
+        cluster.freeze(next(name for name in cluster.replicas if name != cluster.nodes[0]))
+        try:
+            mover.raise_fence(version + 1, wait_s=40, evict=True)
+        finally:
+            cluster.heal()
+    with pytest.raises(Error):
+        client.commit()
+    assert client.query(READ) == [(0,)]
+
+
 def test_failed_statement_leaves_no_lock(client, other):
     version = client.fence()
     with pytest.raises(IntegrityError):

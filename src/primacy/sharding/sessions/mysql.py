@@ -355,8 +355,12 @@ class MySqlSession(ServerSession):
             self._kill(thread)
 
     def _kill(self, thread: int) -> None:
+        """A soft kill confirms no commit. The parentheses make a router pass the ID on.
+
+        It would look up a bare number at all other routers, and wait for any that is frozen.
+        """
         try:
-            self.execute(f"KILL /*M! SOFT */ {thread:d}")  # It must not confirm a commit.
+            self.execute(f"KILL /*M! SOFT */ ({thread:d})")
         except Error as error:
             if _code(error.__cause__) != _UNKNOWN_THREAD:
                 raise
