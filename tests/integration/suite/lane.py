@@ -36,13 +36,14 @@ class Lane:
 
     def set_up(self, *, makes_accounts: bool) -> None:
         """The suite expects an empty database in latin1."""
-        self.primary.rows(
-            f"CREATE DATABASE {self.database} CHARACTER SET latin1;"
-            f" CREATE USER {self._account} IDENTIFIED BY '{self._password}'"
-        )
-        self.grant(self.database)
-        if makes_accounts:
-            self.primary.rows(f"GRANT CREATE USER ON *.* TO {self._account}")
+        with self.waiting_for_locks():
+            self.primary.rows(
+                f"CREATE DATABASE {self.database} CHARACTER SET latin1;"
+                f" CREATE USER {self._account} IDENTIFIED BY '{self._password}'"
+            )
+            self.grant(self.database)
+            if makes_accounts:
+                self.primary.rows(f"GRANT CREATE USER ON *.* TO {self._account}")
 
     def grant(self, database: str) -> None:
         name = quoted(database.replace("_", r"\_"))
@@ -123,7 +124,7 @@ class Lane:
 
     @contextmanager
     def waiting_for_locks(self) -> Iterator[None]:
-        """Once the file's sessions are gone, only primacy and the server hold locks, briefly."""
+        """Between two files, only primacy, the server and other lanes hold locks, briefly."""
         everyone = (self.primary, *self.replicas.values())
         for each in everyone:
             each.rows("SET @usual = @@lock_wait_timeout, lock_wait_timeout = 60")
