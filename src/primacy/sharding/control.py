@@ -158,7 +158,7 @@ class Control:
                 with suppress(Unavailable, OutcomeUnknown):
                     report(f"retrying: {error.what}")
             else:
-                if not is_outer_failing:  # Otherwise this work may only have been repeated.
+                if not is_outer_failing:  # Work that an outer retry repeats is no progress.
                     self.made_progress()
                 return result
 

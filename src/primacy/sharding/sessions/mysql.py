@@ -355,9 +355,10 @@ class MySqlSession(ServerSession):
             self._kill(thread)
 
     def _kill(self, thread: int) -> None:
-        """A soft kill confirms no commit. The parentheses make a router pass the ID on.
+        """End a connection with a soft kill, which cannot confirm a waiting commit.
 
-        It would look up a bare number at all other routers, and wait for any that is frozen.
+        The parentheses make a router pass the ID on. Without them, it would look the ID up at all
+        other routers, and wait for any that is frozen.
         """
         try:
             self.execute(f"KILL /*M! SOFT */ ({thread:d})")
