@@ -1,4 +1,4 @@
-# Three nodes on one machine; see docs/guides/containers.md.
+# Three nodes on one machine; see docs/topics/containers.md.
 name: primacy
 
 x-container: &container

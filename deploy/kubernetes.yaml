@@ -1,4 +1,4 @@
-# Three nodes on separate hosts. docs/guides/containers.md explains how to create the Secret.
+# Three nodes on separate hosts. docs/topics/containers.md explains how to create the Secret.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-# Prometheus alert rules. Each has a runbook in docs/runbooks.md.
+# Prometheus alert rules. Each has a runbook in docs/manual/troubleshooting.md.
 # Scrape /metrics on every node every 5 to 15 s, with the job name "primacy".
 groups:
   - name: primacy
@@ -11,7 +11,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.cluster }} has accepted no write for 15 s"
-          runbook: docs/runbooks.md#primacynoprimary
+          runbook: docs/manual/troubleshooting.md#primacynoprimary
       - alert: PrimacyTwoPrimaries
         expr: >-
           sum by (cluster) (primacy_node_accepts_writes) > 1
@@ -20,7 +20,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.cluster }} report that they accept writes"
-          runbook: docs/runbooks.md#primacytwoprimaries
+          runbook: docs/manual/troubleshooting.md#primacytwoprimaries
       - alert: PrimacyWritesBlocked
         expr: >-
           max by (cluster, node) (primacy_blocked_seconds) > 10
@@ -29,7 +29,7 @@ groups:
           severity: critical
         annotations:
           summary: "writes on {{ $labels.node }} have waited for {{ $value | humanizeDuration }}"
-          runbook: docs/runbooks.md#primacywritesblocked
+          runbook: docs/manual/troubleshooting.md#primacywritesblocked
       - alert: PrimacyDegraded
         expr: >-
           max by (cluster) (primacy_degraded) == 1
@@ -38,7 +38,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.cluster }} acknowledges writes that no replica holds"
-          runbook: docs/runbooks.md#primacydegraded
+          runbook: docs/manual/troubleshooting.md#primacydegraded
       - alert: PrimacyNoSpareReplica
         expr: >-
           (min by (cluster) (primacy_sync_set_size) <= max by (cluster) (primacy_acks_required))
@@ -49,7 +49,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.cluster }}: the next replica that fails blocks writes"
-          runbook: docs/runbooks.md#primacynosparereplica
+          runbook: docs/manual/troubleshooting.md#primacynosparereplica
       - alert: PrimacyReplicaBroken
         expr: >-
           primacy_replica_broken == 1
@@ -58,7 +58,7 @@ groups:
           severity: warning
         annotations:
           summary: "replication on {{ $labels.node }} stopped on an error"
-          runbook: docs/runbooks.md#primacyreplicabroken
+          runbook: docs/manual/troubleshooting.md#primacyreplicabroken
       - alert: PrimacyReplicaLags
         expr: >-
           ((primacy_replica_lag_transactions > 1000 or primacy_replica_heartbeat_age_seconds > 30)
@@ -69,7 +69,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.node }} is behind its primary"
-          runbook: docs/runbooks.md#primacyreplicalags
+          runbook: docs/manual/troubleshooting.md#primacyreplicalags
       - alert: PrimacyDivergedTransactions
         expr: >-
           max by (cluster, peer) (primacy_diverged_transactions) > 0
@@ -77,7 +77,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} transactions of {{ $labels.peer }} are missing on the current primary"
-          runbook: docs/runbooks.md#primacydivergedtransactions
+          runbook: docs/manual/troubleshooting.md#primacydivergedtransactions
       - alert: PrimacyTransactionsLost
         expr: >-
           max by (cluster) (increase(primacy_lost_transactions_total[1h])) > 0
@@ -85,7 +85,7 @@ groups:
           severity: warning
         annotations:
           summary: "a failover of {{ $labels.cluster }} left transactions of the old primary behind"
-          runbook: docs/runbooks.md#primacytransactionslost
+          runbook: docs/manual/troubleshooting.md#primacytransactionslost
       - alert: PrimacyAgentDown
         expr: >-
           up{job="primacy"} == 0
@@ -94,7 +94,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          runbook: docs/runbooks.md#primacyagentdown
+          runbook: docs/manual/troubleshooting.md#primacyagentdown
       - alert: PrimacyStoreNoMajority
         expr: >-
           primacy_store_is_current == 0
@@ -103,7 +103,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.node }} has no confirmed view of the store"
-          runbook: docs/runbooks.md#primacystorenomajority
+          runbook: docs/manual/troubleshooting.md#primacystorenomajority
       - alert: PrimacyStoreMemberExcluded
         expr: >-
           primacy_store_is_excluded == 1
@@ -111,7 +111,7 @@ groups:
           severity: warning
         annotations:
           summary: "the peers of {{ $labels.node }} refuse it as a voter"
-          runbook: docs/runbooks.md#primacystorememberexcluded
+          runbook: docs/manual/troubleshooting.md#primacystorememberexcluded
       - alert: PrimacyStoreElections
         expr: >-
           increase(primacy_events_total{event="store-leader"}[10m]) > 10
@@ -119,7 +119,7 @@ groups:
           severity: warning
         annotations:
           summary: "frequent store elections seen by {{ $labels.node }}"
-          runbook: docs/runbooks.md#primacystoreelections
+          runbook: docs/manual/troubleshooting.md#primacystoreelections
       - alert: PrimacyLoopStalls
         expr: >-
           increase(primacy_loop_stalls_total[5m]) > 20
@@ -127,7 +127,7 @@ groups:
           severity: warning
         annotations:
           summary: "the event loop of {{ $labels.node }} stalls often"
-          runbook: docs/runbooks.md#primacyloopstalls
+          runbook: docs/manual/troubleshooting.md#primacyloopstalls
       - alert: PrimacyStoreDiskSlow
         expr: >-
           rate(primacy_store_log_write_seconds_sum[5m]) /
@@ -137,7 +137,7 @@ groups:
           severity: warning
         annotations:
           summary: "the store's log on {{ $labels.node }} takes {{ $value | humanizeDuration }} a write"
-          runbook: docs/runbooks.md#primacystorediskslow
+          runbook: docs/manual/troubleshooting.md#primacystorediskslow
       - alert: PrimacyFailover
         expr: >-
           max by (cluster) (increase(primacy_changes_of_primary_total{kind="failover"}[10m])) > 0
@@ -145,7 +145,7 @@ groups:
           severity: info
         annotations:
           summary: "{{ $labels.cluster }} failed over"
-          runbook: docs/runbooks.md#primacyfailover
+          runbook: docs/manual/troubleshooting.md#primacyfailover
       - alert: PrimacyFailoversOften
         expr: >-
           max by (cluster)
@@ -154,7 +154,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.cluster }} fails over frequently"
-          runbook: docs/runbooks.md#primacyfailoversoften
+          runbook: docs/manual/troubleshooting.md#primacyfailoversoften
       - alert: PrimacyArchiveBehind
         expr: >-
           time() - max by (cluster) (primacy_backup_archived_timestamp_seconds) > 120
@@ -163,7 +163,7 @@ groups:
           severity: critical
         annotations:
           summary: "the archive of {{ $labels.cluster }} is behind"
-          runbook: docs/runbooks.md#primacyarchivebehind
+          runbook: docs/manual/troubleshooting.md#primacyarchivebehind
       - alert: PrimacyArchiveGap
         expr: >-
           time() - max by (cluster) (primacy_backup_gap_timestamp_seconds) < 3600
@@ -171,7 +171,7 @@ groups:
           severity: warning
         annotations:
           summary: "the archive of {{ $labels.cluster }} has a gap"
-          runbook: docs/runbooks.md#primacyarchivegap
+          runbook: docs/manual/troubleshooting.md#primacyarchivegap
       - alert: PrimacyBackupFails
         expr: >-
           max by (cluster) (primacy_backup_failing) == 1 or
@@ -182,7 +182,7 @@ groups:
           severity: warning
         annotations:
           summary: "backups of {{ $labels.cluster }} fail or are overdue"
-          runbook: docs/runbooks.md#primacybackupfails
+          runbook: docs/manual/troubleshooting.md#primacybackupfails
       - alert: PrimacyRpoMissed
         expr: >-
           min by (cluster) (primacy_objective_met{objective="rpo"}) == 0
@@ -191,7 +191,7 @@ groups:
           severity: critical
         annotations:
           summary: "a failure of {{ $labels.cluster }} would lose more than rpo_s allows"
-          runbook: docs/runbooks.md#primacyrpomissed
+          runbook: docs/manual/troubleshooting.md#primacyrpomissed
       - alert: PrimacyRtoMissed
         expr: >-
           min by (cluster) (primacy_objective_met{objective="rto"}) == 0
@@ -199,7 +199,7 @@ groups:
           severity: warning
         annotations:
           summary: "an outage of {{ $labels.cluster }} lasted longer than rto_s"
-          runbook: docs/runbooks.md#primacyrtomissed
+          runbook: docs/manual/troubleshooting.md#primacyrtomissed
       - alert: PrimacyDoctorCritical
         expr: >-
           max by (cluster, check) (primacy_doctor_finding{status="critical", check!="objectives"}) == 1
@@ -208,7 +208,7 @@ groups:
           severity: warning
         annotations:
           summary: "the doctor has a critical finding in {{ $labels.cluster }}"
-          runbook: docs/runbooks.md#primacydoctorcritical
+          runbook: docs/manual/troubleshooting.md#primacydoctorcritical
       - alert: PrimacyDoctorWarning
         expr: >-
           max by (cluster, check) (primacy_doctor_finding{status="warning"}) == 1
@@ -217,7 +217,7 @@ groups:
           severity: info
         annotations:
           summary: "the doctor has a warning for {{ $labels.cluster }}"
-          runbook: docs/runbooks.md#primacydoctorwarning
+          runbook: docs/manual/troubleshooting.md#primacydoctorwarning
       - alert: PrimacyPaused
         expr: >-
           max by (cluster) (primacy_paused) == 1
@@ -226,7 +226,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.cluster }} has been paused for half an hour"
-          runbook: docs/runbooks.md#primacypaused
+          runbook: docs/manual/troubleshooting.md#primacypaused
       - alert: PrimacyDatabaseDown
         expr: >-
           primacy_database_state{state="running"} == 0
@@ -235,7 +235,7 @@ groups:
           severity: warning
         annotations:
           summary: "the database of {{ $labels.node }} is not running"
-          runbook: docs/runbooks.md#primacydatabasedown
+          runbook: docs/manual/troubleshooting.md#primacydatabasedown
       - alert: PrimacyRouterDown
         expr: >-
           primacy_router_up == 0
@@ -244,7 +244,7 @@ groups:
           severity: warning
         annotations:
           summary: "the router of {{ $labels.node }} does not answer"
-          runbook: docs/runbooks.md#primacyrouterdown
+          runbook: docs/manual/troubleshooting.md#primacyrouterdown
       - alert: PrimacyRouterRefuses
         expr: >-
           increase(primacy_router_clients_total{fate="refused"}[2m]) > 0
@@ -253,7 +253,7 @@ groups:
           severity: warning
         annotations:
           summary: "the router of {{ $labels.node }} refuses connections"
-          runbook: docs/runbooks.md#primacyrouterrefuses
+          runbook: docs/manual/troubleshooting.md#primacyrouterrefuses
       - alert: PrimacyActionsFail
         expr: >-
           increase(primacy_events_total{event="action-failed"}[5m]) > 10
@@ -261,7 +261,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.node }} keeps failing an action"
-          runbook: docs/runbooks.md#primacyactionsfail
+          runbook: docs/manual/troubleshooting.md#primacyactionsfail
       - alert: PrimacyCertificateExpires
         expr: >-
           primacy_certificate_expiry_timestamp_seconds - time() < 30 * 86400
@@ -269,7 +269,7 @@ groups:
           severity: warning
         annotations:
           summary: "a certificate of {{ $labels.node }} expires within 30 days"
-          runbook: docs/runbooks.md#primacycertificateexpires
+          runbook: docs/manual/troubleshooting.md#primacycertificateexpires
       - alert: PrimacyLinkStopped
         expr: >-
           primacy_link_state{state="stopped"} == 1
@@ -278,7 +278,7 @@ groups:
           severity: critical
         annotations:
           summary: "the link from {{ $labels.link }} has stopped"
-          runbook: docs/runbooks.md#primacylinkstopped
+          runbook: docs/manual/troubleshooting.md#primacylinkstopped
       - alert: PrimacyLinkDown
         expr: >-
           sum by (cluster, link) (primacy_link_state{state=~"connecting|unreachable|paused|unknown"}) > 0
@@ -287,7 +287,7 @@ groups:
           severity: warning
         annotations:
           summary: "the link from {{ $labels.link }} is down or paused"
-          runbook: docs/runbooks.md#primacylinkdown
+          runbook: docs/manual/troubleshooting.md#primacylinkdown
       - alert: PrimacyLinkLags
         expr: >-
           primacy_link_lag_seconds > 60 and ignoring (state) primacy_link_state{state="running"} == 1
@@ -296,7 +296,7 @@ groups:
           severity: warning
         annotations:
           summary: "the link from {{ $labels.link }} is more than a minute behind"
-          runbook: docs/runbooks.md#primacylinklags
+          runbook: docs/manual/troubleshooting.md#primacylinklags
       - alert: PrimacyRowsWithheld
         expr: >-
           primacy_site_withheld_rows > 0
@@ -305,4 +305,4 @@ groups:
           severity: warning
         annotations:
           summary: "rows are withheld after a conflict between sites"
-          runbook: docs/runbooks.md#primacyrowswithheld
+          runbook: docs/manual/troubleshooting.md#primacyrowswithheld

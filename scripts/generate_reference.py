@@ -54,7 +54,7 @@ code, and appears in the [log](events.md). Later releases may add codes.
   a primary accepts writes again. Any problem that lasts a minute is sent too.
 
 A delay does not include a [stall that all disks
-share](../protocols/partial-failures.md#a-stall-that-the-disks-share).
+share](../contributors/protocols/partial-failures.md#a-stall-that-the-disks-share).
 """
 
 

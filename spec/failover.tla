@@ -1,7 +1,7 @@
 ------------------------------- MODULE failover -------------------------------
 (*
 The promotion rules: which node may become primary, which acknowledgements count, and
-when a client may be answered. `docs/protocols/failover.md` describes them in prose and
+when a client may be answered. `docs/contributors/protocols/failover.md` describes them in prose and
 names the functions behind each action. D is the durability record.
 
   store       Linearizable. A transaction's comparisons are the guard of its action.

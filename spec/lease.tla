@@ -1,7 +1,7 @@
 --------------------------------- MODULE lease ---------------------------------
 (*
 Leases: the holder's deadline passes before the store can end the lease.
-`docs/protocols/lease.md` describes the protocol in prose.
+`docs/contributors/protocols/lease.md` describes the protocol in prose.
 
   time     Modelled as the ages of events, capped at Ttl.
   Ttl      The shortest real time that a ttl can last on a store member's clock.

@@ -617,8 +617,8 @@ SECTIONS = (
     ),
     Section(
         "The store changes its leader",
-        "These rules apply to the embedded Raft store, and the [protocol](../protocols/raft.md)"
-        " has the details. The primary stays.",
+        "These rules apply to the embedded Raft store, and the"
+        " [protocol](../contributors/protocols/raft.md) has the details. The primary stays.",
         (
             Row(
                 "store-leader",

@@ -1,6 +1,6 @@
 """Coordination patterns for the store that `primacy.open_store()` returns.
 
-See docs/guides/recipes.md.
+See docs/topics/recipes.md.
 """
 
 from primacy.coordination.recipes.barrier import Barrier

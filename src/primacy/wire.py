@@ -1,4 +1,4 @@
-"""Split a TCP stream into checksummed frames. See `docs/formats/wire.md`.
+"""Split a TCP stream into checksummed frames. See `docs/contributors/formats/wire.md`.
 
 A payload is returned unchanged or `Corrupt` is raised. An oversized frame is refused from its
 header, before the payload is received.

@@ -1,7 +1,7 @@
 """TLC configurations: bounds at which the specifications hold, and broken variants.
 
 A single complete configuration would take days. Each of these explores one part of the protocol
-fully and disables the rest (`Idle`). `docs/spec.md` describes what each covers.
+fully and disables the rest (`Idle`). `docs/contributors/spec.md` describes what each covers.
 """
 
 from collections.abc import Mapping

@@ -7,7 +7,7 @@ from typing import Any  # YAML.
 import yaml  # type: ignore[import-untyped]  # It has no types, and is here for this file alone.
 
 DOCS = Path(__file__).parents[2] / "docs"
-RUNBOOKS = DOCS / "runbooks.md"
+RUNBOOKS = DOCS / "manual/troubleshooting.md"
 OF_PROMETHEUS = {"up"}
 
 
@@ -21,17 +21,17 @@ def rules() -> dict[str, dict[str, Any]]:
 
 def documented() -> set[str]:
     """Return the metric names that a query may use, including each summary's count and sum."""
-    text = (DOCS / "metrics.md").read_text()
+    text = (DOCS / "reference/metrics.md").read_text()
     names = set(re.findall(r"^\| `(primacy_[a-z_]+)`", text, re.MULTILINE))
     summaries = re.findall(r"^\| `(primacy_[a-z_]+)` \|[^|]*\| summary", text, re.MULTILINE)
     return names | {f"{name}_{end}" for name in summaries for end in ("count", "sum")}
 
 
 def test_alerts_and_runbooks_match() -> None:
-    sections = re.findall(r"^### (\w+)\n\n[^#\s]", RUNBOOKS.read_text(), re.MULTILINE)
+    sections = re.findall(r"^#+ (Primacy\w+)\n\n[^#\s]", RUNBOOKS.read_text(), re.MULTILINE)
     assert sorted(sections) == sorted(rules())
     for name, rule in rules().items():
-        assert rule["annotations"]["runbook"] == f"docs/runbooks.md#{name.lower()}"
+        assert rule["annotations"]["runbook"] == f"docs/manual/troubleshooting.md#{name.lower()}"
         assert rule["annotations"]["summary"]
         assert rule["labels"]["severity"] in ("info", "warning", "critical")
 

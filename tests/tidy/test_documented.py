@@ -18,7 +18,7 @@ SUBSTITUTED = re.compile(r"\$\((primacy [a-z][^|)]*)[^)]*\)")
 AT_START = re.compile(r"^\s*(primacy [a-z][^\n]*)", re.MULTILINE)
 FUNCTION = re.compile(r"^(?:async )?def (\w+)\(", re.MULTILINE)
 
-GUARANTEES = ROOT / "docs/guarantees.md"
+GUARANTEES = ROOT / "docs/manual/guarantees.md"
 GUARANTEES_WORDS_MAX = 2000
 
 
@@ -73,7 +73,7 @@ def test_generated_references_are_current_and_the_manual_builds(tmp_path):
 
 
 def test_every_page_is_in_an_index() -> None:
-    indexes = {ROOT / "docs/index.md", ROOT / "docs/internals/README.md"}
+    indexes = {ROOT / "docs/index.md", ROOT / "docs/contributors/index.md"}
     listed = {
         (index.parent / link).resolve()
         for index in indexes

@@ -14,7 +14,11 @@ RELEASE = re.compile(
 
 
 def test_guides_and_measurements_name_no_release() -> None:
-    guides = [*sorted((DOCS / "guides").glob("*.md")), DOCS / "performance.md"]
+    guides = [
+        *DOCS.glob("manual/*.md"),
+        *DOCS.glob("topics/*.md"),
+        DOCS / "reference/performance.md",
+    ]
     assert len(guides) > 20
     named = [
         f"{page.name}: {each}" for page in guides for each in RELEASE.findall(page.read_text())

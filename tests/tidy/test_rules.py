@@ -154,7 +154,9 @@ def test_no_module_has_a_catch_all_name() -> None:
 
 
 def test_every_test_on_the_verification_page_exists() -> None:
-    named = re.findall(r"`(tests/[\w/.]+)", (ROOT / "docs/verification.md").read_text())
+    named = re.findall(
+        r"`(tests/[\w/.]+)", (ROOT / "docs/contributors/verification.md").read_text()
+    )
     assert named
     assert [path for path in named if not (ROOT / path).exists()] == []
 
@@ -178,13 +180,13 @@ def marks_of(file: Path) -> str:
 
 
 def test_verification_page_marks_the_tests_that_run_only_in_soak() -> None:
-    text = (ROOT / "docs/verification.md").read_text()
+    text = (ROOT / "docs/contributors/verification.md").read_text()
     named = re.findall(r"`(tests/[\w/.]+)`( \(soak\))?", text)
     assert [path for path, mark in named if bool(mark) == is_in_ci(ROOT / path)] == []
 
 
 def test_every_guarantee_has_a_test_in_ci() -> None:
-    text = (ROOT / "docs/verification.md").read_text()
+    text = (ROOT / "docs/contributors/verification.md").read_text()
     rows = text.partition("| --- | --- |\n")[2].partition("\n\n")[0].splitlines()
     untested = [
         row

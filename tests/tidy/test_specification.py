@@ -10,9 +10,9 @@ from tests.spec.configurations import DEFAULTS, INVARIANTS, PARTS, PASSES, VARIA
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 TABLES = {
-    "failover": "docs/protocols/failover.md",
-    "lease": "docs/protocols/lease.md",
-    "lock": "docs/spec.md",
+    "failover": "docs/contributors/protocols/failover.md",
+    "lease": "docs/contributors/protocols/lease.md",
+    "lock": "docs/contributors/spec.md",
 }
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from primacy.cli.init_file import InitOptions, checked, rendered
 
-PAGE = Path(__file__).parents[2] / "docs/guides/configuration-file.md"
+PAGE = Path(__file__).parents[2] / "docs/manual/configuration-file.md"
 SQLITE, SECTIONS = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)
 POSTGRESQL = SECTIONS + re.sub(
     r"^\[(router|sqlite)\]\n(.+\n)*", "", SQLITE, flags=re.MULTILINE

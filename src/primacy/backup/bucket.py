@@ -150,7 +150,7 @@ class Bucket:
         except (BaseError, ValueError, OSError) as error:
             raise Rejected(
                 f"the settings for the archive {location.url} are invalid: {summary(error)}",
-                hint="See docs/guides/backups.md.",
+                hint="See docs/manual/backups.md.",
             ) from error
         return store
 

@@ -1,7 +1,7 @@
 """The copies at a destination: their records, their names and their expiry. All calls block.
 
 Dated copies are named by the copying machine's clock, so nothing in the source decides what
-expires. A copy is complete once it has a record. See docs/formats/archive.md.
+expires. A copy is complete once it has a record. See docs/contributors/formats/archive.md.
 """
 
 import io

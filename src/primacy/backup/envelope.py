@@ -1,7 +1,8 @@
-"""Compresses, checksums and optionally encrypts an object. See docs/formats/archive.md.
+"""Compresses, checksums and optionally encrypts an object.
 
 Each frame is checked before its data is returned. The check covers the object's name and the
-frame's number, so frames and objects cannot be swapped, and an empty last frame marks the end.
+frame's number, so frames and objects cannot be swapped, and an empty last frame marks the end. See
+docs/contributors/formats/archive.md.
 """
 
 import hashlib

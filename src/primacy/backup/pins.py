@@ -1,7 +1,7 @@
 """Keeps the pruning of shared blocks from harming a backup that is being taken. All calls block.
 
-It needs no lock, and any process may stall or die between two requests. docs/formats/archive.md
-explains why the order of the requests matters.
+It needs no lock, and any process may stall or die between two requests.
+docs/contributors/formats/archive.md explains why the order of the requests matters.
 """
 
 import secrets

@@ -1,7 +1,7 @@
 """Stores a segment as the blocks that earlier objects lack, and puts it together again. No I/O.
 
 A segment consists of a few layers. Each is an object that begins with the map of the segment as it
-was then, and continues with the blocks that were new. See docs/formats/archive.md.
+was then, and continues with the blocks that were new. See docs/contributors/formats/archive.md.
 """
 
 import hashlib

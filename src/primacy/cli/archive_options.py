@@ -89,7 +89,7 @@ def configured(path: Path | None) -> Config:
     if not config.backup.url:
         raise Rejected(
             "backups are not configured for this cluster",
-            hint="Set backup.url; see docs/guides/backups.md.",
+            hint="Set backup.url; see docs/manual/backups.md.",
         )
     return config
 

@@ -1,7 +1,7 @@
 """Runs the user's command for `primacy lock`, `elect` and `cron`, under a guard process.
 
 The guard stops the command in time even if this process is killed or suspended. If the guard is
-killed or suspended instead, this process does. See docs/protocols/guard.md.
+killed or suspended instead, this process does. See docs/contributors/protocols/guard.md.
 """
 
 import asyncio

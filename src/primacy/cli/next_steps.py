@@ -59,7 +59,7 @@ def _copy_steps(config: Config, path: Path, hosts: list[str]) -> list[str]:
         files.append(config.users_path.name)
     if config.first_user_path.exists():
         files.append(config.first_user_path.name)
-    steps = ["Install primacy in /opt/primacy on each host; see docs/guides/installing.md."]
+    steps = ["Install primacy in /opt/primacy on each host; see docs/manual/installing.md."]
     if config.tls.mode != "off":
         steps += [
             copy_step(Path(bundles.BUNDLES, name), node.host) for name, node in config.nodes.items()

@@ -1,4 +1,4 @@
-"""The Python database API (PEP 249) for the SQLite engine. See `docs/guides/driver.md`."""
+"""The Python database API (PEP 249) for the SQLite engine. See `docs/topics/driver.md`."""
 
 import datetime
 import secrets

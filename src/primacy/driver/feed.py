@@ -1,4 +1,4 @@
-"""Reads the change feed of a SQLite cluster. See `docs/guides/changes.md`."""
+"""Reads the change feed of a SQLite cluster. See `docs/topics/changes.md`."""
 
 import logging
 import re

@@ -1,4 +1,4 @@
-"""Epoch fencing for all engines (docs/protocols/failover.md, rules 4 and 5).
+"""Epoch fencing for all engines (docs/contributors/protocols/failover.md, rules 4 and 5).
 
 Before a node seals for, follows or begins an epoch, it durably records that it refuses all earlier
 epochs. It never publishes a log position below one that it published before, unless its log was

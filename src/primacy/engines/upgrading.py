@@ -1,6 +1,7 @@
 """The optional parts of the engine interface with which a server changes its version.
 
-The methods follow the rules of `primacy.engines.api`. docs/protocols/upgrade.md gives their order.
+The methods follow the rules of `primacy.engines.api`. docs/contributors/protocols/upgrade.md gives
+their order.
 """
 
 from collections.abc import Sequence

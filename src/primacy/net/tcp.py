@@ -1,4 +1,4 @@
-"""The TCP transport for consensus messages. See `docs/formats/wire.md`.
+"""The TCP transport for consensus messages. See `docs/contributors/formats/wire.md`.
 
 Each member opens one connection to each peer for sending, and receives on the connections that its
 peers opened. Messages on a connection keep their order. Sending never waits: without a connection

@@ -3,7 +3,7 @@
 If every write needs k acknowledgements from a sync set of n nodes, the most advanced of any n - k +
 1 sealed members has every acknowledged write. This requires that acknowledgements and seals are
 durable, and that the claim compares every revision used here. See rules 5 and 6 in
-docs/protocols/failover.md.
+docs/contributors/protocols/failover.md.
 """
 
 from collections.abc import Collection, Mapping

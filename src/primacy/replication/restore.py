@@ -1,4 +1,4 @@
-"""The store records of a restore in place. docs/protocols/restore.md gives the rules.
+"""The store records of a restore in place. docs/contributors/protocols/restore.md gives the rules.
 
 key under cluster/     value              written by
 restore                RestoreRecord      the job, the primary and the restoring node

@@ -1,8 +1,9 @@
-"""The store record of an upgrade of the database servers. docs/protocols/upgrade.md has the rules.
+"""The store record of an upgrade of the database servers.
 
 key under cluster/     value              written by
 server-upgrade         UpgradeRecord      the job and the nodes; the last one is never removed
 upgrade-orders/ID      Order              the job or a command, and the node that answers
+docs/contributors/protocols/upgrade.md has the rules.
 """
 
 import re

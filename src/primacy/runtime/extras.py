@@ -29,5 +29,5 @@ def install_hint(extra: str) -> str:
     wanted = [name.strip() for name, _, when in requirements if marker in when.replace('"', "'")]
     wanted = wanted or [name for name, _, when in requirements if "extra" not in when]
     if not wanted:
-        return "Install primacy again, as docs/guides/installing.md describes."
+        return "Install primacy again, as docs/manual/installing.md describes."
     return f"Run: {install_command(*wanted)}"

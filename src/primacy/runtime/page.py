@@ -1,7 +1,7 @@
 """The deadline page, which says whether this host's database may answer clients right now.
 
-The page is 64 bytes of shared memory on tmpfs (docs/formats/page.md). The guard writes it; the
-agent and the router read it. All of them must share a time namespace.
+The page is 64 bytes of shared memory on tmpfs (docs/contributors/formats/page.md). The guard writes
+it; the agent and the router read it. All of them must share a time namespace.
 
     closed(e) --arm(f > e)--> armed(f) --open(f)--> open(f) --close(f)--> closed(f)
 
@@ -340,7 +340,7 @@ def _open_locked(path: Path) -> tuple[int, mmap.mmap]:
 def _last(mapped: mmap.mmap) -> Page:
     """Read the previous writer's page.
 
-    If it is torn, only its epoch is reliable (see docs/formats/page.md).
+    If it is torn, only its epoch is reliable (see docs/contributors/formats/page.md).
     """
     raw = mapped[:PAGE_BYTES]
     page = decode(raw)

@@ -1,1 +1,4 @@
-"""A deterministic simulator that runs a whole cluster from one seed. See `docs/simulator.md`."""
+"""A deterministic simulator that runs a whole cluster from one seed.
+
+See `docs/contributors/simulator.md`.
+"""

@@ -1,4 +1,4 @@
-"""The positions and messages of the change feed. See `docs/protocols/sql.md`.
+"""The positions and messages of the change feed. See `docs/contributors/protocols/sql.md`.
 
 A client asks for a page with the query `READ`, whose parameter is an encoded `Request`. The result
 is one value, an encoded `Page`.
@@ -65,7 +65,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
     commit_time_us: int
     is_last: bool
     payload: bytes
-    """As described in `docs/formats/changes.md`."""
+    """As described in `docs/contributors/formats/changes.md`."""
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True, tag="page"):

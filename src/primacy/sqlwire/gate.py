@@ -1,6 +1,6 @@
 """The directives of the commit barrier on SQLite, and the time limits of a shard's gate.
 
-They are sent like those of `shards.py`. See docs/protocols/two-phase-commit.md.
+They are sent like those of `shards.py`. See docs/contributors/protocols/two-phase-commit.md.
 """
 
 LOCK = "PRIMACY LOCK GATE"

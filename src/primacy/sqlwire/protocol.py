@@ -1,4 +1,4 @@
-"""The messages between a driver and the SQLite server. See `docs/protocols/sql.md`.
+"""The messages between a driver and the SQLite server. See `docs/contributors/protocols/sql.md`.
 
 Each message is a msgpack array in one frame of `primacy.wire`. Decoding enforces the limits below.
 New fields go at the end and have defaults, so that different releases can talk to each other.

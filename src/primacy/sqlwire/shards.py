@@ -1,7 +1,7 @@
 """The directives and tables with which a SQLite server acts as a shard.
 
 A directive is the first statement of a `Run`. It is not SQL, so a server of an older release
-refuses it. See docs/protocols/two-phase-commit.md.
+refuses it. See docs/contributors/protocols/two-phase-commit.md.
 """
 
 DIRECTIVE = "PRIMACY "

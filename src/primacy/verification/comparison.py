@@ -2,7 +2,8 @@
 
 Each range is first hashed on the primary and then on the replicas, once they have caught up. Equal
 digests settle it. Unequal ones are usually due to a write in between, so the range is examined in
-the way that the engine's `Certainty` names. `docs/protocols/verification.md` has the details.
+the way that the engine's `Certainty` names. `docs/contributors/protocols/verification.md` has the
+details.
 """
 
 import secrets

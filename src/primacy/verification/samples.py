@@ -4,7 +4,8 @@
     ... restore a backup up to sample.position ...
     mismatches = check_sample(reader_of_the_restored_copy, sample)
 
-Both functions block. A `Sample` can be stored as JSON (`docs/formats/verification.md`).
+Both functions block. A `Sample` can be stored as JSON
+(`docs/contributors/formats/verification.md`).
 """
 
 import random

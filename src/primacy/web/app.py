@@ -1,6 +1,6 @@
 """The ASGI application that serves health checks, metrics and operator requests.
 
-The requests are defined in `cluster.control.operations`. docs/api.md lists all routes.
+The requests are defined in `cluster.control.operations`. docs/reference/api.md lists all routes.
 """
 
 import asyncio

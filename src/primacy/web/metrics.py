@@ -1,4 +1,4 @@
-"""Convert a node's `Facts` to Prometheus metrics, as listed in docs/metrics.md.
+"""Convert a node's `Facts` to Prometheus metrics, as listed in docs/reference/metrics.md.
 
 Every sample has the labels `cluster` and `node`. Unknown values have no sample, so that alert rules
 do not mistake them for zero.
@@ -48,7 +48,7 @@ class _Families(Collector):
 
 
 def families(facts: Facts) -> Iterator[Metric]:
-    """All metrics of one node, in the order of `docs/metrics.md`."""
+    """All metrics of one node, in the order of `docs/reference/metrics.md`."""
     make = _MetricFactory(facts)
     yield from _of_node(make, facts)
     yield from _of_process(make, facts)

@@ -5,7 +5,7 @@
 Checks that later primaries have every acknowledged row and no rejected row, that a node never falls
 below its sealed position unless it is truncated or rewound, and that all nodes end up equal. By
 construction, only one node enables writes in each epoch. The modelled durability record requires
-one acknowledgement from `members`. Rule numbers refer to docs/protocols/failover.md.
+one acknowledgement from `members`. Rule numbers refer to docs/contributors/protocols/failover.md.
 """
 
 import argparse

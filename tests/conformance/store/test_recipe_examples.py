@@ -6,7 +6,7 @@ from pathlib import Path
 
 from primacy import recipes
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/recipes.md"
+GUIDE = Path(__file__).parents[3] / "docs/topics/recipes.md"
 
 
 async def test_examples_of_the_guide(store):

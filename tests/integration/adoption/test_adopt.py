@@ -63,7 +63,7 @@ def test_adopt_under_load_and_leave(source):
     if is_postgres:
         as_app = source.url.replace("//admin:", "//app:")
         (finding,) = primacy(source, "adopt", as_app, "--dry-run", code=2)["must_change"]
-        assert "postgresql-walkthrough.md" in finding["remedy"]
+        assert "from-postgresql.md" in finding["remedy"]
     if source.engine == "mariadb":
         source.admin(f"CREATE TABLE shop.`far-off` (id int) DATA DIRECTORY '{source.root}/far'")
         (finding,) = begin(source, "--dry-run", code=2)["must_change"]

@@ -23,7 +23,7 @@ from primacy.local.setup import is_local
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/adopting.md"
+GUIDE = Path(__file__).parents[3] / "docs/topics/adopting.md"
 LEADER_TTL_S = 20
 """The lowest value that Patroni allows."""
 

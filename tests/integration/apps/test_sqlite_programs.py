@@ -19,7 +19,7 @@ from primacy.integrations.redirection import placeholder
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/libsql.md"
+GUIDE = Path(__file__).parents[3] / "docs/topics/libsql.md"
 ROUNDS = 3
 NO_TELEMETRY = {
     "DO_NOT_TRACK": "1",

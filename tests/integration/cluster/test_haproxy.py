@@ -1,4 +1,4 @@
-"""A real HAProxy configured as in docs/guides/haproxy.md, and operation over HTTP alone."""
+"""A real HAProxy configured as in docs/manual/clients.md, and operation over HTTP alone."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ from primacy.model import NodeId
 
 pytestmark = pytest.mark.soak
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/haproxy.md"
+GUIDE = Path(__file__).parents[3] / "docs/manual/clients.md"
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/bin:/sbin:/bin")
 TOKEN = "a-token-of-the-test-0123456789"
 HAPPENS_WITHIN_S = 60

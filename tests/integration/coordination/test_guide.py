@@ -11,7 +11,7 @@ from tests import coordination_services
 pytestmark = pytest.mark.integration
 services = coordination_services.services
 
-GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "locks.md"
+GUIDE = Path(__file__).parents[3] / "docs/topics/locks.md"
 WITHOUT_LINUX = """
 import asyncio, os, socket, sys, time
 sys.modules.update(dict.fromkeys(["fcntl", "pwd", "grp", "resource", "uvloop", "ctypes"]))

@@ -1,7 +1,7 @@
-"""The crash test: bulk work, crashes and power cuts on a real cluster. See docs/verification.md.
+"""The crash test: bulk work, crashes and power cuts on a real cluster.
 
 Each seed gets a new cluster, plays its rounds and ends with a restore. The next seed follows until
-the time is up.
+the time is up. See docs/contributors/verification.md.
 """
 
 import argparse

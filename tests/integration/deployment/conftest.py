@@ -31,7 +31,7 @@ def image(tmp_path_factory):
         subprocess.run([*download, "hatchling", ".[postgresql,etcd]"], cwd=ROOT, check=True)
         host.boot("sleep", "infinity")
         offline = "export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS=~/index"
-        for block in blocks_of(ROOT / "docs/guides/installing.md"):
+        for block in blocks_of(ROOT / "docs/manual/installing.md"):
             host.sh(f"{offline}\ncd copy\n{block.text}")
     shutil.rmtree(home)
     return host.disk

@@ -50,7 +50,7 @@ def create_pods(network, admin, engine):
     pods = {name: network.host(name, number) for number, name in enumerate(NAMES, 1)}
     names = "".join(f"{pod.address} {name}.primacy\n" for name, pod in pods.items())
     admin.sh(f"echo '{names}' >>/etc/hosts")
-    (steps,) = [b for b in blocks_of(ROOT / "docs/guides/containers.md") if "kubectl" in b.text]
+    (steps,) = [b for b in blocks_of(ROOT / "docs/topics/containers.md") if "kubectl" in b.text]
     admin.sh(steps.text.partition("kubectl")[0].replace("--engine sqlite", f"--engine {engine}"))
     for pod in pods.values():
         install_image(pod, names)

@@ -14,7 +14,7 @@ from tests.integration.manual.blocks import ROOT, blocks_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
-TWO_COMMANDS = blocks_of(ROOT / "docs/guides/deployment.md")[0].text
+TWO_COMMANDS = blocks_of(ROOT / "docs/manual/deployment.md")[0].text
 WRITE_AND_READ = (
     "CREATE TABLE t (n INTEGER PRIMARY KEY)",
     "INSERT INTO t VALUES (7)",

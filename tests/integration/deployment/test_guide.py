@@ -13,7 +13,7 @@ from tests.polling import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-BLOCKS = [block.text for block in blocks_of(ROOT / "docs/guides/deployment.md")]
+BLOCKS = [block.text for block in blocks_of(ROOT / "docs/manual/deployment.md")]
 PYTHON = "/opt/primacy/bin/python"
 
 

@@ -6,20 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-PATTERNS = [
-    "README.md",
-    "docs/getting-started.md",
-    "docs/faults.md",
-    "docs/api.md",
-    "docs/guides/*.md",
-    "docs/engines/*.md",
-    "docs/reference/shard*.md",
-]
-ON_BOOTED_HOSTS = {"installing", "deployment", "clients", "maintaining-hosts"}
-"""These pages need hosts with systemd or keepalived, which a sandbox does not have."""
-FIRST_STEPS = {"README", "getting-started"}
-"""These pages have tests of their own, which run in CI."""
-
 LANGUAGES = {"sh": "sh", "bash": "sh", "shell": "sh", "console": "sh", "python": "python"}
 FENCED = re.compile(
     r"^(?: *<!-- not run: (?P<reason>[^\n]+) -->\n)? *```(?P<tag>\w*)\n(?P<text>.*?)^ *```$",
@@ -29,10 +15,15 @@ FENCED = re.compile(
 
 @dataclass(frozen=True)
 class Block:
-    place: str
+    page: Path
+    line: int
     language: str
     text: str
     why_not_run: str | None
+
+    @property
+    def place(self):
+        return f"{self.page.name}:{self.line}"
 
     @property
     def promised_output(self):
@@ -50,14 +41,5 @@ def blocks_of(page):
         if match["tag"] == "console":
             body = "".join(re.findall(r"^\$ ((?:.*\\\n)*.*\n)", body, re.MULTILINE))
         line = text.count("\n", 0, match.start("text"))
-        found.append(Block(f"{page.name}:{line}", LANGUAGES[match["tag"]], body, match["reason"]))
+        found.append(Block(page, line, LANGUAGES[match["tag"]], body, match["reason"]))
     return found
-
-
-def pages():
-    """Return the pages that have examples, by their names without the suffix."""
-    paths = [path for pattern in PATTERNS for path in sorted(ROOT.glob(pattern))]
-    assert len({path.stem for path in paths}) == len(paths)
-    return {
-        path.stem: path for path in paths if blocks_of(path) and path.stem not in ON_BOOTED_HOSTS
-    }

@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing
 import pytest
 from tests import servers
 from tests.integration.manual import sandbox
+from tests.integration.manual.blocks import blocks_of
 from tests.integration.manual.reader import Reader
 
 
@@ -14,9 +15,9 @@ def reader_of(tmp_path, request):
     if not sandbox.is_available():
         pytest.skip("unavailable: creating namespaces needs root")
 
-    def reader_of(page, venv):
+    def reader_of(page, venv, blocks=None):
         box = stack.enter_context(closing(sandbox.Sandbox(venv, tmp_path / "work")))
-        reader = Reader(page, box)
+        reader = Reader(page, blocks or blocks_of(page), box)
         stack.callback(record, reader)
         return reader
 
@@ -41,4 +42,4 @@ def pytest_terminal_summary(terminalreporter):
         for line in marked:
             terminalreporter.line(f"not run: {line}")
         ran = sum(count for count, _ in counts)
-        terminalreporter.line(f"{ran} blocks ran on {len(counts)} pages; {len(marked)} are marked")
+        terminalreporter.line(f"{ran} blocks ran in {len(counts)} parts; {len(marked)} are marked")

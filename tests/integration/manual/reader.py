@@ -1,14 +1,11 @@
-"""Runs the blocks of one page in order, and lets a test act between them."""
+"""Runs the blocks of a page, or of a part of it, in order, and lets a test act between them."""
 
 import textwrap
 from collections import deque
 
-from tests.integration.manual.blocks import blocks_of
-
 
 class Reader:
-    def __init__(self, page, sandbox):
-        blocks = blocks_of(page)
+    def __init__(self, page, blocks, sandbox):
         self.page = page
         self.not_run = [block for block in blocks if block.why_not_run]
         self.run_count = 0

@@ -1,6 +1,6 @@
 """The examples of the README and the guides work, in order, with the installed wheel.
 
-To run one page: make soak PART=manual ARGS="-k recipes"
+To run one part, name its preparation: make soak PART=manual ARGS="-k recipes"
 """
 
 import socket
@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from tests import servers
 from tests.integration.manual import wheels
-from tests.integration.manual.blocks import FIRST_STEPS, pages
+from tests.integration.manual.blocks import ROOT
+from tests.integration.manual.parts import GETTING_STARTED, blocks_of_part, page_of
 from tests.integration.manual.preparations import PREPARATIONS
 from tests.integration.manual.preparations.first_steps import check_getting_started, check_readme
 from tests.integration.manual.sandbox import BlockFailedError
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
-PAGES = pages()
 EXTRAS = "[django,sqlalchemy,postgresql,mysql,mariadb,etcd]"
 
 
@@ -29,19 +29,20 @@ def venv(tmp_path_factory):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("name", [name for name in PAGES if name not in FIRST_STEPS])
-def test_examples_of_page(name, venv, reader_of):
-    reader = reader_of(PAGES[name], venv)
-    PREPARATIONS[name](reader)
+@pytest.mark.parametrize("part", PREPARATIONS, ids=lambda part: PREPARATIONS[part].__name__)
+def test_examples_of_page(part, venv, reader_of):
+    reader = reader_of(page_of(part), venv, blocks_of_part(part))
+    PREPARATIONS[part](reader)
     reader.finish()
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("engine", ["postgresql", "mariadb", "mysql"])
 def test_restoring_a_table_of_a_server(engine, venv, reader_of):
-    reader = reader_of(PAGES["restoring-a-table"], venv)
+    part = "manual/backups.md#restoring-one-table"
+    reader = reader_of(page_of(part), venv, blocks_of_part(part))
     reader.sh(f"PATH=$VIRTUAL_ENV/bin:{servers.directory(engine)}/bin:$PATH")
-    PREPARATIONS["restoring-a-table"](reader, engine)
+    PREPARATIONS[part](reader, engine)
 
 
 def allow_for_a_slow_machine(reader):
@@ -57,7 +58,7 @@ def allow_for_a_slow_machine(reader):
 
 def test_readme_with_the_oldest_dependencies(reader_of, tmp_path_factory):
     venv = wheels.install(tmp_path_factory.mktemp("oldest"), *wheels.OLDEST)
-    reader = reader_of(PAGES["README"], venv)
+    reader = reader_of(ROOT / "README.md", venv)
     allow_for_a_slow_machine(reader)
     check_readme(reader)
     reader.finish()
@@ -73,7 +74,7 @@ def test_readme_with_the_oldest_dependencies(reader_of, tmp_path_factory):
 def test_getting_started_with_the_python_of_conda(reader_of, tmp_path_factory):
     python = servers.program("conda-python", "python")
     venv = wheels.install(tmp_path_factory.mktemp("conda"), *wheels.PINNED, python=python)
-    reader = reader_of(PAGES["getting-started"], venv)
+    reader = reader_of(page_of(GETTING_STARTED), venv)
     allow_for_a_slow_machine(reader)
     check_getting_started(reader)
     reader.finish()

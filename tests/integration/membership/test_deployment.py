@@ -1,4 +1,4 @@
-"""docs/guides/deployment.md, with a network namespace for each host."""
+"""docs/manual/deployment.md, with a network namespace for each host."""
 
 import random
 import shutil

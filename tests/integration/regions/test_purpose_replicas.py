@@ -28,7 +28,7 @@ SERVERS = [
     for engine in ("postgresql", "mariadb", "mysql")
 ]
 ROWS = "SELECT id FROM t"
-GUIDE = Path(__file__).parents[3] / "docs/guides/purpose-replicas.md"
+GUIDE = Path(__file__).parents[3] / "docs/topics/replicas.md"
 
 
 def rows_if_any(url):

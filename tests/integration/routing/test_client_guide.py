@@ -1,4 +1,4 @@
-"""Real drivers and keepalived, configured as in docs/guides/clients.md, leave a silent host."""
+"""Real drivers and keepalived, configured as in docs/manual/clients.md, leave a silent host."""
 
 import os
 import random
@@ -26,10 +26,11 @@ from primacy.runtime import systemd_watchdog
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
+GUIDE = (ROOT / "docs/manual/clients.md").read_text().partition("\n## Keeping sessions")[0]
 LIBPQ, PDO, JDBC_POSTGRESQL, JDBC_MARIADB, ASYNCPG, NODE, MYSQL, PYMYSQL, KEEPALIVED = (
-    each["text"].strip() for each in FENCED.finditer((ROOT / "docs/guides/clients.md").read_text())
+    each["text"].strip() for each in FENCED.finditer(GUIDE)
 )
-SQLITE = re.search('"(primacy://.*)"', (ROOT / "docs/guides/frameworks.md").read_text())[1]
+SQLITE = re.search('"(primacy://.*)"', (ROOT / "docs/topics/frameworks.md").read_text())[1]
 """A unit test checks that this URL, `LIBPQ` and `MYSQL` are those that `deploy` prints."""
 INSERT = '"INSERT INTO t VALUES (1)"'
 WRITE_TWICE = f"""

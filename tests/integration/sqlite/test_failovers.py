@@ -1,7 +1,7 @@
 """Repeated failovers under load lose no acknowledged write and leave all nodes equal.
 
-The test performs the planner's steps, in the order of docs/protocols/failover.md, and chooses the
-faults from a seed. The demo covers whole clusters with agents.
+The test performs the planner's steps, in the order of docs/contributors/protocols/failover.md, and
+chooses the faults from a seed. The demo covers whole clusters with agents.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Runs MariaDB's test suite as the workload of a cluster. See docs/verification.md.
+"""Runs MariaDB's test suite as the workload of a cluster. See docs/contributors/verification.md.
 
 Files are played in batches, each on a new cluster that ends with a restore. A batch's results are
 then appended to the results file, and a later run continues with the files that it lacks.

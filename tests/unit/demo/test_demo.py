@@ -30,7 +30,7 @@ def account(lines: Collection[LedgerLine], *, present: Collection[int]) -> Accou
 
 
 def test_every_fault_of_the_catalogue_is_described() -> None:
-    text = (Path(__file__).parents[3] / "docs/faults.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/topics/testing.md").read_text()
     assert [name for name in FAULTS if f"| `{name}` |" not in text] == []
 
 

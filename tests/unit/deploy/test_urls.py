@@ -23,19 +23,23 @@ def test_the_postgresql_url_has_the_timeouts_of_the_guide(tmp_path):
     config = checked(rendered(options), tmp_path)
     plain, timeouts = server_of(config).url(config, "app").split("?")
     assert plain == server_of(config).plain_url(config, "app")
-    assert f"ca.crt&{timeouts}\n" in (ROOT / "docs/guides/clients.md").read_text()
+    assert f"ca.crt&{timeouts}\n" in (ROOT / "docs/manual/clients.md").read_text()
 
 
 @pytest.mark.parametrize(
     ("engine", "page"),
-    [("postgresql", "clients"), ("mariadb", "clients"), ("sqlite", "frameworks")],
+    [
+        ("postgresql", "manual/clients"),
+        ("mariadb", "manual/clients"),
+        ("sqlite", "topics/frameworks"),
+    ],
 )
 def test_the_guides_show_the_printed_url(tmp_path, engine, page):
     nodes = [(name, host.replace("127.", "10.")) for name, host in NODES]
     options = InitOptions(name="shop", engine=engine, nodes=nodes, has_tls=True)
     config = checked(rendered(options), tmp_path)
     printed = portable_url(server_of(config).url(config, "app"))
-    assert printed in (ROOT / f"docs/guides/{page}.md").read_text()
+    assert printed in (ROOT / f"docs/{page}.md").read_text()
 
 
 def test_the_mysql_url_has_the_timeouts_of_the_guide_and_can_name_a_shard(tmp_path):
@@ -43,7 +47,7 @@ def test_the_mysql_url_has_the_timeouts_of_the_guide_and_can_name_a_shard(tmp_pa
     config = checked(rendered(options), tmp_path)
     url = server_of(config).url(config, "app")
     _, arguments = mysql.pymysql.dialect().create_connect_args(make_url(url))
-    guide = (ROOT / "docs/guides/clients.md").read_text()
+    guide = (ROOT / "docs/manual/clients.md").read_text()
     for name in ("connect_timeout", "read_timeout", "write_timeout"):
         assert f"{name}={arguments[name]!r}," in guide
     assert _parse(url) == _parse(server_of(config).plain_url(config, "app"))

@@ -23,7 +23,7 @@ from primacy.engines.api import Sending, ServerState
 from primacy.web.facts import Facts, PageFacts, ProcessFacts
 from primacy.web.metrics import exposition, families
 
-DOCUMENT = Path(__file__).parents[3] / "docs/metrics.md"
+DOCUMENT = Path(__file__).parents[3] / "docs/reference/metrics.md"
 
 PROCESS = ProcessFacts(
     loop_stalls=2,

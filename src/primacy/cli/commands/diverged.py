@@ -1,4 +1,4 @@
-"""`primacy diverged`: inspect saved unreplicated transactions. See docs/guides/diverged.md."""
+"""`primacy diverged`: inspect saved unreplicated transactions. See docs/manual/damage.md."""
 
 import sys
 from typing import Annotated

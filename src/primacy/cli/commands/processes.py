@@ -85,8 +85,8 @@ def demo(  # noqa: PLR0913 - one parameter per option.
     fault: Annotated[
         str,
         typer.Option(
-            help="Comma-separated faults from docs/faults.md, `all` for each in turn, or `random`"
-            " for random faults and pairs of faults. `region` loses one of three regions."
+            help="Comma-separated faults from docs/topics/testing.md, `all` for each in turn, or"
+            " `random` for random faults and pairs of faults. `region` loses one of three regions."
         ),
     ] = "crash,host,partition,switchover",
     consensus: ConsensusOption = None,

@@ -102,7 +102,7 @@ def _with_default(config: Path | None) -> tuple[Config, str]:
     if (default := found.api_token()) is None:
         raise Rejected(
             "the HTTP API of this cluster uses no tokens",
-            hint="Set api.token_file first; see docs/api.md.",
+            hint="Set api.token_file first; see docs/reference/api.md.",
         )
     return found, default
 

@@ -230,7 +230,7 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
                 f"{node.node}: {_names(node.unexpected_clients)} acknowledged without being in the"
                 " sync set and was disconnected",
                 "Make that client read the log without acknowledging it; see"
-                " docs/engines/mariadb.md#unexpected-acknowledgers.",
+                " docs/topics/mariadb.md#unexpected-acknowledgers.",
                 node.node,
             )
 

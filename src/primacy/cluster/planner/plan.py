@@ -2,7 +2,7 @@
 
 From any state, repeated steps lead to one writable primary. The view may be outdated, so safety
 conditions are checked again by a store transaction or by the engine. The rules are in
-docs/protocols/failover.md.
+docs/contributors/protocols/failover.md.
 
     no primary record          plan_vacant    bootstrap, seal, claim an epoch
     this node was elected      plan_opening   write the epoch row, record the sync set

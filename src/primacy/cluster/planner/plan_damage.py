@@ -3,7 +3,7 @@
 A record that does not match a replica's rows is a comparison between that replica and the record's
 author. Nodes that have applied the record side with the author, and nodes that have stopped at the
 same record side with the replica. If the author loses, the replicas apply its records anyway,
-because clients were told that they committed. See docs/protocols/damage.md.
+because clients were told that they committed. See docs/contributors/protocols/damage.md.
 """
 
 from primacy.cluster.actions import (

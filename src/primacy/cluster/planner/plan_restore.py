@@ -1,4 +1,4 @@
-"""Plans a node's part in a restore in place (docs/protocols/restore.md).
+"""Plans a node's part in a restore in place (docs/contributors/protocols/restore.md).
 
 Before the switch, the primary disables writes. After it, a node that holds the discarded history
 only stops its server and replaces its data: one node with the restored data, and the others with a

@@ -1,7 +1,8 @@
-"""Plans a node's part in a major upgrade that converts the data (docs/protocols/upgrade.md).
+"""Plans a node's part in a major upgrade that converts the data.
 
 The primary shuts down, keeps its lease, and converts its data while the replicas stop at the end of
-its log. It then switches to a new history, which `plan_restore` starts like a restored one.
+its log. It then switches to a new history, which `plan_restore` starts like a restored one. See
+docs/contributors/protocols/upgrade.md.
 """
 
 from primacy.cluster.actions import (

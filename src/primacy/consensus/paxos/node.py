@@ -2,7 +2,7 @@
 
 A member that has lost contact with the leader probes its peers. If a majority has no leader
 either, it runs phase 1 (`candidate`) and then leads with phase 2 alone (`leader`). Timeouts
-affect only liveness. The set of voters is fixed. See `docs/protocols/paxos.md`.
+affect only liveness. The set of voters is fixed. See `docs/contributors/protocols/paxos.md`.
 """
 
 import math

@@ -1,1 +1,1 @@
-"""Raft as a pure state machine. See docs/protocols/raft.md."""
+"""Raft as a pure state machine. See docs/contributors/protocols/raft.md."""

@@ -6,7 +6,7 @@ every voter has accepted it, and until it sees a leader commit it supports no ca
 shorter than theirs. A member records its admission by storing its own incarnation.
 
 Once a configuration is stored in the log, it names each member's disk, and only a leader can admit
-a new one. docs/protocols/raft.md gives the reasons for these rules.
+a new one. docs/contributors/protocols/raft.md gives the reasons for these rules.
 """
 
 import math

@@ -3,7 +3,7 @@ reconfiguration.
 
 It keeps the properties in `primacy.consensus.invariants`, provided that a disk either retains what
 it has synced or gets a new incarnation; `recollection` covers one older copy of a disk. Clock speed
-affects only liveness. Proposals are not deduplicated. See docs/protocols/raft.md.
+affects only liveness. Proposals are not deduplicated. See docs/contributors/protocols/raft.md.
 """
 
 import math

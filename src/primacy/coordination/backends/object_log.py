@@ -1,7 +1,7 @@
 """A store's whole state as one value: a snapshot and the most recent commands.
 
 Each client applies the commands to its own copy of the embedded store's state machine. This module
-does no I/O. See docs/formats/object-store.md.
+does no I/O. See docs/contributors/formats/object-store.md.
 """
 
 import zlib

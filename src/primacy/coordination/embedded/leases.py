@@ -2,7 +2,7 @@
 
 A lease may expire one ttl after the leader appended its last applied renewal, or noted a later one
 in memory. An election, restart or snapshot can delay that but never advance it. This module only
-finds expired leases; an `Expire` entry ends them. See docs/protocols/lease.md.
+finds expired leases; an `Expire` entry ends them. See docs/contributors/protocols/lease.md.
 """
 
 import heapq

@@ -3,7 +3,7 @@
 The leader's heartbeats name the leases whose renewals it is confirming, and every receiver notes
 the time. Votes carry the ages of those notes to the next leader. The majority that confirmed a
 renewal shares a member with the majority that elects, so no new leader ends the lease early.
-See docs/protocols/lease.md.
+See docs/contributors/protocols/lease.md.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Encodes and decodes the store's state in pieces small enough for the event loop.
 
 A missing, unknown or extra piece raises `Corrupt`. The snapshot file adds the checksums. See
-docs/formats/snapshot.md.
+docs/contributors/formats/snapshot.md.
 """
 
 from collections.abc import Iterator

@@ -99,7 +99,7 @@ def about_replicas(replicas: list[str], *, is_cutover: bool) -> list[Finding]:
         replicas,
         "the source has replicas, and one that is promoted would be a second writable database",
         f"{when} whatever could promote one, such as Patroni, Orchestrator or MaxScale. Then"
-        " give --confirm-no-promotion with --cutover. See docs/guides/adopting.md.",
+        " give --confirm-no-promotion with --cutover. See docs/topics/adopting.md.",
         is_blocking=is_cutover,
     )
 

@@ -147,7 +147,7 @@ class PostgresSource(Source):
         elif self._column("SHOW is_superuser") != ["on"]:
             remedy = (
                 "Log in as a superuser. If there is none, as on a managed service, move the data"
-                " with `primacy import`, as in docs/guides/postgresql-walkthrough.md."
+                " with `primacy import`, as in docs/manual/from-postgresql.md."
             )
             yield Finding(f"{self.url.user} is not a superuser", remedy)
         else:

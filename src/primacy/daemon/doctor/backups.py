@@ -42,7 +42,7 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
     state = evidence.backup
     now_s = evidence.status.read_at_s
     if not evidence.config.backup.url:
-        remedy = "Set backup.url with `primacy config apply`; see docs/guides/backups.md."
+        remedy = "Set backup.url with `primacy config apply`; see docs/manual/backups.md."
         yield warning("backups are not configured", remedy)
     elif not evidence.has_store:
         yield NO_STORE

@@ -24,7 +24,7 @@ def check_notifications(evidence: Evidence) -> Iterator[Finding]:
     if not channels:
         yield warning(
             "notifications are off, so nobody is told when the cluster needs help",
-            "Add a section [notify]; see docs/guides/notifications.md.",
+            "Add a section [notify]; see docs/manual/monitoring.md.",
         )
         return
     if not evidence.has_store:

@@ -37,7 +37,7 @@ def check_tls(evidence: Evidence) -> Iterator[Finding]:
             f"the database's Unix user on {', '.join(sharing)} has had a key that opens the store",
             "Once every node runs this release, run `primacy certs rotate --ca`, give clients the"
             " new CA, and run `primacy certs retire`. If you issue your own certificates, see"
-            " docs/guides/security.md.",
+            " docs/manual/security.md.",
         )
     yield from _expiry(evidence)
 
@@ -45,7 +45,7 @@ def check_tls(evidence: Evidence) -> Iterator[Finding]:
 def _mode(config: Config) -> Finding:
     if config.tls.mode == "require":
         return ok("every connection requires TLS")
-    remedy = f"{_NEXT_STEPS[config.tls.mode]}; see docs/guides/security.md."
+    remedy = f"{_NEXT_STEPS[config.tls.mode]}; see docs/manual/security.md."
     if all(is_loopback(node.listen or node.host) for node in config.nodes.values()):
         return warning("TLS is not required, although the nodes listen only on loopback", remedy)
     return critical(f'tls.mode is "{config.tls.mode}": connections may be unencrypted', remedy)

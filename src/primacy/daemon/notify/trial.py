@@ -32,7 +32,7 @@ async def try_channels(config: Config) -> dict[NodeId, dict[Channel, str]]:
     if not config.notify.channels:
         raise Rejected(
             "notifications are not configured",
-            hint="Add a section [notify]; see docs/guides/notifications.md.",
+            hint="Add a section [notify]; see docs/manual/monitoring.md.",
         )
     async with store_of(config) as store, singles_of(config) as singles:
         await require_level(store, Level.V6, "`primacy notify test`")

@@ -1,8 +1,8 @@
-"""The steps of a restore in place. docs/protocols/restore.md explains why they are safe.
+"""The steps of a restore in place.
 
 Each step polls the store and derives its next transaction from what it reads, so any process can
 continue it. A step waits for as long as the cluster may still get there. It fails only if the data
-cannot be restored or started.
+cannot be restored or started. docs/contributors/protocols/restore.md explains why they are safe.
 """
 
 import secrets

@@ -53,7 +53,7 @@ async def _start_over(damage: Corrupt, parts: Components, store: Store) -> None:
         raise Halt(
             damage.what,
             hint="Nothing was changed, and the other members cannot replace this one. See"
-            ' "When an agent stops" in docs/guides/damage.md.',
+            ' "When an agent stops" in docs/manual/damage.md.',
         )
     parts.events(Event("store-stopped", {"node": parts.node, "reason": damage.what}))
     while not await _works(store):

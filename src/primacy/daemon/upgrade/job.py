@@ -1,4 +1,7 @@
-"""The steps of each kind of upgrade job. docs/protocols/upgrade.md explains why they are safe."""
+"""The steps of each kind of upgrade job.
+
+docs/contributors/protocols/upgrade.md explains why they are safe.
+"""
 
 from collections.abc import Sequence
 

@@ -61,7 +61,7 @@ async def check_supported(config: Config, jobs: Jobs) -> None:
     if config.engine.is_builtin or not config.data_nodes:
         raise Rejected(
             "this cluster has no database server of its own to upgrade",
-            hint="SQLite is upgraded together with primacy; see docs/guides/upgrading.md.",
+            hint="SQLite is upgraded together with primacy; see docs/manual/upgrading.md.",
         )
     await require_level(jobs.store, Level.V4, "`primacy upgrade`")
 

@@ -1,7 +1,7 @@
 """The guard: the parent process of a database server, which kills it when the lease expires.
 
-Run as `python -S -P -m primacy.engines.guard SPEC.json`; see docs/protocols/guard.md and
-docs/formats/page.md. It uses one thread, poll() and only the standard library.
+Run as `python -S -P -m primacy.engines.guard SPEC.json`; see docs/contributors/protocols/guard.md
+and docs/contributors/formats/page.md. It uses one thread, poll() and only the standard library.
 
 When the deadline passes, the guard closes the deadline page and kills all of the database's
 processes together, without waiting for any disk. It reads pending messages before it checks the

@@ -1,4 +1,4 @@
-"""The client of the guard's JSON-lines protocol (docs/protocols/guard.md).
+"""The client of the guard's JSON-lines protocol (docs/contributors/protocols/guard.md).
 
 Each request ends with the guard's answer or with `OutcomeUnknown`. The client never reconnects: a
 lost connection means that the guard died or that a newer agent took over.

@@ -1,7 +1,8 @@
 """The guard of a command that `primacy lock`, `elect` or `cron` runs.
 
 Run as `python -S -P -m primacy.engines.guardcommand FD`, where FD is a socket to primacy; see
-docs/protocols/guard.md. Like the database's guard, it uses one thread and the standard library.
+docs/contributors/protocols/guard.md. Like the database's guard, it uses one thread and the standard
+library.
 
 It is the subreaper of the command and has a session of its own, so nothing that a terminal or a
 shell sends to the job reaches it. It exits once every process of the command has, unless

@@ -1,4 +1,4 @@
-"""The PostgreSQL engine. docs/protocols/postgresql.md explains how it keeps the guarantees.
+"""The PostgreSQL engine.
 
 Start at `engine`. By subject, the modules are:
 
@@ -15,4 +15,6 @@ Start at `engine`. By subject, the modules are:
 - Reading users' tables with their owners' rights: readers.
 - Copies: provisioning, first_user, seed, outbound, in_place, backup/.
 - Upgrades: upgrade/.
+
+docs/contributors/protocols/postgresql.md explains how it keeps the guarantees.
 """

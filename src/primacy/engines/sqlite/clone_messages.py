@@ -1,4 +1,4 @@
-"""The SQLite engine's messages in the clone protocol. See `docs/formats/clone.md`.
+"""The SQLite engine's messages in the clone protocol. See `docs/contributors/formats/clone.md`.
 
 A receiver requests a copy, resumes one by ticket and offset, or asks for table checksums.
 """

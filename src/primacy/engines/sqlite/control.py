@@ -1,7 +1,8 @@
-"""Messages between the agent and its SQLite server. See `docs/protocols/control.md`. No I/O.
+"""Messages between the agent and its SQLite server.
 
 Requests are numbered and may be answered in any order. New fields must have defaults, and an
-unknown request is answered with a failure. The only access control is the socket's mode, 0600.
+unknown request is answered with a failure. The only access control is the socket's mode, 0600. See
+`docs/contributors/protocols/control.md`. No I/O.
 """
 
 from enum import Enum
@@ -61,7 +62,7 @@ class Writes(Enum):
 
 
 class Receiving(Enum):
-    """The receiver's state. See `docs/protocols/pull.md`."""
+    """The receiver's state. See `docs/contributors/protocols/pull.md`."""
 
     STOPPED = "stopped"
     """Replication was not requested, or applying failed (see `trouble` in the status)."""

@@ -27,7 +27,7 @@ RECORDS_NAME = "records"
 HEAD = """\
 -- Diverged transactions that the primary does not have, after {point}.
 -- Rows are named by rowid or key, as they were then; their old values are in comments.
--- docs/guides/diverged.md says how to bring them back.
+-- docs/manual/damage.md says how to bring them back.
 """
 
 

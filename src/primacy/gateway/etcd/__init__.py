@@ -1,1 +1,1 @@
-"""The etcd v3 API of the embedded store, over gRPC and JSON. See docs/guides/etcd-api.md."""
+"""The etcd v3 API of the embedded store, over gRPC and JSON. See docs/topics/backends.md."""

@@ -1,1 +1,1 @@
-"""Read scaling for SQLAlchemy and Django on every engine. See docs/guides/read-scaling.md."""
+"""Read scaling for SQLAlchemy and Django on every engine. See docs/topics/replicas.md."""

@@ -1,4 +1,4 @@
-"""An append-only, hash-chained log in segment files. See `docs/formats/log.md`.
+"""An append-only, hash-chained log in segment files. See `docs/contributors/formats/log.md`.
 
 Records can be read as soon as they are appended, and are on disk up to `durable`. After a failed
 write or sync, every change raises `Unavailable` until the log is reopened. Once a truncation

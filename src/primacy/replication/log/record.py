@@ -1,4 +1,4 @@
-"""Encodes and decodes log records. See `docs/formats/log.md`. No I/O.
+"""Encodes and decodes log records. See `docs/contributors/formats/log.md`. No I/O.
 
 Each record includes a hash of all earlier ones, so two logs that share a `Point` are identical up
 to it. Decoding damaged bytes raises `Corrupt`.

@@ -1,4 +1,4 @@
-"""Names, headers and sync marks of log segment files. See `docs/formats/log.md`.
+"""Names, headers and sync marks of log segment files. See `docs/contributors/formats/log.md`.
 
 A segment is created under a temporary name and renamed, so its header is always complete.
 """

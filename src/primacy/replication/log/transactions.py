@@ -1,4 +1,4 @@
-"""Reads a log as whole transactions. See `docs/formats/log.md`.
+"""Reads a log as whole transactions. See `docs/contributors/formats/log.md`.
 
 A transaction is one record, or a run of consecutive PART records that takes effect at its last
 one. If another record interrupts the run, as after a failover, the transaction never happened.

@@ -1,4 +1,4 @@
-"""The messages of the pull protocol. See `docs/formats/pull.md`.
+"""The messages of the pull protocol. See `docs/contributors/formats/pull.md`.
 
 A payload is the byte 0 and one MessagePack message, or the byte 1 and raw log records. The values
 of `Refusal` are sent on the wire and must not change.

@@ -1,9 +1,9 @@
 """Serve a node's log to its replicas.
 
-Records are sent in order and once, possibly before they are durable here; `docs/protocols/pull.md`
-explains why that is safe. A slow receiver delays nothing else. After `exclude`, `withdraw` or a
-change of epoch returns, no report from the affected sessions is passed on. Truncating the log ends
-all sessions.
+Records are sent in order and once, possibly before they are durable here;
+`docs/contributors/protocols/pull.md` explains why that is safe. A slow receiver delays nothing
+else. After `exclude`, `withdraw` or a change of epoch returns, no report from the affected sessions
+is passed on. Truncating the log ends all sessions.
 
 Call `offer` from the event loop after each append, in log order.
 """

@@ -1,4 +1,4 @@
-"""Writes, verifies and receives snapshot files. See docs/formats/snapshot.md.
+"""Writes, verifies and receives snapshot files. See docs/contributors/formats/snapshot.md.
 
 A file gets its final name only when it is complete and durable. Pieces are opaque here. They are
 produced on the event loop and should take under 20 ms each; saving does its disk access in threads.

@@ -1,7 +1,7 @@
 """The directory of one store member: its identity, write-ahead log and snapshots.
 
 One process uses it at a time. Recovery returns at least everything that was reported as durable.
-See docs/formats/wal.md.
+See docs/contributors/formats/wal.md.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The store's write-ahead log, with group commit. See docs/formats/wal.md.
+"""The store's write-ahead log, with group commit. See docs/contributors/formats/wal.md.
 
 Writes become durable in order. Recovery truncates a torn last record and refuses other damage.
 

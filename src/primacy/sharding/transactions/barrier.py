@@ -2,7 +2,7 @@
 
 It locks the gate of every shard, so that no transaction can be decided, and waits until the decided
 ones have committed everywhere. Snapshots or log positions that are taken before the gates open
-again agree. See docs/protocols/two-phase-commit.md.
+again agree. See docs/contributors/protocols/two-phase-commit.md.
 """
 
 import os

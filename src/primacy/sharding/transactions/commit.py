@@ -2,7 +2,7 @@
 
 All writing shards but the decider prepare. The decider then commits its own changes together with
 the commit row, which is the point of no return, and the others follow.
-See docs/protocols/two-phase-commit.md.
+See docs/contributors/protocols/two-phase-commit.md.
 """
 
 from collections.abc import Collection

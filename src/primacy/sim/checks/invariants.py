@@ -1,8 +1,8 @@
 """The invariants of a simulated cluster, each checked at the events that could violate it.
 
 This module checks consensus, the store, leases and fencing; `ledger` checks the database log.
-`docs/simulator.md` lists all invariants. The first violation stops the run. The cost of a check is
-proportional to what the step changed.
+`docs/contributors/simulator.md` lists all invariants. The first violation stops the run. The cost
+of a check is proportional to what the step changed.
 """
 
 import math

@@ -1,1 +1,1 @@
-"""The web dashboard that every node serves at /dashboard/. See docs/guides/dashboard.md."""
+"""The web dashboard that every node serves at /dashboard/. See docs/manual/monitoring.md."""

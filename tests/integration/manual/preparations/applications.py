@@ -8,7 +8,7 @@ from tests.integration.manual.preparations.steps import (
 )
 
 
-@prepares
+@prepares("topics/driver.md")
 def driver(reader):
     schema = "CREATE TABLE orders (what); CREATE TABLE stock (n); INSERT INTO stock VALUES (5)"
     deploy_for_applications(reader, schema)
@@ -17,7 +17,7 @@ def driver(reader):
     reader.python("assert connection.execute('SELECT n FROM stock').fetchall() == [(4,)]")
 
 
-@prepares
+@prepares("topics/frameworks.md")
 def frameworks(reader):
     deploy_for_applications(reader, "CREATE TABLE shop_order (id INTEGER PRIMARY KEY, item)")
     reader.run_through("DATABASES")
@@ -47,7 +47,7 @@ def frameworks(reader):
     assert "b.org" in query(reader, "SELECT domain('a@b.org')", "--config local/primacy.toml")
 
 
-@prepares
+@prepares("topics/replicas.md")
 def read_scaling(reader):
     start_local_cluster(reader)
     reader.python("""
@@ -69,7 +69,7 @@ def read_scaling(reader):
     reader.python("assert [note.text for note in notes] == ['hello']")
 
 
-@prepares
+@prepares("topics/changes.md#the-change-feed")
 def changes(reader):
     start_local_cluster(reader, "--nodes 1")
     query(reader, "CREATE TABLE stock(item TEXT PRIMARY KEY, n)")
@@ -80,14 +80,14 @@ def changes(reader):
     assert "update {'item': 'tea'} {'item': 'tea', 'n': 2}" in reader.run_through("feed")
 
 
-@prepares
+@prepares("topics/libsql.md")
 def libsql(reader):
     output = reader.run_through("curl")
     assert '"error"' not in output
     assert "tea" in query(reader, "SELECT item FROM orders")
 
 
-@prepares
+@prepares("manual/from-sqlite.md#importing-and-exporting-data")
 def existing_data(reader):
     reader.python("""
         import sqlite3
@@ -98,7 +98,7 @@ def existing_data(reader):
     assert "kept" in query(reader, "SELECT a FROM t", "--config empty/primacy.toml")
 
 
-@prepares
+@prepares("topics/testing.md")
 def testing(reader):
     reader.save("def test_", "test_orders.py")
     reader.save("@pytest.fixture", "conftest.py")
@@ -108,7 +108,7 @@ def testing(reader):
     """)
 
 
-@prepares
+@prepares("topics/changes.md")
 def csv(reader):
     start_local_cluster(reader, "--nodes 1")
     reader.sh("printf 'name;city\\r\\nAda;London\\r\\n' >customers.csv")
@@ -117,7 +117,7 @@ def csv(reader):
     assert "Ada,London" in reader.sh("cat customers.csv")
 
 
-@prepares
+@prepares("topics/frameworks.md#programs-that-use-sqlite3")
 def sqlite3_programs(reader):
     reader.sh("""
         echo 'import sqlite3; db = sqlite3.connect("app.db")' >app.py

@@ -20,7 +20,7 @@ def use_found_position(reader):
     reader.replace("--to-position 1/9", "$(grep -o -e '--to-position [0-9/]*' /tmp/found)")
 
 
-@prepares
+@prepares("manual/backups.md")
 def backups(reader):
     use_found_position(reader)
     reader.run_through("--from before.db")
@@ -36,7 +36,7 @@ def backups(reader):
     """)
 
 
-@prepares
+@prepares("topics/restore-in-place.md")
 def restore_in_place(reader):
     use_found_position(reader)
     reader.replace("--in-place", "--in-place --yes")
@@ -48,7 +48,7 @@ def restore_in_place(reader):
     assert rows_of_file(reader, "discarded.db", tables) == rows(reader, tables) == []
 
 
-@prepares
+@prepares("topics/sharding.md#backing-up-and-restoring-a-sharded-database")
 def sharded_backups(reader):
     use_single_nodes(reader)
     reader.replace(
@@ -74,7 +74,7 @@ def sharded_backups(reader):
     assert rows(reader, ORDERS) == [*orders, (9,)]
 
 
-@prepares
+@prepares("topics/disaster-recovery.md#keeping-copies-of-backups")
 def backup_copies(reader):
     use_single_nodes(reader)
     assert "before-migration" in reader.run_through("backup list")
@@ -84,7 +84,7 @@ def backup_copies(reader):
         assert rows_of_file(reader, path, ORDERS) == [(1,), (2,)]
 
 
-@prepares
+@prepares("manual/backups.md#restoring-one-table")
 def restoring_a_table(reader, engine="sqlite"):
     """Each engine has one block of its own."""
     blocks = {

@@ -4,7 +4,7 @@ from tests import servers
 from tests.integration.manual.preparations.steps import prepares, start_local_cluster
 
 
-@prepares
+@prepares("topics/locks.md")
 def locks(reader):
     start_local_cluster(reader, "--store-only")
     reader.python("""
@@ -27,7 +27,7 @@ def locks(reader):
     assert "./worker has token" in reader.run_through("./worker")
 
 
-@prepares
+@prepares("topics/recipes.md")
 def recipes(reader):
     start_local_cluster(reader)
     reader.replace("-- date", "-- date & cron=$!")
@@ -47,13 +47,13 @@ def recipes(reader):
     """)
 
 
-@prepares
+@prepares("topics/locks.md#election-algorithms")
 def election_algorithms(reader):
     reader.sh("printf '#!/bin/sh\\necho refreshed\\n' >refresh-cache; chmod +x refresh-cache")
     assert "refreshed" in reader.run_through("./refresh-cache")
 
 
-@prepares
+@prepares("topics/backends.md#the-etcd-api")
 def etcd_api(reader):
     servers.directory("etcd")
     assert '"value":"aGVsbG8="' in reader.run_through("curl").replace(" ", "")

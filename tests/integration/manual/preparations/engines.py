@@ -6,7 +6,7 @@ from tests import servers
 from tests.integration.manual.preparations.steps import prepares, primary_of, printed, query, rows
 
 
-@prepares
+@prepares("topics/postgresql.md")
 def postgresql(reader):
     reader.run_through("primacy up")
     directory = primary_of(reader)
@@ -18,7 +18,7 @@ def postgresql(reader):
     assert printed(reader, f"{login} -Atc 'SELECT current_user'") == "shop"
 
 
-@prepares
+@prepares("topics/mariadb.md")
 def mariadb(reader):
     servers.directory("mariadb")
     directory = primary_of(reader, "--engine mariadb")
@@ -28,7 +28,7 @@ def mariadb(reader):
     reader.sh("grep 'CREATE DATABASE' shop.sql; grep 'CREATE USER.*shop' users.sql")
 
 
-@prepares
+@prepares("topics/mariadb.md#mysql")
 def mysql(reader):
     reader.sh(f"PATH={servers.directory('mysql')}/bin:$PATH")
     reader.run_through("primacy up")
@@ -40,7 +40,7 @@ def mysql(reader):
     reader.sh("grep 'CREATE DATABASE.*shop' shop.sql; if grep SQL_LOG_BIN shop.sql; then false; fi")
 
 
-@prepares
+@prepares("topics/sqlite.md")
 def sqlite(reader):
     reader.sh("primacy up --nodes 1")
     query(reader, "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(4000000)); DELETE FROM t")
@@ -49,7 +49,7 @@ def sqlite(reader):
     assert rows(reader, "PRAGMA page_count")[0][0] < before / 10
 
 
-@prepares
+@prepares("manual/clients.md#keeping-sessions-through-a-switchover")
 def sessions(reader):
     reader.sh("primacy up --engine postgresql --nodes 1; url=$(local_cluster url)")
     reader.sh("cd .primacy")
@@ -65,7 +65,7 @@ def sessions(reader):
     """)
 
 
-@prepares
+@prepares("manual/damage.md#diverged-transactions")
 def diverged(reader):
     """Write to a MariaDB replica, and replay what its agent saves on a scratch server."""
     servers.directory("mariadb")

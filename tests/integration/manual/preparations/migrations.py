@@ -6,7 +6,7 @@ from tests.integration.manual.preparations.steps import prepares, printed
 ORDERS = "CREATE TABLE orders (item varchar(20) PRIMARY KEY); INSERT INTO orders VALUES ('tea')"
 
 
-@prepares
+@prepares("topics/adopting.md")
 def adopting(reader):
     adopt_mariadb(reader)
     reader.sh("primacy down; mkdir hosts; cp -p admin.password hosts; cd hosts")
@@ -50,7 +50,7 @@ def adopt_postgresql(reader):
     assert printed(reader, f"psql '{cluster}' -Atc 'TABLE orders'") == "tea"
 
 
-@prepares
+@prepares("manual/upgrading.md#upgrading-the-database")
 def database_upgrades(reader):
     older, newer = (servers.directory(f"postgresql-{each}") / "bin" for each in (15, 18))
     reader.sh(f"""

@@ -24,13 +24,13 @@ def deploy_for_switchover_to_b(reader):
         reader.sh("primacy switchover; eventually primacy status")
 
 
-@prepares
+@prepares("topics/testing.md#faults-and-the-demo")
 def faults(reader):
     output = reader.run_through("primacy demo")
     assert all(fault in output for fault in ("crash", "host", "partition", "switchover"))
 
 
-@prepares
+@prepares("reference/api.md")
 def api(reader):
     deploy_for_switchover_to_b(reader)
     # Just after a switchover, a replica may be reconnecting, and `status` then exits with 1.
@@ -41,14 +41,14 @@ def api(reader):
     assert "prometheus" not in reader.sh("primacy token list")
 
 
-@prepares
+@prepares("manual/monitoring.md#recovery-objectives-and-presets")
 def objectives(reader):
     reader.finish()
     reader.sh("primacy config check primacy.toml")
     reader.sh("grep '^rpo_s = 5' primacy.toml; grep '^on_timeout = .degrade' primacy.toml")
 
 
-@prepares
+@prepares("manual/operations.md")
 def operations(reader):
     deploy_for_switchover_to_b(reader)
     query(reader, ORDERS)
@@ -64,7 +64,7 @@ def operations(reader):
     assert has_order(reader)
 
 
-@prepares
+@prepares("manual/upgrading.md")
 def upgrading(reader):
     deploy(reader)
     query(reader, ORDERS)
@@ -74,7 +74,7 @@ def upgrading(reader):
     assert has_order(reader)
 
 
-@prepares
+@prepares("manual/membership.md")
 def membership(reader):
     deploy(reader)
     query(reader, ORDERS)
@@ -100,7 +100,7 @@ def membership(reader):
     assert has_order(reader)
 
 
-@prepares
+@prepares("manual/security.md")
 def security(reader):
     deploy(reader)
     query(reader, ORDERS)
@@ -119,7 +119,7 @@ def security(reader):
     assert has_order(reader)
 
 
-@prepares
+@prepares("manual/troubleshooting.md")
 def troubleshooting(reader):
     reader.sh("primacy up")
     before = status(reader)
@@ -127,7 +127,7 @@ def troubleshooting(reader):
     assert status(reader)["epoch"] == before["epoch"]
 
 
-@prepares
+@prepares("manual/monitoring.md#the-doctor-and-drills")
 def doctor(reader):
     reader.sh("primacy up")
     before = status(reader)
@@ -138,7 +138,7 @@ def doctor(reader):
     assert drill["acknowledged"] > drill["lost"] == 0
 
 
-@prepares
+@prepares("topics/replicas.md#cascading-analytics-and-delayed-replicas")
 def purpose_replicas(reader):
     reader.finish()
     query(reader, ORDERS)
@@ -146,7 +146,7 @@ def purpose_replicas(reader):
     assert rows(reader, "SELECT 1 FROM sqlite_schema WHERE name = 'orders'", "--tag delayed") == []
 
 
-@prepares
+@prepares("topics/disaster-recovery.md")
 def regions(reader):
     reader.run_through("primacy init")
     reader.sh("grep '^ack_from = .other-site' primacy.toml; mkdir local; cd local")
@@ -156,13 +156,13 @@ def regions(reader):
     assert has_order(reader)
 
 
-@prepares
+@prepares("topics/containers.md")
 def containers(reader):
     """Every example needs Docker or Kubernetes, so they are only counted."""
     assert reader.not_run
 
 
-@prepares
+@prepares("manual/damage.md")
 def verify(reader):
     reader.sh("primacy up")
     assert "All copies are equal." in reader.run_through("primacy verify")

@@ -15,7 +15,7 @@ from tests.integration.manual.preparations.steps import (
 )
 
 
-@prepares
+@prepares("topics/sharding.md")
 def sharding(reader):
     reader.replace(
         "primacy down\n",
@@ -37,7 +37,7 @@ def sharding(reader):
     assert rows(reader, "SELECT current_user") == [("app",)]
 
 
-@prepares
+@prepares("topics/sharded-queries.md")
 def sharded_queries(reader):
     use_single_nodes(reader)
     plan = reader.run_through("shard explain")
@@ -46,20 +46,20 @@ def sharded_queries(reader):
     assert rows(reader, "SELECT count(DISTINCT id) FROM orders") == [(3,)]
 
 
-@prepares
+@prepares("reference/sharded-sql.md")
 def sharded_sql(reader):
     reader.sh("primacy up --shards 2 --nodes 1; primacy shard table plans --reference")
     reader.sh('primacy sql -c "CREATE TABLE plans (id int PRIMARY KEY)"')
 
 
-@prepares
+@prepares("reference/sharded-sql.md#functions-triggers-and-policies-on-shards")
 def sharded_routines(reader):
     use_single_nodes(reader)
     reader.finish()
     assert rows(reader, "SELECT id, balance FROM accounts ORDER BY id") == [(1, 100), (2, 105)]
 
 
-@prepares
+@prepares("topics/sharded-queries.md#connections-and-transactions-across-shards")
 def sharded_transactions(reader):
     reader.sh("""
         primacy up --shards 2 --nodes 1
@@ -72,14 +72,14 @@ def sharded_transactions(reader):
     assert reader.python("print(total, first)") == "200 90\n"
 
 
-@prepares
+@prepares("topics/gateway.md")
 def gateway(reader):
     use_single_nodes(reader)
     assert "Edsger" in reader.run_through("pg_dump")
     reader.sh("grep Grace dump.sql")
 
 
-@prepares
+@prepares("topics/gateway.md#the-gateway-in-detail")
 def shard_gateway(reader):
     reader.sh("""
         primacy up --shards 2 --nodes 1 --engine postgresql --json >up.json
@@ -145,7 +145,7 @@ def use_one_host_for_each_cluster(reader):
     reader.replace("primacy deploy", f"start_nodes a; eventually primacy status; {psql} <app.sql")
 
 
-@prepares
+@prepares("topics/django-shards.md")
 def django_shards(reader):
     use_one_host_for_each_cluster(reader)
     reader.python(f"open('/tmp/app.py', 'w').write({Path(tenant_site.__file__).read_text()!r})")

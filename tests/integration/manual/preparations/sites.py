@@ -13,7 +13,7 @@ from tests.integration.manual.preparations.steps import (
 SITE2 = "--config .primacy/site2/primacy.toml"
 
 
-@prepares
+@prepares("topics/sites.md")
 def multi_primary(reader):
     reader.replace("--topology ring", "--topology ring --nodes 1")
     reader.replace(
@@ -52,7 +52,7 @@ def write_apart(reader, at_first, at_second):
     reader.sh("primacy link resume; primacy link verify")
 
 
-@prepares
+@prepares("topics/conflicts.md")
 def conflicts(reader):
     reader.sh("""
         primacy up --sites 2 --nodes 1
@@ -95,7 +95,7 @@ def conflicts(reader):
     assert users == [("ann", "Rome"), ("ann2", "Oslo")]
 
 
-@prepares
+@prepares("topics/sites.md#multi-primary-replication-on-mariadb")
 def mariadb_sites(reader):
     servers.directory("mariadb")
     assert "running" in reader.run_through("link status")

@@ -6,9 +6,15 @@ THREE_HOSTS = "--node a=10.0.0.1 --node b=10.0.0.2 --node c=10.0.0.3"
 PREPARATIONS = {}
 
 
-def prepares(function):
-    PREPARATIONS[function.__name__.replace("_", "-")] = function
-    return function
+def prepares(start):
+    """Register a function for the part of a page that begins at `start`, a link from docs/."""
+
+    def register(function):
+        assert start not in PREPARATIONS, f"{start} has two preparations."
+        PREPARATIONS[start] = function
+        return function
+
+    return register
 
 
 def deploy(reader, options="", name="shop", hosts=THREE_HOSTS):

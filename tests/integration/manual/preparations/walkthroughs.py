@@ -45,7 +45,7 @@ def start_receiver(reader, directory):
     """)
 
 
-@prepares
+@prepares("manual/monitoring.md")
 def notifications(reader):
     start_receiver(reader, ".")
     reader.run_through("primacy init")
@@ -54,7 +54,7 @@ def notifications(reader):
     assert reader.sh("cat /tmp/received").count('"event": "test"') == 3
 
 
-@prepares
+@prepares("manual/from-sqlite.md")
 def sqlite_walkthrough(reader):
     mount_backups(reader)
     start_receiver(reader, "~")
@@ -91,7 +91,7 @@ def answers(reader, login):
     return asked, printed(reader, dump).splitlines()
 
 
-@prepares
+@prepares("manual/from-postgresql.md")
 def postgresql_walkthrough(reader):
     servers.directory("postgresql")
     reader.sh(f"PATH=$VIRTUAL_ENV/bin:{servers.directory('postgresql-18')}/bin:$PATH")
@@ -103,7 +103,7 @@ def postgresql_walkthrough(reader):
     assert before == '1|1|2026-01-02|5s|7MB|apple|2|2020-02-01|"", pg_default'
 
     reader.run_through("primacy init")
-    page = (ROOT / "docs/guides/postgresql-walkthrough.md").read_text()
+    page = (ROOT / "docs/manual/from-postgresql.md").read_text()
     ((written, added),) = re.findall(r"```toml\n(.*?)(superuser.*?)```", page, re.DOTALL)
     assert reader.sh("cat primacy.toml").rstrip().endswith(written.rstrip())
     reader.sh(f"tee -a primacy.toml bundles/*/primacy.toml <<'END'\n{added}END")

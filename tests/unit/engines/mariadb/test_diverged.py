@@ -214,4 +214,4 @@ def test_log_is_rendered_as_statements_and_rows() -> None:
     assert "INSERT INTO `shop`.`t`\nSET\n  @1=1\n  @2='x'" in text
     assert "CREATE TABLE x (a INT)" in text
     assert "TIMESTAMP=" not in text
-    assert text.count("docs/guides/diverged.md") == 1
+    assert text.count("docs/manual/damage.md") == 1

@@ -15,7 +15,7 @@ _STATEMENT = b"#Q> "
 HEAD = (
     b"-- Transactions that are not part of the cluster's history.\n"
     b"-- `as sent`: the statement of the client. Below it the rows that it changed; @1 is their\n"
-    b"-- first column. docs/guides/diverged.md explains how to reapply them.\n"
+    b"-- first column. docs/manual/damage.md explains how to reapply them.\n"
 )
 
 

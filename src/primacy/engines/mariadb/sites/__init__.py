@@ -1,1 +1,1 @@
-"""A MariaDB server as one of several linked sites. See `docs/guides/mariadb-sites.md`."""
+"""A MariaDB server as one of several linked sites. See `docs/topics/sites.md`."""

@@ -2,7 +2,8 @@
 
 pg_upgrade writes new catalogs and links the files of user relations. The bundle has the former,
 and says which old relation each of the latter was. A standby that stopped at the same checkpoint
-has the same relations, and links its own files. docs/formats/upgrade.md describes the file.
+has the same relations, and links its own files. docs/contributors/formats/upgrade.md describes the
+file.
 
 All functions block.
 """

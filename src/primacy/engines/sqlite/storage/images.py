@@ -1,7 +1,8 @@
-"""Encodes a transaction's changes as the payload of a log record (`docs/formats/changes.md`).
+"""Encodes a transaction's changes as the payload of a log record.
 
 Values keep their types, and an invalid payload raises `Corrupt`. The writer builds rows as plain
-tuples, which encode like the structs below at half the cost.
+tuples, which encode like the structs below at half the cost. See
+`docs/contributors/formats/changes.md`.
 """
 
 import zlib

@@ -1,7 +1,7 @@
 """The messages that sites exchange, and the requests that a link sends to its own site.
 
-`docs/protocols/merge.md` describes the encoding. Table and column names are case-folded, except
-where an operation introduces a name.
+`docs/contributors/protocols/merge.md` describes the encoding. Table and column names are
+case-folded, except where an operation introduces a name.
 """
 
 from typing import Literal
