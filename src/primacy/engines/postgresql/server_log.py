@@ -1,14 +1,12 @@
-"""Reads and rotates a server's log, wherever its settings send it."""
+"""Reads a server's log, wherever its settings send it."""
 
 import os
 import re
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
 from primacy.engines.postgresql.settings import PostgresLayout
 
-LOG_BYTES_MAX = 64 << 20
 TAIL_BYTES = 64 << 10
 
 _ERRORS = re.compile(
@@ -53,19 +51,14 @@ class ServerLog:
     def __init__(self, layout: PostgresLayout) -> None:
         self._layout = layout
         self._start = 0
+        self._first_line = b""
 
     def begin(self) -> None:
         """Leave out what earlier servers have written to standard error."""
         log = self._layout.log
         self._start = log.stat().st_size if log.exists() else 0
+        self._first_line = _first_line(log)
         (self._layout.pgdata / "current_logfiles").unlink(missing_ok=True)
-
-    def rotate(self) -> None:
-        log = self._layout.log
-        if log.stat().st_size > LOG_BYTES_MAX:
-            shutil.copy(log, log.with_suffix(".out.1"))
-            os.truncate(log, 0)
-            self._start = 0
 
     def errors(self) -> list[str]:
         """Return the recent fatal errors with their details, oldest first."""
@@ -73,7 +66,7 @@ class ServerLog:
         return [each for each in found if not each.startswith("the database system is")]
 
     def last_error(self) -> str:
-        lines = self.errors() or _tail(self._layout.log, self._start).splitlines()
+        lines = self.errors() or self._standard_error().splitlines()
         return " ".join(dict.fromkeys(lines[-3:]))
 
     def receiver_error(self) -> str:
@@ -86,7 +79,11 @@ class ServerLog:
         return "".join(_UNREADABLE_WAL.findall(recent)[-1:])
 
     def _texts(self) -> list[str]:
-        return [_tail(self._layout.log, self._start), *map(_tail, self._collected())]
+        return [self._standard_error(), *map(_tail, self._collected())]
+
+    def _standard_error(self) -> str:
+        was_rotated = _first_line(self._layout.log) != self._first_line
+        return _tail(self._layout.log, 0 if was_rotated else self._start)
 
     def _collected(self) -> list[Path]:
         with suppress(OSError):
@@ -94,6 +91,12 @@ class ServerLog:
             paths = [self._layout.pgdata / line.partition(" ")[2] for line in lines.splitlines()]
             return [path for path in paths if path.is_file()][:1]
         return []
+
+
+def _first_line(path: Path) -> bytes:
+    with suppress(OSError), path.open("rb") as file:
+        return file.readline(TAIL_BYTES)
+    return b""
 
 
 def _tail(path: Path, start: int = 0) -> str:

@@ -12,11 +12,12 @@ from primacy.engines.postgresql.server_log import is_about_data
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.errors import Unavailable
 from primacy.model import Address
+from primacy.runtime.log_rotation import rotate_logs
 
 
 @pytest.fixture
 def server(tmp_path, monkeypatch):
-    monkeypatch.setattr("primacy.engines.postgresql.server_log.LOG_BYTES_MAX", 100)
+    monkeypatch.setattr("primacy.runtime.log_rotation.LOG_BYTES_MAX", 100)
     peers = {"a": Address("127.0.0.1", 1)}
     settings = PostgresSettings(cluster="t", node="a", peers=peers, state_dir=tmp_path, secret=b"")
     made = Server(settings, SystemClock())
@@ -29,12 +30,12 @@ def test_log_is_rotated_while_the_server_refuses_connections(server):
     server.sample = AsyncMock(side_effect=Unavailable("too many clients", hint="Wait."))
     with pytest.raises(Unavailable):
         asyncio.run(Maintenance(server).run_once())
-    assert server.layout.log.read_text() == ""
+    assert server.layout.log.read_text().startswith("primacy rotated")
 
 
 def test_error_after_a_rotation_is_reported(server):
     server.log.begin()
-    server.log.rotate()
+    rotate_logs(server.layout.root)
     server.layout.log.write_text("PANIC:  disk full\n")
     assert server.log.last_error() == "disk full"
 
