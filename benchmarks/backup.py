@@ -26,8 +26,8 @@ from primacy.backup.location import parse_location
 from primacy.backup.state import read_state
 from primacy.backup.storage import Storage
 from primacy.cli.archive_options import CATCH_UP_S
-from primacy.daemon.store.access import store_of
 from primacy.local.cluster import Cluster
+from primacy.node.store.access import store_of
 from primacy.runtime import loops
 
 sys.path.append(str(Path(__file__).parents[1]))

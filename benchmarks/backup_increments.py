@@ -22,8 +22,8 @@ from backup_postgresql import Bench, as_postgres, fill_with_pgbench, service_pid
 
 import primacy
 from primacy.cli.archive_options import CATCH_UP_S
-from primacy.daemon.backup.access import open_archive
 from primacy.local.engines.postgresql import superuser
+from primacy.operations.backup.access import open_archive
 
 ROWS_PER_SCALE = {"postgresql": 100_000, "sqlite": 150_000}
 NUMBERS = (

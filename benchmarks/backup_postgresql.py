@@ -24,9 +24,9 @@ from backup import command
 
 import primacy
 from primacy.cli.archive_options import CATCH_UP_S
-from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.local.engines.postgresql import DATABASE, superuser
+from primacy.node.adapters.postgresql import postgres_settings
 from primacy.runtime.processes import arguments_of
 
 sys.path.append(str(Path(__file__).parents[1]))

@@ -30,10 +30,10 @@ import verify
 
 import primacy
 from primacy.coordination.api import Put, Txn
-from primacy.daemon.drill.connections import connect_postgresql, connect_sqlite
-from primacy.daemon.verify.request import compare_now
+from primacy.health.drill.connections import connect_postgresql, connect_sqlite
 from primacy.local.processes import processes_under
 from primacy.local.shards import local_shards
+from primacy.operations.verify.request import compare_now
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.processes import arguments_of
 

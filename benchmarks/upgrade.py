@@ -23,11 +23,11 @@ from pathlib import Path
 import psycopg
 
 import primacy
-from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.local.cluster import Cluster
 from primacy.local.engines.postgresql import superuser
 from primacy.model import NodeId
+from primacy.node.adapters.postgresql import postgres_settings
 
 ROWS_PER_MB = 896
 """Seven rows of 1,000 bytes fill a page."""

@@ -34,9 +34,9 @@ from primacy.config import Config
 from primacy.coordination.jobs import Jobs
 from primacy.coordination.records import read
 from primacy.daemon.services import PROGRAM
-from primacy.daemon.store.access import store_of
-from primacy.daemon.verify.request import compare_now, request_comparison
 from primacy.local.cluster import Cluster
+from primacy.node.store.access import store_of
+from primacy.operations.verify.request import compare_now, request_comparison
 from primacy.runtime.processes import find_processes
 from primacy.verification.records import MIGRATION_KEY, Migration
 

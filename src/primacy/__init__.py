@@ -84,7 +84,8 @@ __all__ = [
     "transactional",
 ]
 
-sys.meta_path.append(MovedModules())
+# It comes first, or the `__pycache__` that a moved package leaves behind would pass for a package.
+sys.meta_path.insert(0, MovedModules())
 
 _SHARDED = "primacy+shards:"
 

@@ -22,12 +22,12 @@ from primacy.daemon.agent_tasks import (
     router_supervisor,
     service_supervisor,
 )
-from primacy.daemon.policy import WAN_POLICY
-from primacy.daemon.verify import migration_schedule, schedule
 from primacy.engines.mariadb import relay_watch, stalled_receiver, upkeep
 from primacy.engines.mariadb.settings import Timing
 from primacy.engines.postgresql import failover_slots, maintenance
 from primacy.engines.postgresql.upgrade import upgrader
+from primacy.node.policy import WAN_POLICY
+from primacy.operations.verify import migration_schedule, schedule
 from primacy.runtime import hangs
 from primacy.sharding.transactions import resolver
 
@@ -378,7 +378,7 @@ SECTIONS = (
                 "A minor update is installed, `cluster.minor_updates` is `automatic`, and all"
                 " nodes are healthy. Replicas go first, one at a time, and the primary hands over"
                 " before its turn.",
-                "daemon.upgrade.update_plan:next_step",
+                "operations.upgrade.update_plan:next_step",
                 delay="Until the files have stopped changing and other jobs have ended",
                 suspended_by=PAUSE,
             ),
@@ -683,21 +683,21 @@ SECTIONS = (
             Row(
                 "backup-taken",
                 "The newest base backup is too old or in doubt, or the archive has a gap.",
-                "daemon.backup.upkeep:schedule",
+                "operations.backup.upkeep:schedule",
                 delay="`backup.every_s`, and none in the other cases",
                 effect="A base backup is taken.",
             ),
             Row(
                 "backup-proven",
                 "A proof is due, and a replica is up to date.",
-                "daemon.backup.prover:prove_if_due",
+                "operations.backup.prover:prove_if_due",
                 delay="`backup.prove_every_s`",
                 effect="The replica restores a backup and checks the result.",
             ),
             Row(
                 "",
                 "A backup or a part of the log is past its retention.",
-                "daemon.backup.upkeep:_prune",
+                "operations.backup.upkeep:_prune",
                 delay="The configured retention",
                 effect="It is deleted from the archive.",
             ),
@@ -711,20 +711,20 @@ SECTIONS = (
             Row(
                 "backup-hold-released",
                 "The archive is behind, and the disk is nearly full.",
-                "daemon.backup.service:hold_log",
+                "daemon.backup_service:hold_log",
                 effect="Log that is not archived may be purged, which leaves a gap.",
             ),
             Row(
                 "copies-compared",
                 "`verify.every_s` has passed, or a node has a new copy.",
-                "daemon.verify.schedule:is_due",
+                "operations.verify.schedule:is_due",
                 delay=f"`verify.every_s`, or {schedule.CLONE_AFTER_S:g} s after a clone",
                 effect="The copies are compared, and one that is outvoted is marked as wrong.",
             ),
             Row(
                 "migration-compared",
                 "On MariaDB or MySQL, schema changes have stopped, or a primary has crashed.",
-                "daemon.verify.migration_schedule:MigrationSchedule",
+                "operations.verify.migration_schedule:MigrationSchedule",
                 delay=f"{migration_schedule.QUIET_S:g} s, if `verify.every_s` is set",
                 effect="What they named is compared, and a difference is reported.",
             ),

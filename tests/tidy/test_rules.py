@@ -30,7 +30,10 @@ BANNED = {
 MODULE_NAMES_NOT_ALLOWED = {"utils", "helpers", "common"}
 
 IMPORTS_FROM_EARLIER_RELEASES = {
-    ("tests/integration/notify/test_earlier_sender.py", "tests.unit.notify.test_what_is_sent"),
+    (
+        "tests/integration/notify/test_earlier_sender.py",
+        "tests.unit.health.notify.test_what_is_sent",
+    ),
 }
 """Scripts that run in the files of a release, where the shared code has not moved."""
 
@@ -288,9 +291,9 @@ def test_the_lock_file_pins_every_dependency_with_hashes() -> None:
 
 
 GOES_ON_AFTER_A_GROUP = {
-    "src/primacy/daemon/backup/archiver.py": "each attempt runs in a task of its own",
+    "src/primacy/operations/backup/archiver.py": "each attempt runs in a task of its own",
     "src/primacy/daemon/agent.py": "the process ends with it",
-    "src/primacy/daemon/store/member.py": "each life of the store is a task of its own",
+    "src/primacy/daemon/store_member.py": "each life of the store is a task of its own",
     "src/primacy/demo/runner.py": "the end of a demo",
     "src/primacy/cluster/control/rolling_restart.py": "raises the error, and its task ends with it",
     "src/primacy/engines/sqlite/server/replica.py": "its task ends with it",
@@ -319,10 +322,10 @@ def test_postgresql_connections_are_opened_only_where_their_settings_are_pinned(
         f"src/primacy/{name}.py"
         for name in (
             *("engines/postgresql/connection", "engines/postgresql/driver"),
-            "daemon/adoption/postgresql",  # The source may be too old for the usual options.
-            "daemon/importing/servers",  # The same.
+            "operations/adoption/postgresql",  # The source may be too old for the usual options.
+            "operations/importing/servers",  # The same.
             "local/engines/postgresql",  # For tests, and for setting up a local cluster.
-            *("daemon/drill/connections", "demo/postgresql_client"),  # As the application.
+            *("health/drill/connections", "demo/postgresql_client"),  # As the application.
             "sharding/sessions/postgresql",  # As the application.
         )
     }

@@ -6,12 +6,12 @@ import os
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.daemon.task_failures import noted_failures, noting_failures
 from primacy.engines.postgresql.engine import PostgresEngine
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.engines.postgresql.standby import Standby
 from primacy.errors import Conflict
 from primacy.model import Address
+from primacy.node.task_failures import noted_failures, noting_failures
 from primacy.runtime.tasks import background
 
 

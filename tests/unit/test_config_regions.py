@@ -10,10 +10,10 @@ from primacy.cli.main import exit_code_of
 from primacy.config import ENGINES, load, parse
 from primacy.config.changes import refusals
 from primacy.config.presets import PRESETS
-from primacy.daemon.policy import policy
-from primacy.daemon.store.access import roster
-from primacy.daemon.tags import tag_url
 from primacy.local.options import merged
+from primacy.node.policy import policy
+from primacy.node.store.access import roster
+from primacy.node.tags import tag_url
 
 SITES = {"a": "east", "b": "east", "c": "west", "d": "far"}
 

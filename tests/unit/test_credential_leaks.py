@@ -9,10 +9,10 @@ from primacy.backup.location import parse_location
 from primacy.cli.remote import ApiClient
 from primacy.coordination.recipes.checks import http_check
 from primacy.coordination.url import parse_url
-from primacy.daemon.adoption.api import SourceUrl
 from primacy.driver.exceptions import InterfaceError
 from primacy.driver.target import target_of
 from primacy.errors import Rejected
+from primacy.operations.adoption.api import SourceUrl
 from primacy.sharding.map.url import ShardedUrl
 
 PARSERS = {

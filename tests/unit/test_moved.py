@@ -1,8 +1,13 @@
 """Names can be imported from the modules that held them in earlier releases."""
 
+import ast
+import json
+import subprocess
+import sys
 from importlib import import_module
 
 import pytest
+from tests import releases
 
 from primacy.moved import MOVED
 from primacy.replication.pull.server import PullServer
@@ -30,6 +35,33 @@ def test_old_modules_share_the_objects_of_their_successors():
         assert set(dir(import_module(old))) >= {n for n in dir(import_module(new)) if n[0] != "_"}
 
 
-def test_unknown_module_is_still_missing():
+def public_definitions(path):
+    names = set()
+    for statement in ast.parse(path.read_text()).body:
+        match statement:
+            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
+                names.add(name)
+            case ast.ClassDef(name) | ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+                names.add(name)
+    return {name for name in names if not name.startswith("_")}
+
+
+def test_files_that_have_moved_since_the_previous_release_keep_their_names(tmp_path):
+    source = releases.unpack(releases.PREVIOUS, tmp_path) / "src"
+    for path in source.rglob("*.py"):
+        relative = path.relative_to(source)
+        if not (releases.REPOSITORY / "src" / relative).exists():
+            name = ".".join(relative.with_suffix("").parts).removesuffix(".__init__")
+            assert public_definitions(path) - set(dir(import_module(name))) == set(), name
+
+
+def test_program_runs_under_its_old_path(tmp_path):
+    config = tmp_path / "primacy.toml"
+    command = [sys.executable, "-m", "primacy.daemon.doctor.start_check", config, "a"]
+    assert json.loads(subprocess.check_output(command)) == [f"{config} is missing"]
+
+
+@pytest.mark.parametrize("package", ["cluster", "daemon.doctor"])
+def test_unknown_module_is_still_missing(package):
     with pytest.raises(ModuleNotFoundError):
-        import_module("primacy.cluster.missing")
+        import_module(f"primacy.{package}.missing")

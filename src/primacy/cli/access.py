@@ -21,10 +21,10 @@ from primacy.cluster.control.operations import AnswerT, BodyT, Call, Operation
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.config import ENGINES
-from primacy.daemon.doctor.checks import examiner
-from primacy.daemon.store.access import roster, store_of
 from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
+from primacy.health.doctor.checks import examiner
+from primacy.node.store.access import roster, store_of
 
 if TYPE_CHECKING:
     from primacy.cli.remote import ApiClient

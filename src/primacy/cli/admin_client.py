@@ -24,11 +24,11 @@ from primacy.cli.options import run_to_end
 from primacy.config import Config
 from primacy.config.loader import environment
 from primacy.coordination.records import read
-from primacy.daemon.store.access import store_of
 from primacy.deploy.logins import is_deployed, logins_for
 from primacy.deploy.socket_relay import relayed
 from primacy.engines.mariadb.accounts import agent_user
 from primacy.errors import Rejected, Unavailable
+from primacy.node.store.access import store_of
 from primacy.replication.records import PRIMARY_KEY, PrimaryRecord
 
 

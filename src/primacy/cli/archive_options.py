@@ -19,11 +19,11 @@ from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.config.backup import Backup
-from primacy.daemon.backup.access import open_archive
-from primacy.daemon.backup.engines import backup_adapter
 from primacy.engines.archiving import Restorer
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.operations.backup.access import open_archive
+from primacy.operations.backup.engines import backup_adapter
 from primacy.runtime.features import FIRST_LEVEL, FeatureGate
 from primacy.runtime.memory import use_one_heap
 

@@ -11,10 +11,10 @@ from primacy.cluster.control.status_reader import ANSWER_WITHIN_S
 from primacy.config import Config
 from primacy.config.live import adopt_nodes
 from primacy.coordination.api import Store
-from primacy.daemon.config_sync import parsed
-from primacy.daemon.store.access import singles_of
 from primacy.errors import PrimacyError
 from primacy.model import NodeId
+from primacy.node.store.access import singles_of
+from primacy.operations.config_sync import parsed
 from primacy.replication.records import CONFIG_KEY, ConfigRecord, decoded
 
 OTHERS_WITHIN_S = 0.2

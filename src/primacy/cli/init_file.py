@@ -25,8 +25,8 @@ from primacy.config.backup import NEW_CLUSTER_BACKUP
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.config.verify import NEW_CLUSTER_EVERY_S
-from primacy.daemon.backup.restored import restored_tables
-from primacy.daemon.seeding import Isolate
+from primacy.node.seeding import Isolate
+from primacy.operations.backup.restored import restored_tables
 from primacy.security.bundles import TOKEN_FILE
 
 USERS_FILE = "primacy.users"

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from primacy.cli.format import complain
-from primacy.daemon.seeding import Isolate
 from primacy.errors import Rejected
+from primacy.node.seeding import Isolate
 
 IsolateOption = Annotated[
     bool | None,

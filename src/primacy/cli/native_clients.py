@@ -13,8 +13,6 @@ from typing import NoReturn
 
 from primacy.config import Config
 from primacy.config.loader import environment
-from primacy.daemon.diagnostics.programs import output_of
-from primacy.daemon.tags import tagged
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.errors import Rejected, Unavailable
 from primacy.local import engines as local
@@ -24,6 +22,8 @@ from primacy.net.keepalive import (
     libpq_keepalive,
 )
 from primacy.net.tunnels import routed
+from primacy.node.programs import output_of
+from primacy.node.tags import tagged
 from primacy.textfile import read_first_line
 
 CONNECT_WITHIN_S = 5

@@ -11,8 +11,8 @@ from primacy.coordination.connect import open_locks, open_store
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock_backend import LockBackend
 from primacy.coordination.store_locks import Kind
-from primacy.daemon.store.access import store_of, store_url
 from primacy.errors import Rejected
+from primacy.node.store.access import store_of, store_url
 
 StoreOption = Annotated[
     str | None,

@@ -6,7 +6,7 @@ switch    discards the old history               compares the record and the epo
 failure   gives up the attempt                   compares the record
 end       removes the record                     compares the record
 
-See docs/contributors/protocols/restore.md. The job in `daemon/restore/` and the simulator both use
+See docs/contributors/protocols/restore.md. The job in `operations/restore/` and the simulator use
 this module.
 """
 

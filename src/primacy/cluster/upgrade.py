@@ -6,7 +6,7 @@ go back   makes the old data current again     compares the record, the epoch an
                                                and restore records
 carry on  gives up a rollback after its switch  compares the same
 
-See docs/contributors/protocols/upgrade.md. The job in `daemon/upgrade/` and the simulator both use
+See docs/contributors/protocols/upgrade.md. The job in `operations/upgrade/` and the simulator use
 this module.
 """
 

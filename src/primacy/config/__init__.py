@@ -2,7 +2,7 @@
 
 Loading returns an immutable `Config` or raises one `ConfigRejected` that lists every error with its
 key, value and rule. Checks of the local host (ports, programs, directories) are in
-`daemon.preflight`. Only this package reads environment variables.
+`node.preflight`. Only this package reads environment variables.
 """
 
 from primacy.config.base import Section

@@ -25,8 +25,6 @@ from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer
 from primacy.coordination.guarantees import DeclaredStore
-from primacy.daemon import adoption
-from primacy.daemon.adapter import adapter_for, server_setting_problems
 from primacy.daemon.agent_tasks import twins
 from primacy.daemon.agent_tasks.allowed_clients import AllowedClientsFile
 from primacy.daemon.agent_tasks.failed_start import restart_for_new_settings
@@ -37,28 +35,30 @@ from primacy.daemon.agent_tasks.router_supervisor import RouterSupervisor
 from primacy.daemon.agent_tasks.service_supervisor import supervise_services
 from primacy.daemon.agent_tasks.witness import WitnessTasks
 from primacy.daemon.agent_wiring import agent_of, hooks_of, store_server
-from primacy.daemon.backup import restored
-from primacy.daemon.components import Components, store_client
-from primacy.daemon.config_sync import ConfigSync
-from primacy.daemon.doctor.monitor import Monitor
-from primacy.daemon.drill.fault import serve_drills
-from primacy.daemon.event_log import event_sink, flush_log
 from primacy.daemon.host_monitor import reporting_host_errors
-from primacy.daemon.lifecycle import Halt, ProcessLifecycle, pid_file, until_signal
-from primacy.daemon.membership.follower import NodeFollower, removal_file, stop_services
-from primacy.daemon.policy import policy
-from primacy.daemon.store.external import announce, join
-from primacy.daemon.store.member import first_error, report_older_disk, run_member
-from primacy.daemon.upgrade.update_schedule import schedule_updates
-from primacy.daemon.upgrade.worker import serve_upgrades
-from primacy.daemon.verify.migration_schedule import MigrationSchedule
-from primacy.daemon.verify.schedule import Schedule
-from primacy.daemon.verify.store_digests import publish_digests
+from primacy.daemon.store_member import first_error, report_older_disk, run_member
 from primacy.engines.layout import Layout
 from primacy.engines.sqlite.users import mark_users_outdated
 from primacy.errors import Rejected
+from primacy.health.doctor.monitor import Monitor
+from primacy.health.drill.fault import serve_drills
 from primacy.model import NodeId
 from primacy.net.listening import listen, listens_on, wait_for_client
+from primacy.node.adapter import adapter_for, server_setting_problems
+from primacy.node.components import Components, store_client
+from primacy.node.event_log import event_sink, flush_log
+from primacy.node.lifecycle import Halt, ProcessLifecycle, pid_file, until_signal
+from primacy.node.policy import policy
+from primacy.node.store.external import announce, join
+from primacy.operations import adoption
+from primacy.operations.backup import restored
+from primacy.operations.config_sync import ConfigSync
+from primacy.operations.membership.follower import NodeFollower, removal_file, stop_services
+from primacy.operations.upgrade.update_schedule import schedule_updates
+from primacy.operations.upgrade.worker import serve_upgrades
+from primacy.operations.verify.migration_schedule import MigrationSchedule
+from primacy.operations.verify.schedule import Schedule
+from primacy.operations.verify.store_digests import publish_digests
 from primacy.runtime import kept_listeners, loops
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.features import FeatureGate, Level
@@ -270,7 +270,7 @@ async def _follow_configuration(
 
 async def _finish_adoption(parts: Components, store: Store) -> None:
     if (parts.config.state_dir(parts.node) / adoption.STATE_NAME).exists():
-        from primacy.daemon.adoption.follower import follow_source
+        from primacy.operations.adoption.follower import follow_source
 
         await follow_source(parts, store)
 

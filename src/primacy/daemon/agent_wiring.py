@@ -13,12 +13,12 @@ from primacy.config.live import NodeMap
 from primacy.consensus.raft.node import Timing
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
-from primacy.daemon.adapter import EngineContext, adapter_for
-from primacy.daemon.components import Components, rng
 from primacy.daemon.host_monitor import HostMonitor
-from primacy.daemon.policy import policy
 from primacy.engines.layout import Layout
 from primacy.model import NodeId
+from primacy.node.adapter import EngineContext, adapter_for
+from primacy.node.components import Components, rng
+from primacy.node.policy import policy
 from primacy.runtime.tasks import background
 
 FOUNDING_S = 0.2

@@ -12,12 +12,12 @@ from primacy.clock import SystemClock
 from primacy.config.engines import engine_named
 from primacy.config.rules import is_loopback
 from primacy.coordination.api import Store
-from primacy.daemon.adapter import EngineAdapter
-from primacy.daemon.lifecycle import event_sink, until_signal
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import Address, NodeId
 from primacy.net.network import PLAIN, Network
 from primacy.net.tls import Tls
+from primacy.node.adapter import EngineAdapter
+from primacy.node.lifecycle import event_sink, until_signal
 from primacy.routing.lazy_page import LazyPage
 from primacy.routing.listeners import CONNECTIONS_MAX, ListenerLimits
 from primacy.routing.remote.client import RemoteCluster

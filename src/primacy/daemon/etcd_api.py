@@ -3,11 +3,11 @@
 import asyncio
 from contextlib import suppress
 
-from primacy.daemon.components import Components, store_client
-from primacy.daemon.service_port import REPLACED_WITHIN_S, ServicePort
 from primacy.gateway.etcd import server
 from primacy.gateway.etcd.mirror import Mirror
 from primacy.gateway.etcd.service import Member, Service
+from primacy.node.components import Components, store_client
+from primacy.node.service_port import REPLACED_WITHIN_S, ServicePort
 from primacy.runtime.descriptors import allow_open_files
 
 LOADED_WITHIN_S = 10.0

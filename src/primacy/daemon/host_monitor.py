@@ -15,10 +15,10 @@ from primacy.cluster.snapshot import SnapshotSlot
 from primacy.cluster.transactions import status_txn
 from primacy.cluster.view import DiskView, HostView
 from primacy.coordination.api import Store
-from primacy.daemon.components import Components
 from primacy.engines.layout import Layout
 from primacy.errors import PrimacyError
 from primacy.model import Finding, NodeId
+from primacy.node.components import Components
 from primacy.runtime.disk_probe import SLOW_SYNC_S, DiskProbe
 from primacy.runtime.files import DISK_ERRORS, is_full
 from primacy.runtime.tcp_statistics import TcpStatistics, accepted_connections, host_key

@@ -11,15 +11,15 @@ from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import ENGINES, Config, is_loopback
 from primacy.coordination.embedded.server import StoreServer
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.components import Components, router_socket
-from primacy.daemon.diagnostics.logs import read_log
-from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.http_reload import following_nodes
-from primacy.daemon.policy import policy
-from primacy.daemon.store.access import roster, singles_of, store_of
-from primacy.daemon.verify.copies import reader_for
+from primacy.health.diagnostics.logs import read_log
+from primacy.health.doctor.checks import examiner
 from primacy.model import Address
+from primacy.node.adapter import adapter_for
+from primacy.node.components import Components, router_socket
+from primacy.node.policy import policy
+from primacy.node.store.access import roster, singles_of, store_of
+from primacy.operations.verify.copies import reader_for
 from primacy.security import tokens
 from primacy.security.inspection import expiry_times
 from primacy.telemetry import Counted

@@ -10,8 +10,6 @@ from typing import Any, cast
 
 import uvicorn
 
-from primacy.daemon.components import Components
-from primacy.daemon.service_port import REPLACED_WITHIN_S, ServicePort
 from primacy.driver.aio import AsyncConnection
 from primacy.driver.target import Target
 from primacy.gateway.libsql.app import Gateway
@@ -19,6 +17,8 @@ from primacy.gateway.libsql.pool import Login, Pool
 from primacy.gateway.libsql.relay import Relay
 from primacy.net.allowed import FILE_NAME, AllowedClients
 from primacy.net.network import Admit
+from primacy.node.components import Components
+from primacy.node.service_port import REPLACED_WITHIN_S, ServicePort
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.freezes import dropping_stale_input
 from primacy.runtime.tasks import background

@@ -21,8 +21,11 @@ from primacy.cluster.suspects import record_unreplicated
 from primacy.config import Config
 from primacy.config.live import NodeMap
 from primacy.coordination.api import Store
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.components import (
+from primacy.daemon.watchdog import until_exit
+from primacy.model import NodeId
+from primacy.net.allowed import FILE_NAME, AllowedClients
+from primacy.node.adapter import adapter_for
+from primacy.node.components import (
     Components,
     route_policy,
     router_digest,
@@ -32,13 +35,10 @@ from primacy.daemon.components import (
     router_socket,
     store_client,
 )
-from primacy.daemon.config_sync import adopted_node_changes
-from primacy.daemon.event_log import event_sink, flush_log
-from primacy.daemon.lifecycle import pid_file, until_signal, write_pid_file
-from primacy.daemon.task_failures import noting_failures
-from primacy.daemon.watchdog import until_exit
-from primacy.model import NodeId
-from primacy.net.allowed import FILE_NAME, AllowedClients
+from primacy.node.event_log import event_sink, flush_log
+from primacy.node.lifecycle import pid_file, until_signal, write_pid_file
+from primacy.node.task_failures import noting_failures
+from primacy.operations.config_sync import adopted_node_changes
 from primacy.routing.lazy_page import LazyPage
 from primacy.routing.listeners import CONNECTIONS_MAX, ListenerLimits
 from primacy.routing.moving.mode import SessionMode

@@ -18,14 +18,14 @@ from pathlib import Path
 from primacy.backup.state import HOLD_MARKER
 from primacy.clock import SystemClock
 from primacy.config import Config, load
-from primacy.daemon.components import Components
-from primacy.daemon.config_sync import adopted_node_changes
-from primacy.daemon.event_log import event_sink
-from primacy.daemon.lifecycle import until_signal
-from primacy.daemon.service_port import ServicePort, remove_sockets
-from primacy.daemon.task_failures import noting_failures
 from primacy.errors import PrimacyError
 from primacy.model import NodeId
+from primacy.node.components import Components
+from primacy.node.event_log import event_sink
+from primacy.node.lifecycle import until_signal
+from primacy.node.service_port import ServicePort, remove_sockets
+from primacy.node.task_failures import noting_failures
+from primacy.operations.config_sync import adopted_node_changes
 from primacy.replication.records import SITE_KEY
 from primacy.runtime import loops
 from primacy.runtime.answering import answering
@@ -59,7 +59,7 @@ class Service:
 
 SERVICES: dict[str, Service] = {
     "backup": Service(
-        module="primacy.daemon.backup.service",
+        module="primacy.daemon.backup_service",
         has_large_buffers=True,
         is_enabled=lambda config, node: (
             node in config.data_nodes
@@ -80,24 +80,24 @@ SERVICES: dict[str, Service] = {
         port=lambda config, node: config.node(node).http_port,
     ),
     "links": Service(
-        module="primacy.daemon.links.service",
+        module="primacy.operations.links.service",
         is_enabled=lambda config, node: node in config.data_nodes,
         sections=("conflicts", "durability", "mariadb", "nodes"),
         keys=(SITE_KEY,),
     ),
     "notify": Service(
-        module="primacy.daemon.notify.service",
+        module="primacy.health.notify.service",
         is_enabled=lambda config, _: bool(config.notify.channels),
         sections=tuple(Config.model_fields),  # Its checks read the whole configuration.
     ),
     "shards": Service(
-        module="primacy.daemon.sharding",
+        module="primacy.operations.sharding",
         is_enabled=lambda *_: True,
         sections=("backup",),
         keys=(MAP_KEY,),
     ),
     "verify": Service(
-        module="primacy.daemon.verify.service",
+        module="primacy.operations.verify.service",
         is_enabled=lambda config, node: node in config.data_nodes,
         keys=(ACTIVE_KEY, ROUND_KEY),
     ),

@@ -14,10 +14,10 @@ from primacy.cluster.features import cluster_level
 from primacy.coordination.api import unchanged
 from primacy.coordination.jobs import Jobs
 from primacy.coordination.records import read
-from primacy.daemon.components import Components
-from primacy.daemon.store.access import store_of
-from primacy.daemon.verify.job import primary_steps
 from primacy.errors import Conflict, PrimacyError, Rejected
+from primacy.node.components import Components
+from primacy.node.store.access import store_of
+from primacy.operations.verify.job import primary_steps
 from primacy.replication.records import PRIMARY_KEY, PrimaryRecord
 from primacy.runtime.features import Level
 from primacy.verification.display import in_words, unchecked_names

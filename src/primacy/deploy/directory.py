@@ -11,14 +11,14 @@ from pathlib import Path
 from primacy.config import Config
 from primacy.config.loader import LOGINS_NAME
 from primacy.config.named_files import NamedFile, is_reserved, named_files
-from primacy.daemon.config_apply import validate
-from primacy.daemon.config_sync import PREVIOUS, parsed
 from primacy.deploy import remote, remote_files, ssh
 from primacy.deploy.hosts import Hosts, Obstructed, on_all
 from primacy.deploy.logins import Login, logins_for, save_logins
 from primacy.deploy.plan import Obstacle
 from primacy.engines.first_user import read_first_user
 from primacy.errors import Rejected, Unavailable
+from primacy.operations.config_apply import validate
+from primacy.operations.config_sync import PREVIOUS, parsed
 from primacy.security.bundles import PUBLIC, write_file
 from primacy.textfile import decode_text, read_first_line, read_text
 

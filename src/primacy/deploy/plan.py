@@ -13,11 +13,11 @@ from primacy.cluster.policy import Policy
 from primacy.config import Config
 from primacy.config.loader import CONFIG_NAME
 from primacy.config.named_files import NamedFile
-from primacy.daemon.doctor.checks import CLOCK_SKEW_MAX_S
 from primacy.deploy.facts import Facts, FileState, Installation, ServerProgram, Service
 from primacy.deploy.files import FilePlan, new_sections, plan_files
 from primacy.deploy.remote import RELEASES
 from primacy.deploy.servers import Needs
+from primacy.health.doctor.checks import CLOCK_SKEW_MAX_S
 
 PROGRAM_BYTES = 500 << 20
 DATA_BYTES_MIN = 1 << 30

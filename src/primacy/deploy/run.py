@@ -19,8 +19,6 @@ from primacy.config import Config
 from primacy.config.changes import digest
 from primacy.config.loader import CONFIG_NAME, HOST_DIRECTORY, LOGINS_NAME
 from primacy.config.named_files import named_files
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.config_sync import parsed
 from primacy.deploy import plan, remote, remote_files, ssh, tasks
 from primacy.deploy.certificates import Renewal
 from primacy.deploy.directory import SPARE, application_users, send_files, users_to_create
@@ -36,6 +34,8 @@ from primacy.deploy.servers import server_of
 from primacy.deploy.survey import facts_of, local_files, version_of_data, with_server
 from primacy.engines.lending import PROOF_USERS
 from primacy.errors import Rejected, Unavailable
+from primacy.node.adapter import adapter_for
+from primacy.operations.config_sync import parsed
 from primacy.security import bundles
 
 ARCHIVE_REMEDY = (

@@ -10,13 +10,13 @@ from urllib.parse import quote, urlencode
 
 from primacy.config import Config
 from primacy.coordination.records import read, read_prefix
-from primacy.daemon.store.access import store_of
 from primacy.deploy.urls import portable_url
 from primacy.engines.installations import short_version
 from primacy.engines.mariadb import installation as mariadb
 from primacy.engines.postgresql import programs as postgresql
 from primacy.errors import Rejected, Unavailable
 from primacy.net.keepalive import SILENT_S, libpq_keepalive
+from primacy.node.store.access import store_of
 from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus, PrimaryRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord, series_name
 
@@ -318,7 +318,7 @@ def _mariadb_problem(printed: str) -> str:
 
 
 def _mysql_problem(printed: str) -> str:
-    from primacy.daemon.adapters import mysql
+    from primacy.node.adapters import mysql
 
     if "MariaDB" in printed:
         return f"this is MariaDB's program. {mysql.INSTALL}"

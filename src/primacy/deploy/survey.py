@@ -8,12 +8,12 @@ import msgspec
 
 from primacy.clock import SystemClock
 from primacy.config.loader import CONFIG_NAME, HOST_DIRECTORY
-from primacy.daemon.config_sync import parsed
 from primacy.deploy import remote, remote_files, ssh
 from primacy.deploy.directory import SPARE
 from primacy.deploy.facts import Facts, FileState, ServerProgram
 from primacy.deploy.plan import Goal
 from primacy.deploy.servers import Needs, ServerVersion
+from primacy.operations.config_sync import parsed
 
 
 async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) -> Facts:

@@ -29,8 +29,19 @@ from primacy.cluster.control.rolling_restart import restart_with
 from primacy.cluster.features import cluster_level
 from primacy.config import Config, ConfigRejected, load, parse
 from primacy.config.changes import digest
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.backup.access import (
+from primacy.deploy import remote, remote_commands
+from primacy.deploy.comparison import require_equal_copies
+from primacy.deploy.servers import server_of
+from primacy.engines.sqlite.users import User
+from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.health.doctor.checks import examiner
+from primacy.health.drill.connections import open_connection
+from primacy.model import NodeId, Revision
+from primacy.node.adapter import adapter_for
+from primacy.node.components import Components
+from primacy.node.preflight import check_run
+from primacy.node.store.access import roster, singles_of, store_of
+from primacy.operations.backup.access import (
     CHECK_RETRY_S,
     check_unused,
     in_thread,
@@ -38,20 +49,9 @@ from primacy.daemon.backup.access import (
     reason_of,
     storage_of,
 )
-from primacy.daemon.components import Components
-from primacy.daemon.config_apply import ConfigChange, distribute, validate
-from primacy.daemon.config_sync import replace_config
-from primacy.daemon.doctor.checks import examiner
-from primacy.daemon.drill.connections import open_connection
-from primacy.daemon.membership import records
-from primacy.daemon.preflight import check_run
-from primacy.daemon.store.access import roster, singles_of, store_of
-from primacy.deploy import remote, remote_commands
-from primacy.deploy.comparison import require_equal_copies
-from primacy.deploy.servers import server_of
-from primacy.engines.sqlite.users import User
-from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
-from primacy.model import NodeId, Revision
+from primacy.operations.config_apply import ConfigChange, distribute, validate
+from primacy.operations.config_sync import replace_config
+from primacy.operations.membership import records
 from primacy.replication.records import PRIMARY_KEY
 from primacy.runtime.features import Level
 from primacy.security.records import Records

@@ -1,6 +1,6 @@
 """Run an adoption from this host, creating and managing a local cluster where one is meant.
 
-The steps that need no control of processes are in `primacy.daemon.adoption.run`.
+The steps that need no control of processes are in `primacy.operations.adoption.run`.
 """
 
 import asyncio
@@ -11,11 +11,6 @@ from typing import Any
 
 from primacy.clock import SystemClock
 from primacy.config import Config, load
-from primacy.daemon.adoption import copying, run
-from primacy.daemon.adoption.api import Finding, SourceUrl, source_for
-from primacy.daemon.adoption.cutover import POLL_S
-from primacy.daemon.adoption.records import read_copy
-from primacy.daemon.store.access import store_of
 from primacy.engines.seed import Report
 from primacy.errors import Rejected, Unavailable
 from primacy.local.cluster import Cluster
@@ -25,6 +20,11 @@ from primacy.local.processes import node_parts
 from primacy.local.readiness import primary_problems, read_view
 from primacy.local.setup import existing, is_local, planned_config, prepared
 from primacy.model import NodeId
+from primacy.node.store.access import store_of
+from primacy.operations.adoption import copying, run
+from primacy.operations.adoption.api import Finding, SourceUrl, source_for
+from primacy.operations.adoption.cutover import POLL_S
+from primacy.operations.adoption.records import read_copy
 from primacy.runtime.files import replace_file
 
 LOCAL_USER = "local_app"

@@ -6,9 +6,9 @@ from contextlib import suppress
 from primacy.backup.state import read_state, request_log
 from primacy.clock import SystemClock
 from primacy.config import Config
-from primacy.daemon.store.access import store_of
 from primacy.engines.seed import Report
 from primacy.errors import PrimacyError
+from primacy.node.store.access import store_of
 
 POLL_S = 0.1
 ERROR_TIMEOUT_S = 15.0

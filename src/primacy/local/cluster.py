@@ -17,9 +17,6 @@ from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.view import StoreView
 from primacy.config import Config, load
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.store.access import roster, store_of, store_url
-from primacy.daemon.tags import tag_url, tags
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.backups import wait_for_archive
 from primacy.local.engines import local_engine, prepare_login
@@ -33,6 +30,9 @@ from primacy.local.resize import resize
 from primacy.local.setup import prepared
 from primacy.local.watchdog import watched
 from primacy.model import NodeId
+from primacy.node.adapter import adapter_for
+from primacy.node.store.access import roster, store_of, store_url
+from primacy.node.tags import tag_url, tags
 from primacy.runtime.files import replace_file
 
 T = TypeVar("T")

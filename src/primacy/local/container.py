@@ -18,8 +18,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from primacy.config import Config, load
-from primacy.daemon.diagnostics.logs import log_path, read_log
 from primacy.errors import PrimacyError
+from primacy.health.diagnostics.logs import log_path, read_log
 from primacy.local.shutdown import hand_over, shut_down
 from primacy.runtime.log_tail import read_last
 from primacy.runtime.stderr import print_error

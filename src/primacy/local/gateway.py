@@ -35,10 +35,10 @@ def _serve(directory: Path, listener: socket.socket) -> None:
     select.select([listener], [], [])
     from primacy.clock import SystemClock
     from primacy.config import CONFIG_NAME, load
-    from primacy.daemon.event_log import event_sink
-    from primacy.daemon.sharding import sharded_url
     from primacy.gateway.postgresql.server import Settings, serve
     from primacy.model import NodeId
+    from primacy.node.event_log import event_sink
+    from primacy.operations.sharding import sharded_url
 
     url = replace(sharded_url(load(directory / CONFIG_NAME)), secret="").render()
     events = event_sink(SystemClock(), NodeId("gateway"), is_json=False)

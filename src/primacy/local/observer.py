@@ -12,10 +12,10 @@ from primacy.cluster.view_builder import Records
 from primacy.config import load
 from primacy.coordination.api import Change, Store
 from primacy.coordination.embedded.client import StoreClient
-from primacy.daemon.store.external import external_store
 from primacy.errors import PrimacyError, Unavailable
 from primacy.local.nodes import LocalCluster
 from primacy.model import NodeId, Revision
+from primacy.node.store.external import external_store
 from primacy.replication.durability import shown
 from primacy.replication.records import (
     DECISIONS_PREFIX,

@@ -11,10 +11,10 @@ from primacy.config import DEFAULT_ENGINE, NODES_MAX
 from primacy.config.backup import NEW_CLUSTER_BACKUP
 from primacy.config.engines import engine_named
 from primacy.config.verify import NEW_CLUSTER_EVERY_S
-from primacy.daemon.backup.restored import restored_settings, restored_tables
-from primacy.daemon.seeding import Isolate
 from primacy.errors import Rejected
 from primacy.local.engines import local_engine
+from primacy.node.seeding import Isolate
+from primacy.operations.backup.restored import restored_settings, restored_tables
 
 Settings = Mapping[str, Any]
 """Tables of `primacy.toml`, such as `{"durability": {"acks": 2}}`."""

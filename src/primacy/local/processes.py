@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 
 from primacy.clock import Clock
-from primacy.daemon.lifecycle import read_pid_file
 from primacy.engines.postgresql.shutdown import shut_down as shut_down_postgresql
 from primacy.errors import Unavailable
+from primacy.node.lifecycle import read_pid_file
 from primacy.runtime.process_tree import kill_together, signal_each
 from primacy.runtime.processes import ProcessName, arguments_of, family, find_processes, watch
 

@@ -1,6 +1,6 @@
 """Plan and carry out the promotion of the disaster-recovery site, for `primacy promote`.
 
-The protocol is in `primacy.daemon.membership`. Without a majority it also needs the node on this
+The protocol is in `operations/membership/`. Without a majority it also needs the node on this
 host to be stopped, which is why this module lies above it.
 """
 
@@ -13,12 +13,12 @@ import msgspec
 from primacy.clock import SystemClock
 from primacy.cluster.control.requests import ControlContext, Report
 from primacy.config import Config
-from primacy.daemon.membership.promotion import Promotion, move_primary, plan_promotion, publish
-from primacy.daemon.membership.recover import recover
-from primacy.daemon.membership.request import refresh_file
-from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import PrimacyError
 from primacy.local.shutdown import shut_down
+from primacy.node.store.access import roster, singles_of, store_of
+from primacy.operations.membership.promotion import Promotion, move_primary, plan_promotion, publish
+from primacy.operations.membership.recover import recover
+from primacy.operations.membership.request import refresh_file
 from primacy.textfile import read_text
 
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from primacy.config import Config, load
 from primacy.coordination.jobs import Report
-from primacy.daemon.membership.change import NodeChange, checked
-from primacy.daemon.membership.request import change_nodes
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import NODE_NAMES
 from primacy.model import NodeId
+from primacy.operations.membership.change import NodeChange, checked
+from primacy.operations.membership.request import change_nodes
 from primacy.security.bundles import issue_node
 
 

@@ -7,8 +7,6 @@ from pathlib import Path
 from primacy.clock import SystemClock
 from primacy.config import CONFIG_NAME, Config, ConfigRejected, load, parse
 from primacy.config.loader import LOCAL_DIRECTORY
-from primacy.daemon.adapter import adapter_for, new_host_problems
-from primacy.daemon.seeding import confirm_seed, stage, unconfirmed_seed
 from primacy.engines.programs import server_owner
 from primacy.engines.seed import Report
 from primacy.errors import NotFound, Rejected
@@ -17,6 +15,8 @@ from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions, Settings, merged
 from primacy.local.processes import processes_under
 from primacy.local.relay_network import RelayNetwork
+from primacy.node.adapter import adapter_for, new_host_problems
+from primacy.node.seeding import confirm_seed, stage, unconfirmed_seed
 from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.processes import ProcessName
 
@@ -118,7 +118,7 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
     _check_free(directory, options)
     config = planned_config(directory, options)
     if config.backup.url:
-        from primacy.daemon.backup.access import check_unused
+        from primacy.operations.backup.access import check_unused
 
         check_unused(config)
     if not directory.exists():

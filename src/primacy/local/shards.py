@@ -9,14 +9,14 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from primacy.coordination.api import Store
-from primacy.daemon.sharding import sharded_url
-from primacy.daemon.store.access import store_of
 from primacy.errors import NotFound, Rejected
 from primacy.local import gateway
 from primacy.local.cluster import run_blocking
 from primacy.local.engines import share_password
 from primacy.local.group import Group, local_group
 from primacy.local.options import ClusterOptions
+from primacy.node.store.access import store_of
+from primacy.operations.sharding import sharded_url
 from primacy.sharding.map.storage import read_map
 
 NEXT_STEPS = {

@@ -9,11 +9,11 @@ from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.control.status_reader import read_statuses
 from primacy.config import Config
-from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.local.processes import node_parts, stop_node
 from primacy.local.programs import run
 from primacy.local.readiness import read_view
+from primacy.node.store.access import roster, singles_of, store_of
 from primacy.runtime.tasks import watched
 
 SYSTEMD_WITHIN_S = 90.0

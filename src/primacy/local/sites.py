@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any, cast
 
 from primacy.config.engines import engine_named
-from primacy.daemon.links.control import check_site, site_control
 from primacy.local.cluster import Cluster, run_blocking
 from primacy.local.group import Group
 from primacy.local.options import ClusterOptions
 from primacy.local.setup import existing, is_local, planned_config
 from primacy.multiprimary.records import Topology
+from primacy.operations.links.control import check_site, site_control
 
 NEXT_STEPS = {
     "primacy link status": "show the links of site1; use --config for another site",

@@ -6,8 +6,8 @@ from contextlib import suppress
 from primacy.config import Config
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.records import read
-from primacy.daemon.store.access import store_of
 from primacy.errors import PrimacyError
+from primacy.node.store.access import store_of
 from primacy.replication.records import PRIMARY_KEY, STOPPED_KEY, PrimaryRecord, encoded
 
 RECORD_WITHIN_S = 2.0

@@ -20,7 +20,7 @@ from primacy.net.tls import Kind
 from primacy.net.tls_transport import TlsTransport, identity_of
 from primacy.replication.records import AppRouterRecord
 from primacy.routing.moving.mode import SessionMode
-from primacy.routing.pipe import ClientSide, Side
+from primacy.routing.pipe import ClientSide, ends_of
 from primacy.routing.proxyprotocol import Header, Purpose, decode
 from primacy.routing.refusals import Refusal
 from primacy.routing.remote.protocol import key_of
@@ -364,10 +364,3 @@ class _NewConnection:
         self._is_done = True
         if self._timer is not None:
             self._timer.cancel()
-
-
-def ends_of(side: Side) -> Ends:
-    """Return the socket's two addresses, without the IPv6 scope and flow fields."""
-    client = side.transport.get_extra_info("peername") or ("0.0.0.0", 0)
-    local = side.transport.get_extra_info("sockname") or ("0.0.0.0", 0)
-    return Ends((client[0], client[1]), (local[0], local[1]))

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from typing import Protocol, cast
 
 from primacy.net.backlog import PIECE_BYTES, Backlog
+from primacy.net.proxy import Ends
 from primacy.net.resets import reset_on_close
 from primacy.net.silence import SilenceWatch
 
@@ -295,3 +296,10 @@ class ServerSide(Side):
             self._on_change()
             return
         super().connection_lost(exc)
+
+
+def ends_of(side: Side) -> Ends:
+    """Return the socket's two addresses, without the IPv6 scope and flow fields."""
+    client = side.transport.get_extra_info("peername") or ("0.0.0.0", 0)
+    local = side.transport.get_extra_info("sockname") or ("0.0.0.0", 0)
+    return Ends((client[0], client[1]), (local[0], local[1]))

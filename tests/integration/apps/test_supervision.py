@@ -12,8 +12,8 @@ from tests.polling import until
 from primacy.clock import SystemClock
 from primacy.config import load
 from primacy.daemon.agent_tasks.service_supervisor import supervise_services
-from primacy.daemon.components import Components
 from primacy.local.processes import processes_under, send
+from primacy.node.components import Components
 from primacy.runtime.ports import PortBlocks
 
 pytestmark = pytest.mark.integration

@@ -7,7 +7,7 @@ from tests.integration.backup.faulty_proxy import proxied
 from tests.integration.backup.object_stores import minio
 
 from primacy.config.backup import Backup
-from primacy.daemon.backup.access import storage_of
+from primacy.operations.backup.access import storage_of
 
 _PREFIXES = itertools.count()
 

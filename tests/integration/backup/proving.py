@@ -10,7 +10,7 @@ from primacy.backup.archive import Archive
 from primacy.backup.pins import publish
 from primacy.backup.uploading import Upload, upload_base
 from primacy.clock import SystemClock
-from primacy.daemon.backup.access import open_archive
+from primacy.operations.backup.access import open_archive
 
 
 def fill(cluster):

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import primacy
 from primacy.backup.state import read_state
-from primacy.daemon.store.access import store_of
+from primacy.node.store.access import store_of
 
 
 def state(cluster):

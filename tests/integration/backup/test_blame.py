@@ -13,10 +13,10 @@ from tests.integration.membership.hosts import PRIMACY, wait_for
 from tests.polling import until
 
 from primacy.backup.state import announce_change
-from primacy.daemon.backup.engines import backup_adapter
-from primacy.daemon.backup.proof_process import prove
-from primacy.daemon.store.access import store_of
 from primacy.engines.archiving import Fault, Presence
+from primacy.node.store.access import store_of
+from primacy.operations.backup.engines import backup_adapter
+from primacy.operations.backup.proof_process import prove
 
 pytestmark = [
     pytest.mark.integration,

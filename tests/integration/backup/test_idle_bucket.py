@@ -12,7 +12,7 @@ from tests.integration.backup.server_clusters import start
 from tests.integration.backup.sqlite_clusters import state
 from tests.polling import until
 
-from primacy.daemon.backup.idling import WANTED_FOR_S
+from primacy.operations.backup.idling import WANTED_FOR_S
 
 pytestmark = [
     pytest.mark.integration,

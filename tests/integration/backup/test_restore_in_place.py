@@ -25,8 +25,8 @@ from tests.integration.membership.hosts import wait_for
 
 import primacy
 import primacy.driver
-from primacy.daemon.restore import job as restore_job
 from primacy.local.group import local_group
+from primacy.operations.restore import job as restore_job
 
 pytestmark = pytest.mark.integration
 soak = pytest.mark.soak

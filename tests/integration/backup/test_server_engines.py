@@ -24,10 +24,10 @@ from tests.integration.backup.server_clusters import (
 from tests.integration.backup.setting_cases import unclassified
 from tests.integration.postgresql.conftest import eventually
 
-from primacy.daemon.backup.engines import backup_adapter
 from primacy.engines.archiving import Chunk, LogPurged, Target
 from primacy.engines.unpacking import BaseReader, Mark
 from primacy.errors import Corrupt
+from primacy.operations.backup.engines import backup_adapter
 
 pytestmark = [
     pytest.mark.integration,

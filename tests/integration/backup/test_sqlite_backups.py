@@ -19,8 +19,8 @@ from tests.polling import until
 
 from primacy.cli.main import exit_code_of
 from primacy.config.backup import Backup
-from primacy.daemon.backup.access import storage_of
 from primacy.errors import Rejected
+from primacy.operations.backup.access import storage_of
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ from tests.integration.backup import server_clusters as servers
 from tests.integration.backup.clusters import run, sql, start
 from tests.integration.membership.hosts import PRIMACY, wait_for
 
-from primacy.daemon.backup.service import HOLD_EVERY_S
+from primacy.daemon.backup_service import HOLD_EVERY_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:.*not taken over")]
 engine = in_place.engine

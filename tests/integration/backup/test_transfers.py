@@ -25,8 +25,8 @@ from primacy.backup.segments import Segment
 from primacy.backup.sharing import read_index
 from primacy.backup.workspace import read_progress
 from primacy.config.backup import Backup
-from primacy.daemon.backup.access import open_archive, storage_of
 from primacy.errors import Unavailable
+from primacy.operations.backup.access import open_archive, storage_of
 
 pytestmark = [
     pytest.mark.integration,

@@ -18,8 +18,8 @@ import yaml
 
 import primacy
 from primacy.clock import SystemClock
-from primacy.daemon.store.access import store_of
 from primacy.local.readiness import cluster_problems, read_view
+from primacy.node.store.access import store_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 

@@ -18,7 +18,7 @@ from tests.polling import until
 import primacy
 import primacy.cli.commands.certs  # It copies CA_DAYS on import, and a test lowers that.
 from primacy.clock import SystemClock
-from primacy.daemon.doctor import backups
+from primacy.health.doctor import backups
 from primacy.local.group import local_group
 from primacy.local.processes import send
 from primacy.net.tls import Identity, Kind

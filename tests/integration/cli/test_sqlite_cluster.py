@@ -19,8 +19,8 @@ from tests.ports import free_ports
 import primacy
 import primacy.driver as db
 from primacy.config import Config, load
-from primacy.daemon.adapters.sqlite import SqliteAdapter, sqlite_settings
 from primacy.model import NodeId
+from primacy.node.adapters.sqlite import SqliteAdapter, sqlite_settings
 
 pytestmark = pytest.mark.integration
 

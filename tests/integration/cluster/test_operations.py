@@ -10,7 +10,7 @@ import pytest
 from tests.integration.cluster.conftest import Live, live_cluster, settings
 
 from primacy.config import load
-from primacy.daemon.diagnostics.report import known_secrets
+from primacy.health.diagnostics.report import known_secrets
 from primacy.model import NodeId
 from primacy.replication.records import NodeStatus
 from primacy.security.redaction import SECRET_MIN

@@ -13,7 +13,7 @@ from tests.integration.crash.work import commit_row
 from tests.integration.partial.clients import ERRORS
 
 import primacy
-from primacy.daemon.drill.connections import open_connection
+from primacy.health.drill.connections import open_connection
 from primacy.local.cluster import run_blocking
 
 REPAIRS = ("Claim", "Salvage", "Rewind", "Clone")

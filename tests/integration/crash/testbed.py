@@ -23,13 +23,13 @@ from tests.power import Disk
 
 from primacy.clock import SystemClock
 from primacy.cluster.view import StoreView
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.store.access import store_of
 from primacy.errors import Unavailable
 from primacy.local.cluster import Cluster, run_blocking
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import Settings, merged
 from primacy.local.readiness import cluster_problems, read_view
+from primacy.node.adapter import adapter_for
+from primacy.node.store.access import store_of
 
 WITHIN_S = 150.0
 POLL_S = 0.2

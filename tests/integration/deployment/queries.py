@@ -6,7 +6,7 @@ from tests.integration.deployment.machines import PYTHON
 
 QUERY = """
 import sys
-from primacy.daemon.drill.connections import open_connection
+from primacy.health.drill.connections import open_connection
 cursor = open_connection(sys.argv[1]).cursor()
 for statement in sys.argv[2:]:
     cursor.execute(statement)

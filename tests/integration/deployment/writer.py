@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 
 import primacy
-from primacy.daemon.drill.connections import open_connection
+from primacy.health.drill.connections import open_connection
 
 BINLOG_SCHEMES = ("mariadb:", "mysql:")
 

@@ -5,10 +5,10 @@ import pytest
 from tests import servers
 from tests.integration.importing.sources import plain_server
 
-from primacy.daemon.importing import gate
-from primacy.daemon.importing.servers import connect_source, parse_source
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.errors import Conflict
+from primacy.operations.importing import gate
+from primacy.operations.importing.servers import connect_source, parse_source
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, py
 STOPPING_AT = """
 import os, pkgutil, signal, sys
 owner, name = sys.argv.pop(1).rsplit(".", 1)
-owner = pkgutil.resolve_name("primacy.daemon.importing." + owner)
+owner = pkgutil.resolve_name("primacy.operations.importing." + owner)
 step = getattr(owner, name)
 def step_and_stop(*arguments, **options):
     setattr(owner, name, step)

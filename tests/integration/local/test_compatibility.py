@@ -11,9 +11,9 @@ import pytest
 
 import primacy
 from primacy.clock import SystemClock
-from primacy.daemon.store.access import store_of
 from primacy.local.cluster import Cluster
 from primacy.local.nodes import LocalCluster
+from primacy.node.store.access import store_of
 from primacy.replication.records import HISTORY_PREFIX, HistoryRecord, decoded
 
 pytestmark = pytest.mark.integration

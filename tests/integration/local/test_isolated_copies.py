@@ -23,13 +23,13 @@ from tests.ports import free_ports
 
 import primacy
 from primacy.backup.keys import StoreCopy, companion
-from primacy.daemon.adapter import adapter_for
 from primacy.engines.lending import change_owner
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.engines.programs import server_owner
 from primacy.local.cluster import Cluster
 from primacy.local.options import merged
 from primacy.local.setup import existing, is_local
+from primacy.node.adapter import adapter_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 

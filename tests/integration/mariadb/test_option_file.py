@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from primacy.cli.init_file import InitOptions, checked, rendered
-from primacy.daemon.adapters.mariadb import mariadb_settings
 from primacy.engines.mariadb.config_file import quoted
 from primacy.engines.mariadb.directory import Directory
 from primacy.model import NodeId
+from primacy.node.adapters.mariadb import mariadb_settings
 
 pytestmark = pytest.mark.integration
 

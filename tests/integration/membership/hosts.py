@@ -18,12 +18,12 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.config import load
 from primacy.config.sections import PORT_OFFSETS, PORTS_PER_NODE
-from primacy.daemon.store.access import store_of
 from primacy.errors import Unavailable
 from primacy.local.cluster import run_blocking
 from primacy.local.network import Loopback
 from primacy.local.processes import kill_all, processes_under
 from primacy.local.readiness import cluster_problems, read_view
+from primacy.node.store.access import store_of
 from primacy.runtime.ports import PortBlocks
 
 TIMEOUT_S = 120

@@ -11,10 +11,10 @@ import pytest
 from tests.integration.membership.hosts import PRIMACY, Hosts, wait_for
 
 import primacy
-from primacy.daemon.store.access import singles_of
 from primacy.errors import Unavailable
 from primacy.local.cluster import run_blocking
 from primacy.local.network import Namespaces, why_no_namespaces
+from primacy.node.store.access import singles_of
 from primacy.replication.restore import FIRST_EPOCH_KEY
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]

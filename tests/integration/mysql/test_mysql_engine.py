@@ -13,13 +13,13 @@ from tests.integration.mariadb.acknowledgement_cases import (
 from tests.integration.mariadb.conftest import TIMING, A, B, C
 from tests.integration.mariadb.reconfiguring import warns
 
-from primacy.daemon.adapters.mysql import MySqlAdapter
 from primacy.engines.api import Branch, ServerState
 from primacy.engines.mariadb.binlog.files import relay_logs
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.installation import rejected_options
 from primacy.errors import Conflict, OutcomeUnknown
 from primacy.model import Epoch
+from primacy.node.adapters.mysql import MySqlAdapter
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 FIRST = Branch(epoch=Epoch(1), node=A, first_sequence=1)

@@ -4,8 +4,8 @@ import pytest
 from tests.receiver import SECRET, receiving
 
 from primacy.config import parse
-from primacy.daemon.notify import channels
-from primacy.daemon.notify.records import Message, Subject
+from primacy.health.notify import channels
+from primacy.operations.notify_records import Message, Subject
 
 pytestmark = pytest.mark.integration
 

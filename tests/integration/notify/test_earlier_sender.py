@@ -14,8 +14,8 @@ from tests.unit.cluster.situations import (
     B,
     status,
 )
-from tests.unit.notify.decisions import DECISIONS, EXPIRING, decision_in, hangs
-from tests.unit.notify.timelines import (
+from tests.unit.health.notify.decisions import DECISIONS, EXPIRING, decision_in, hangs
+from tests.unit.health.notify.timelines import (
     DEAD_REPLICA,
     HEALTHY,
     STARTING,
@@ -23,7 +23,7 @@ from tests.unit.notify.timelines import (
 )
 
 from primacy.cluster.earlier_codes import code_of
-from primacy.daemon.notify.records import Ledger
+from primacy.operations.notify_records import Ledger
 from primacy.replication.records import (
     Decision,
     EndReport,

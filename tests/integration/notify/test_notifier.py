@@ -11,11 +11,11 @@ from tests.polling import until
 import primacy
 from primacy.clock import SystemClock
 from primacy.config.changes import digest
-from primacy.daemon.components import Components
-from primacy.daemon.config_apply import ConfigChange, distribute
-from primacy.daemon.config_sync import parsed, replace_config
-from primacy.daemon.notify.notifier import Notifier
-from primacy.daemon.store.access import store_of
+from primacy.health.notify.notifier import Notifier
+from primacy.node.components import Components
+from primacy.node.store.access import store_of
+from primacy.operations.config_apply import ConfigChange, distribute
+from primacy.operations.config_sync import parsed, replace_config
 from primacy.runtime.features import FeatureGate, Level
 
 pytestmark = pytest.mark.integration

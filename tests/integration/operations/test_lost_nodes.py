@@ -28,10 +28,10 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.config import load
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.store.access import store_of
 from primacy.errors import PrimacyError
 from primacy.local.cluster import run_blocking
 from primacy.local.shards import local_shards
+from primacy.node.store.access import store_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 

@@ -9,7 +9,7 @@ from tests.integration.membership.hosts import ledger_of
 from tests.integration.security.support import LONG_LEASE, cli
 from tests.polling import until
 
-from primacy.daemon.doctor import backups
+from primacy.health.doctor import backups
 from primacy.local.shards import local_shards
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]

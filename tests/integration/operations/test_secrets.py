@@ -19,8 +19,8 @@ from tests.integration.apps.support import fetch
 from tests.integration.upgrade.support import run
 
 import primacy
-from primacy.daemon.adapter import adapter_for
 from primacy.local.engines.postgresql import superuser
+from primacy.node.adapter import adapter_for
 from primacy.web.openapi import document
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]

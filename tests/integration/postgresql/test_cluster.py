@@ -18,8 +18,8 @@ from tests.integration.postgresql.conftest import (
     tool,
 )
 
-from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.backends import find_backends
+from primacy.node.adapters.postgresql import postgres_settings
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 

@@ -14,9 +14,9 @@ from tests.integration.power.commands import cut_before, run
 from tests.power import cut_power
 
 import primacy
-from primacy.daemon.config_sync import replace_config
 from primacy.deploy import remote, remote_files
 from primacy.local.processes import processes_under
+from primacy.operations.config_sync import replace_config
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 

@@ -8,7 +8,7 @@ from contextlib import closing
 from tests import servers
 
 import primacy
-from primacy.daemon.drill.connections import open_connection
+from primacy.health.drill.connections import open_connection
 from primacy.local.options import merged
 
 WITHIN_S = 120

@@ -17,9 +17,9 @@ from tests import servers
 from tests.integration.regions.support import as_json, command, query, start
 from tests.polling import until
 
-from primacy.daemon.components import router_pid_file
-from primacy.daemon.store.access import store_of
-from primacy.daemon.verify.roster import read_statuses
+from primacy.node.components import router_pid_file
+from primacy.node.store.access import store_of
+from primacy.operations.verify.roster import read_statuses
 
 pytestmark = pytest.mark.integration
 

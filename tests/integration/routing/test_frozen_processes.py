@@ -14,8 +14,8 @@ from psycopg.conninfo import conninfo_to_dict
 from tests.freezing import freeze
 
 import primacy
-from primacy.daemon.lifecycle import find_by_arguments
 from primacy.local.processes import node_parts
+from primacy.node.lifecycle import find_by_arguments
 from primacy.runtime.freezes import FREEZE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak, pytest.mark.release]

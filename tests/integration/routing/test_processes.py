@@ -22,8 +22,8 @@ from tests.integration.sessions.mysql_support import mysql_cluster, opened, rows
 from tests.integration.sessions.support import last_epoch, succeed, url_at
 from tests.polling import until
 
-from primacy.daemon.components import router_socket
 from primacy.local.processes import is_running, node_parts, send
+from primacy.node.components import router_socket
 from primacy.routing.pgwire.messages import startup
 from primacy.routing.status_socket import read_router_status
 from primacy.runtime.freezes import FREEZE_S

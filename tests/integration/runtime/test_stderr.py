@@ -10,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.integration
 
 PROGRAM = """
-from primacy.daemon.event_log import event_sink
+from primacy.node.event_log import event_sink
 from primacy.clock import SystemClock
 from primacy.telemetry import Event
 tell = event_sink(SystemClock(), "a", is_json=False)

@@ -10,11 +10,11 @@ from tests.integration.backup.sqlite_clusters import state
 from tests.integration.security.tls_clients import first_message, reply_to, store_client
 from tests.integration.verification.databases import cli
 
-from primacy.daemon.backup.proof_process import prove
 from primacy.engines import programs
 from primacy.errors import Unavailable
 from primacy.local.cluster import run_blocking
 from primacy.net.tls import Tls
+from primacy.operations.backup.proof_process import prove
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
 

@@ -16,8 +16,8 @@ from tests.integration.sharding.clusters import engines, patient_settings
 from tests.polling import until
 
 import primacy
-from primacy.daemon.components import router_pid_file
 from primacy.errors import PrimacyError
+from primacy.node.components import router_pid_file
 
 pytestmark = pytest.mark.integration
 

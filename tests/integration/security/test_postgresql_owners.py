@@ -17,12 +17,12 @@ from tests.integration.security import high_rights
 from tests.integration.verification.databases import cli
 from tests.polling import until
 
-from primacy.daemon.backup.engines import backup_adapter
-from primacy.daemon.backup.proof_process import prove
-from primacy.daemon.verify.copies import reader_for
 from primacy.engines.archiving import Fault, Presence
 from primacy.engines.postgresql.settings import READER_PREFIX
 from primacy.engines.postgresql.unlogged_queries import has_rows
+from primacy.operations.backup.engines import backup_adapter
+from primacy.operations.backup.proof_process import prove
+from primacy.operations.verify.copies import reader_for
 from primacy.sharding.dumps.postgresql_roles import Globals
 from primacy.sharding.guards.postgresql import _FUNCTIONS as GUARD_FUNCTIONS
 from primacy.verification.model import Range, TableGone, TableName, Withheld

@@ -22,10 +22,10 @@ from tests.polling import until
 
 import primacy
 from primacy.coordination.api import Delete, Put, Txn, absent
-from primacy.daemon.store.access import store_of
 from primacy.engines.sqlite.privileges import account_for
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.net.tls import TRUST_CHECK_S, Identity, Kind, Tls
+from primacy.node.store.access import store_of
 from primacy.runtime.outgoing import parsed
 from primacy.security.authority import Authority
 from primacy.web.health import PATHS

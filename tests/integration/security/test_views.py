@@ -14,14 +14,14 @@ from tests.integration.backup.sqlite_clusters import state
 from tests.integration.security import high_rights
 from tests.integration.verification.databases import cli, connect, sql, started
 
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.backup.engines import backup_adapter
-from primacy.daemon.backup.proof_process import prove
-from primacy.daemon.verify.copies import reader_for
 from primacy.engines.archiving import Fault, Presence
 from primacy.engines.mariadb.base_tables import frozen_name, held_table
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.schema_watch import _may_have_rows
+from primacy.node.adapter import adapter_for
+from primacy.operations.backup.engines import backup_adapter
+from primacy.operations.backup.proof_process import prove
+from primacy.operations.verify.copies import reader_for
 from primacy.sqlwire.volatile_defaults import TableName as WatchedName
 from primacy.verification.model import Range, TableGone, TableName
 

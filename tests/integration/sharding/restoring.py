@@ -10,8 +10,8 @@ from tests.integration.sharding.clusters import patient_settings
 
 from primacy.backup.targets import format_time
 from primacy.cli.main import exit_code_of
-from primacy.daemon.restore_points import request_point
 from primacy.local.shards import local_shards
+from primacy.operations.restore_points import request_point
 
 OWN_SETTINGS = pytest.mark.filterwarnings("ignore:.*not taken over")
 

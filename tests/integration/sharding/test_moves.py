@@ -94,7 +94,7 @@ def test_status_shows_the_shards_through_the_http_api(db):
 
 @pytest.mark.only_on("sqlite", reason="the other engines' barrier does not depend on their release")
 def test_the_shell_needs_no_barrier_before_the_upgrade_is_complete(db, monkeypatch, capsys):
-    monkeypatch.setattr("primacy.daemon.sharding.cluster_level", lambda _: asyncio.sleep(0, 3))
+    monkeypatch.setattr("primacy.operations.sharding.cluster_level", lambda _: asyncio.sleep(0, 3))
     monkeypatch.setattr(Barrier, "lock", lambda _: pytest.fail("the barrier was used"))
     db.create("early")
     db.run("shard split --table early --at 10")

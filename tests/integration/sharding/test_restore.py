@@ -18,9 +18,9 @@ import primacy
 from primacy.backup.keys import read_companion
 from primacy.backup.targets import format_time
 from primacy.cli.main import exit_code_of
-from primacy.daemon.doctor import backups
-from primacy.daemon.restore_points import request_point
 from primacy.errors import Unavailable
+from primacy.health.doctor import backups
+from primacy.operations.restore_points import request_point
 from primacy.sharding.map.encoding import needs_compression
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves import job

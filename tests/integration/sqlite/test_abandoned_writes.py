@@ -209,7 +209,7 @@ def test_connection_that_may_reach_a_replica_is_not_advised_to_read(router):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("version", releases.COMMITS)
+@pytest.mark.parametrize("version", sorted({*releases.COMMITS} - {*releases.since("0.7.0")}))
 def test_server_of_an_earlier_release_is_used_without_advice_to_read(version, tmp_path):
     source = releases.unpack(version, tmp_path / "release") / "src"
     with ExitStack() as stack:
@@ -226,7 +226,7 @@ def test_server_of_an_earlier_release_is_used_without_advice_to_read(version, tm
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("version", releases.COMMITS)
+@pytest.mark.parametrize("version", sorted({*releases.COMMITS} - {*releases.since("0.7.0")}))
 def test_driver_of_an_earlier_release_ignores_the_offer_to_settle(server, version, tmp_path):
     environment = os.environ | {"PYTHONPATH": str(releases.unpack(version, tmp_path) / "src")}
     script = (

@@ -23,9 +23,9 @@ from tests.polling import until
 import primacy
 from primacy.clock import SystemClock
 from primacy.cluster.view import StoreView
-from primacy.daemon.store.access import store_of
 from primacy.local.cluster import Cluster, run_blocking
 from primacy.local.readiness import read_view
+from primacy.node.store.access import store_of
 
 TIMEOUT_S = 600.0
 

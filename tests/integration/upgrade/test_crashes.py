@@ -21,10 +21,10 @@ from tests.polling import until
 from primacy.clock import SystemClock
 from primacy.cluster.restore import read_view
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.store.access import store_of
-from primacy.daemon.upgrade.request import Proposal, create_upgrade
 from primacy.engines.installations import program_version
 from primacy.errors import OutcomeUnknown, Unavailable
+from primacy.node.store.access import store_of
+from primacy.operations.upgrade.request import Proposal, create_upgrade
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 

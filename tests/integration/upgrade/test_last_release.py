@@ -21,12 +21,12 @@ from tests.polling import until
 
 import primacy
 from primacy.config import load
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.sharding import sharded_url
-from primacy.daemon.store.access import store_of
 from primacy.engines.mariadb.accounts import login, replication_account
 from primacy.engines.mariadb.settings import Layout
 from primacy.local.cluster import run_blocking
+from primacy.node.adapter import adapter_for
+from primacy.node.store.access import store_of
+from primacy.operations.sharding import sharded_url
 from primacy.runtime.features import NEWEST_LEVEL
 from primacy.sharding.admin.monitor import observe_for_store
 from primacy.sharding.control import operate

@@ -25,9 +25,9 @@ from tests.polling import until
 
 from primacy.clock import SystemClock
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.store.access import store_of
-from primacy.daemon.upgrade.request import Proposal, create_upgrade
 from primacy.local.cluster import run_blocking
+from primacy.node.store.access import store_of
+from primacy.operations.upgrade.request import Proposal, create_upgrade
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 

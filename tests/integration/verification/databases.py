@@ -20,9 +20,9 @@ from tests.polling import until
 
 import primacy
 import primacy.driver
-from primacy.daemon.verify.copies import reader_for
 from primacy.engines.sqlite.directory import database_in
 from primacy.local.engines.postgresql import superuser
+from primacy.operations.verify.copies import reader_for
 
 ROWS = 6000
 ERRORS = (psycopg.Error, pymysql.MySQLError, primacy.driver.Error)

@@ -15,11 +15,11 @@ from tests.integration.sessions.support import succeed
 from tests.polling import until
 
 from primacy.coordination.records import read_prefix
-from primacy.daemon.store.access import store_of
-from primacy.daemon.verify.copies import reader_for
 from primacy.engines.mariadb import failed_changes
 from primacy.engines.mariadb.schema_watch import INHERITED_S, LogScanner
 from primacy.errors import Conflict
+from primacy.node.store.access import store_of
+from primacy.operations.verify.copies import reader_for
 from primacy.verification.migrations import Due
 from primacy.verification.model import DEFINITIONS, Digest, Range, key_of
 from primacy.verification.records import DUE_PREFIX

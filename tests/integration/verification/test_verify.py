@@ -20,8 +20,8 @@ from tests.integration.verification.databases import (
 )
 from tests.polling import until
 
-from primacy.daemon.verify.mysql import reader_for
 from primacy.errors import Unavailable
+from primacy.operations.verify.mysql import reader_for
 from primacy.verification.model import Range, TableName
 
 pytestmark = pytest.mark.integration

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 from tests.unit.coordination.virtual_time import VirtualTime
-from tests.unit.daemon.evidences import evidence
+from tests.unit.operations.evidences import evidence
 
 from primacy.backup.clock_steps import ClockWatch
 from primacy.backup.directory import PAGE_OBJECTS, Stored
@@ -23,12 +23,12 @@ from primacy.config.loader import parse
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.jobs import Jobs
 from primacy.coordination.memory import MemoryStore
-from primacy.daemon.backup import base_job
-from primacy.daemon.backup.archiver import Archiver
-from primacy.daemon.backup.proof import AccessProof
-from primacy.daemon.components import Components
 from primacy.engines.archiving import BaseInfo, LogPoint, Settings
 from primacy.model import Position
+from primacy.node.components import Components
+from primacy.operations.backup import base_job
+from primacy.operations.backup.archiver import Archiver
+from primacy.operations.backup.proof import AccessProof
 from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, encoded
 from primacy.runtime.features import NEWEST_LEVEL, FeatureGate
 
@@ -163,9 +163,9 @@ class CountedCluster:
             for name, value in {
                 "backup.storage.Bucket": lambda *_: self.bucket,
                 "backup.parallel.threading": inline,
-                "daemon.backup.archiver.backup_adapter": lambda _: adapter,
-                "daemon.backup.base_job.backup_adapter": lambda _: adapter,
-                "daemon.backup.base_job._CLOCK": self.clock,
+                "operations.backup.archiver.backup_adapter": lambda _: adapter,
+                "operations.backup.base_job.backup_adapter": lambda _: adapter,
+                "operations.backup.base_job._CLOCK": self.clock,
             }.items():
                 stack.enter_context(patch(f"primacy.{name}", value))
             runner = stack.enter_context(asyncio.Runner(loop_factory=lambda: loop))

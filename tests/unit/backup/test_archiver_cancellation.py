@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.daemon.backup import archiver
 from primacy.errors import Unavailable
+from primacy.operations.backup import archiver
 
 
 @pytest.mark.parametrize("fails_when_cancelled", [False, True])

@@ -5,7 +5,7 @@ import io
 import pytest
 
 from primacy.config import parse
-from primacy.daemon.backup.base_job import candidates
+from primacy.operations.backup.base_job import candidates
 from primacy.replication.log.copying import LogCopier
 from primacy.replication.log.holds import hold_for_archive
 from primacy.replication.log.log import Log, LogLimits

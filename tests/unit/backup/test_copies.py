@@ -19,10 +19,10 @@ from primacy.backup.catalog import log_name
 from primacy.backup.copies import Destination, copy_for, expired
 from primacy.backup.restoring import restore_target
 from primacy.backup.storage import Storage
-from primacy.daemon.backup.copy_run import CopyRun, Policy, Source
 from primacy.engines.archiving import Target
 from primacy.errors import NotFound, PrimacyError, Rejected, Unavailable
 from primacy.model import Position
+from primacy.operations.backup.copy_run import CopyRun, Policy, Source
 
 DAY_S = 86_400
 

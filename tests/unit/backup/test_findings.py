@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import msgspec
 import pytest
-from tests.unit.daemon.evidences import NOW_S, evidence
+from tests.unit.operations.evidences import NOW_S, evidence
 
 from primacy.backup.state import ArchiveEnd, BackupState, NodeAccess
 from primacy.cluster.control.status import answer_of
-from primacy.daemon.doctor.checks import findings, results
+from primacy.health.doctor.checks import findings, results
 from primacy.model import Finding
 from primacy.replication.backup_proofs import Proof, Proofs
 from primacy.web.dashboard.verdicts import is_data_safe

@@ -7,9 +7,9 @@ from primacy.backup import retention
 from primacy.backup.catalog import DONOR, VERIFIED
 from primacy.backup.restoring import restore_target
 from primacy.backup.state import BackupState
-from primacy.daemon.backup import prover
-from primacy.daemon.notify import notifier
 from primacy.engines.archiving import Target
+from primacy.health.notify import notifier
+from primacy.operations.backup import prover
 from primacy.replication.backup_proofs import Proof, Proofs
 
 WEEK_S = 7 * 86_400

@@ -15,8 +15,8 @@ from primacy.config import parse
 from primacy.consensus.paxos.node import MultiPaxos
 from primacy.consensus.raft.node import Raft
 from primacy.consensus.raft.timing import Timing
-from primacy.daemon.backup.restored import create_store, load_keys
 from primacy.local.cluster import run_blocking
+from primacy.operations.backup.restored import create_store, load_keys
 from primacy.runtime.member.storage import MemberStorage
 
 

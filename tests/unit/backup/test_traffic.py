@@ -17,10 +17,10 @@ from primacy.backup.state import read_state, request_log
 from primacy.backup.storage import Storage
 from primacy.cli import archive_options
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.backup import base_job
-from primacy.daemon.backup.access import open_archive
 from primacy.engines.archiving import Target
 from primacy.errors import Rejected
+from primacy.operations.backup import base_job
+from primacy.operations.backup.access import open_archive
 from primacy.runtime.features import Level
 
 __all__ = ["database"]

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from primacy.clock import SystemClock
 from primacy.coordination.memory import MemoryStore
-from primacy.daemon.config_sync import ConfigSync
 from primacy.model import NodeId
+from primacy.operations.config_sync import ConfigSync
 from primacy.replication.records import (
     CONFIG_SEEN_PREFIX,
     ConfigSeen,

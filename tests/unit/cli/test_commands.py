@@ -10,7 +10,7 @@ import typer
 from primacy.cli.main import COMMANDS, application, exit_code_of, overview
 
 IMPORTS = (
-    "from primacy.daemon.adapter import adapter_named; from primacy.cli.main import application; "
+    "from primacy.node.adapter import adapter_named; from primacy.cli.main import application; "
 )
 NOT_FOR_THE_AGENT = ("rich", "starlette", "uvicorn", "primacy.sim", "primacy.driver", "primacy.web")
 

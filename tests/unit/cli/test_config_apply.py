@@ -13,9 +13,9 @@ from tests.unit.cli.hosts import FILE, NODES, WITHIN_S, A, B, C, Hosts, run_sync
 from primacy.cli.main import exit_code_of
 from primacy.config.changes import digest
 from primacy.coordination.api import Put, Txn
-from primacy.daemon.config_apply import ConfigChange, distribute, unfinished
-from primacy.daemon.config_sync import parsed, take_over
 from primacy.errors import Conflict, Unavailable
+from primacy.operations.config_apply import ConfigChange, distribute, unfinished
+from primacy.operations.config_sync import parsed, take_over
 from primacy.replication.records import (
     CONFIG_KEY,
     ConfigRecord,

@@ -13,11 +13,17 @@ from primacy.backup.archive import create_label
 from primacy.backup.location import parse_location
 from primacy.backup.storage import Storage
 from primacy.config.changes import digest
-from primacy.daemon.config_apply import ConfigChange, distribute
-from primacy.daemon.config_check.exchange import ask
-from primacy.daemon.config_check.host import check
-from primacy.daemon.config_check.records import UNFIT, Request, verdict
-from primacy.daemon.config_sync import ConfigRecord, ConfigSync, _take_over, parsed, untrusted_code
+from primacy.daemon.config_checker import check
+from primacy.operations.config_apply import ConfigChange, distribute
+from primacy.operations.config_check.exchange import ask
+from primacy.operations.config_check.records import UNFIT, Request, verdict
+from primacy.operations.config_sync import (
+    ConfigRecord,
+    ConfigSync,
+    _take_over,
+    parsed,
+    untrusted_code,
+)
 
 SQLITE = FILE.replace("mariadb", "sqlite")
 
@@ -88,8 +94,8 @@ def test_port_of_a_new_service_must_be_free(tmp_path):
 
 
 def test_absent_node_checks_when_it_returns_after_two_changes(tmp_path, monkeypatch):
-    monkeypatch.setattr("primacy.daemon.config_sync.CHECK_AGAIN_AFTER_S", 0)
-    monkeypatch.setattr("primacy.daemon.config_sync.LOOK_AGAIN_AFTER_S", 0.05)
+    monkeypatch.setattr("primacy.operations.config_sync.CHECK_AGAIN_AFTER_S", 0)
+    monkeypatch.setattr("primacy.operations.config_sync.LOOK_AGAIN_AFTER_S", 0.05)
     monkeypatch.setattr("tests.unit.cli.hosts.WITHIN_S", 120)
     hosts, first = Hosts(tmp_path), FILE + "priority = 5\n"
     second = first + '[backup]\nurl = "../archive"\nkey_file = "key"\n'

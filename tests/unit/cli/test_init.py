@@ -12,10 +12,10 @@ from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.cli.main import exit_code_of
 from primacy.cli.next_steps import next_steps
 from primacy.config import ConfigRejected, load
-from primacy.daemon.backup.access import passphrase_of
 from primacy.engines.first_user import FIRST_USER_FILE, read_first_user
 from primacy.engines.postgresql.settings import AGENT_ROLE, node_role
 from primacy.errors import Rejected
+from primacy.operations.backup.access import passphrase_of
 from primacy.security.inspection import tls_problems
 from primacy.sqlwire.scram import proof_of, signature_for, verifiers_in
 

@@ -14,8 +14,8 @@ from tests.ports import free_ports
 from primacy.cli.commands import logs as command
 from primacy.cli.main import exit_code_of
 from primacy.config import ENGINES, load
-from primacy.daemon.diagnostics.logs import log_path, read_log
 from primacy.errors import Rejected, Unavailable
+from primacy.health.diagnostics.logs import log_path, read_log
 from primacy.runtime import log_tail
 from primacy.runtime.log_tail import read_after, read_last
 from primacy.security.tokens import Token, Tokens, digest_of

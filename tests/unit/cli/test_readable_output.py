@@ -11,9 +11,9 @@ from tests.polling import until
 from primacy.cli.commands import lab, local
 from primacy.cli.format import table
 from primacy.cli.main import exit_code_of
-from primacy.daemon import event_log
 from primacy.engines.sqlite.server.requests import not_primary
 from primacy.local.group import GroupRecord
+from primacy.node import event_log
 from primacy.telemetry import Event
 
 COLUMNS = ("node", "role", "position", "phi", "doing")

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from primacy.config import Config, load
-from primacy.daemon.diagnostics import report
 from primacy.engines.mariadb.accounts import ADMIN, login, replication_account, write_secrets
+from primacy.health.diagnostics import report
 from primacy.model import NodeId
 from primacy.security.redaction import REMOVED, SECRET_MIN, Redactor, secret_lines
 

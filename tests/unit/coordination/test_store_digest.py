@@ -4,7 +4,7 @@ from primacy.clock import SystemClock
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.embedded.commands import Grant
 from primacy.coordination.embedded.kv import DIGEST_KEY, Kv
-from primacy.daemon.verify.store_digests import digest_of
+from primacy.operations.verify.store_digests import digest_of
 
 
 async def digest_after(log, *, value=b"1", ttl_s=10.0, later=(), is_restarted=False):

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from primacy.config import Config, parse
-from primacy.daemon.adapters.mariadb import mariadb_settings
 from primacy.model import NodeId
+from primacy.node.adapters.mariadb import mariadb_settings
 
 SECRET = "00" * 32
 

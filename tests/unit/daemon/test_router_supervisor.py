@@ -10,9 +10,9 @@ import pytest
 from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.clock import SystemClock
 from primacy.daemon.agent_tasks.router_supervisor import RouterSupervisor
-from primacy.daemon.components import Components, router_digest, router_pid_file
-from primacy.daemon.lifecycle import pid_file
 from primacy.model import NodeId
+from primacy.node.components import Components, router_digest, router_pid_file
+from primacy.node.lifecycle import pid_file
 from primacy.telemetry import Event
 
 WITHIN_S = 20.0

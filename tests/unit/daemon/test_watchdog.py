@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from primacy.daemon.doctor.restarts import Restarts
+from primacy.health.doctor.restarts import Restarts
 from primacy.runtime.hangs import HangLimits, Reply, Unanswered, Usage
 from primacy.telemetry import Event
 

@@ -3,11 +3,11 @@
 import pytest
 from tests.unit.deploy.empty_hosts import TEXT
 
-from primacy.daemon.config_apply import validate
 from primacy.deploy.logins import Login, logins_for, save_logins
 from primacy.errors import Rejected
 from primacy.model import Address
 from primacy.net.tunnels import ENTRANCES, routed_url
+from primacy.operations.config_apply import validate
 
 
 def test_replacement_host_inherits_the_user_but_not_the_destination(tmp_path):

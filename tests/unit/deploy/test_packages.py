@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from primacy.daemon.adapter import adapter_for
 from primacy.deploy import remote
 from primacy.deploy.release import CONSTRAINTS, untested_note
 from primacy.engines.postgresql.programs import PROGRAMS, find_bin_dir
 from primacy.errors import Rejected
 from primacy.local.options import ClusterOptions
 from primacy.local.setup import planned_config
+from primacy.node.adapter import adapter_for
 
 PIN = re.compile(r"^([\w.-]+)==(\S+)", re.MULTILINE)
 

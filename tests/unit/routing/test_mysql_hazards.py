@@ -6,8 +6,8 @@ import pytest
 
 from primacy.routing.moving.mysql import sql_text
 from primacy.routing.moving.mysql.code import reader_for
-from primacy.routing.moving.mysql.hazard_watch import HazardWatch
 from primacy.routing.moving.mysql.hazards import Kind
+from primacy.routing.moving.mysql.refusals.hazard_watch import HazardWatch
 
 READER = reader_for("mariadb", 101100)
 HAZARDS = {

@@ -6,7 +6,11 @@ import pytest
 
 from primacy.routing.moving.mysql import sql_text
 from primacy.routing.moving.mysql.code import reader_for
-from primacy.routing.moving.mysql.unreplicated import ReplicationGuard, Review, describe_write
+from primacy.routing.moving.mysql.refusals.unreplicated import (
+    ReplicationGuard,
+    Review,
+    describe_write,
+)
 from primacy.sqlwire.volatile_defaults import tables_with_volatile_defaults
 
 READER = reader_for("mariadb", 101100)

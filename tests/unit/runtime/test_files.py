@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from primacy.daemon.lifecycle import pid_file
+from primacy.node.lifecycle import pid_file
 from primacy.runtime.files import replace_file
 
 

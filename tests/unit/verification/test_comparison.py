@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.daemon.verify.scanner import next_batch
 from primacy.engines.sqlite.storage import position
+from primacy.operations.verify.scanner import next_batch
 from primacy.runtime.worker import Worker
 from primacy.verification.comparison import DIFFERENCES_PER_TABLE, Comparison, Findings
 from primacy.verification.differences import disputed_rows, explain

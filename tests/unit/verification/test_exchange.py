@@ -8,7 +8,7 @@ import pytest
 
 from primacy.clock import SystemClock
 from primacy.coordination.memory import MemoryStore
-from primacy.daemon.verify import exchange
+from primacy.operations.verify import exchange
 from primacy.verification.orders import Answer, Order
 
 COPY = SimpleNamespace(carry_out=lambda order: Answer(text=order.kind), release=list)

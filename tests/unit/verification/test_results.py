@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from primacy.daemon.verify.schedule import AGAIN_AFTER_S, FIRST_AFTER_S, Situation, is_due
 from primacy.model import Member
+from primacy.operations.verify.schedule import AGAIN_AFTER_S, FIRST_AFTER_S, Situation, is_due
 from primacy.verification.differences import Difference
 from primacy.verification.display import as_of_now
 from primacy.verification.progress import Progress, equal_groups, member_results, node_results

@@ -2,12 +2,12 @@
 
 import pytest
 from msgspec.structs import replace
-from tests.unit.daemon.evidences import evidence
+from tests.unit.operations.evidences import evidence
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
-from primacy.daemon.verify.roster import has_new_copy
+from primacy.operations.verify.roster import has_new_copy
 from primacy.replication.records import NODES_PREFIX, encoded
 from primacy.replication.suspicion import COPIES_PREFIX, CopyRecord
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 from tests.unit.cluster.control.statuses import A, B, C, primary, replica, store, well
-from tests.unit.daemon.evidences import compared, evidence
+from tests.unit.operations.evidences import compared, evidence
 
 from primacy.clock import SystemClock
 from primacy.cluster import actions
@@ -17,8 +17,8 @@ from primacy.cluster.control.status import answer_of
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.jobs import Jobs
 from primacy.coordination.memory import MemoryStore
-from primacy.daemon.doctor.checks import findings, results
-from primacy.daemon.doctor.host_load import HostMeter
+from primacy.health.doctor.checks import findings, results
+from primacy.health.doctor.host_load import HostMeter
 from primacy.model import Position
 from primacy.security.tokens import Token, Tokens, digest_of
 from primacy.sharding import MAP_KEY

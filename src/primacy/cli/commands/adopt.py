@@ -13,10 +13,10 @@ from primacy.cli.options import ConfigOption, JsonOption
 from primacy.cli.progress import progress_printer
 from primacy.config import CONFIG_NAME, load, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
-from primacy.daemon.adoption.api import Finding, SourceUrl
 from primacy.errors import Rejected
 from primacy.local.adoption import Adoption
 from primacy.local.options import ClusterOptions, merged
+from primacy.operations.adoption.api import Finding, SourceUrl
 from primacy.textfile import read_first_line
 
 

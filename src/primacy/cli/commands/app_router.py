@@ -15,8 +15,8 @@ from primacy.config import Config
 from primacy.coordination.api import Delete, Put, Txn, unchanged
 from primacy.coordination.records import read, read_prefix
 from primacy.daemon.app_router import FILE_NAME, RouterFile, run_app_router
-from primacy.daemon.store.access import store_of
 from primacy.errors import Conflict, NotFound, Rejected
+from primacy.node.store.access import store_of
 from primacy.replication.records import APP_ROUTERS_PREFIX, AppRouterRecord, encoded
 from primacy.routing.remote.protocol import key_of
 from primacy.security import bundles

@@ -36,10 +36,10 @@ from primacy.cli.format import complain, console, echo, echo_json, printable, ta
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
-from primacy.daemon.backup.request import create_backup
-from primacy.daemon.store.access import store_of
 from primacy.engines.archiving import Target
 from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.node.store.access import store_of
+from primacy.operations.backup.request import create_backup
 from primacy.runtime.temporary import large_files_directory, large_files_in
 
 ANNOUNCE_WITHIN_S = 2.0
@@ -68,7 +68,7 @@ def create(
 
     On the cluster that holds a shard map, this also records a restore point of all shards.
     """
-    from primacy.daemon.restore_points import request_point
+    from primacy.operations.restore_points import request_point
 
     cluster = configured(config)
     creating = create_backup(cluster, progress_printer(), new_archive=new_archive, is_full=full)

@@ -20,9 +20,9 @@ from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.config.backup import Backup
 from primacy.config.notify import read_url
-from primacy.daemon.backup.access import passphrase_of
-from primacy.daemon.backup.copy_run import CopyRun, Outcome, Policy, Source
 from primacy.errors import NotFound, Rejected
+from primacy.operations.backup.access import passphrase_of
+from primacy.operations.backup.copy_run import CopyRun, Outcome, Policy, Source
 
 ATTEMPTS = 3
 
@@ -74,7 +74,7 @@ def copy(  # noqa: PLR0913 - one parameter per option.
 
     outcome = _planned_again(attempt)
     if heartbeat and not (dry_run or outcome.problems):
-        from primacy.daemon.notify.channels import send_heartbeat
+        from primacy.health.notify.channels import send_heartbeat
 
         if error := send_heartbeat(heartbeat):
             outcome.problems.append(f"the heartbeat was not delivered: {error}")

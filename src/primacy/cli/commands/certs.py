@@ -19,12 +19,12 @@ from primacy.clock import SystemClock
 from primacy.cluster.control.status_reader import poll_members
 from primacy.config import Config, path_of
 from primacy.config.loader import HOST_DIRECTORY
-from primacy.daemon.store.access import singles_of, store_of
 from primacy.deploy.certificates import restore_access
 from primacy.deploy.logins import is_deployed
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.net.tls import Identity, Kind
+from primacy.node.store.access import singles_of, store_of
 from primacy.runtime.files import lock_directory
 from primacy.security import bundles
 from primacy.security.authority import CA_DAYS, is_generated, read_certificates

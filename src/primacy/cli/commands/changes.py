@@ -9,10 +9,10 @@ import typer
 from primacy.cli.commands import sql_shell
 from primacy.cli.format import echo, echo_json, printable
 from primacy.cli.options import ConfigOption, JsonOption, loaded
-from primacy.daemon.adapter import adapter_for
 from primacy.driver import feed
 from primacy.driver.dump import literal
 from primacy.errors import Rejected
+from primacy.node.adapter import adapter_for
 from primacy.sqlwire.feed import OLDEST
 from primacy.sqlwire.protocol import Value
 from primacy.textfile import read_first_line

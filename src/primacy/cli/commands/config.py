@@ -20,12 +20,12 @@ from primacy.cluster.control.answers import as_json
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.config import ConfigRejected, path_of, warnings
 from primacy.config.loader import CONFIG_NAME, HOST_DIRECTORY, read_config_text
-from primacy.daemon.adapter import server_setting_problems
-from primacy.daemon.config_apply import TEXT_BYTES_MAX, apply_plan, plan_change, validate
 from primacy.deploy import directory
 from primacy.deploy.logins import Login, is_deployed, logins_for
 from primacy.errors import PrimacyError, Rejected
 from primacy.local.forwarder import replace_outdated
+from primacy.node.adapter import server_setting_problems
+from primacy.operations.config_apply import TEXT_BYTES_MAX, apply_plan, plan_change, validate
 from primacy.security.bundles import current_authority
 
 app = typer.Typer(help="Check, apply or fetch a configuration file.", no_args_is_help=True)

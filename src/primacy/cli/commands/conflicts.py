@@ -16,11 +16,11 @@ from primacy.cli.format import console, echo, echo_json, printable, table
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.config import Config
-from primacy.daemon.links.control import site_control
 from primacy.engines.sqlite.storage.images import Value
 from primacy.engines.sqlite.storage.merge.rules import BUILT_IN, CALLBACK
 from primacy.errors import Rejected
 from primacy.multiprimary.site import ConflictRecord, NotRestorable, Site
+from primacy.operations.links.control import site_control
 from primacy.sqlwire.protocol import INTEGER_MAX
 
 app = typer.Typer(
@@ -265,7 +265,7 @@ def clear(
 
 
 def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool) -> None:
-    from primacy.daemon.links.mariadb import MariaDbSite  # PyMySQL is optional.
+    from primacy.operations.links.mariadb import MariaDbSite  # PyMySQL is optional.
 
     found, total = MariaDbSite(lambda: config, "").list_conflicts(only, limit)
     if as_json:

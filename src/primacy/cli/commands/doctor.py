@@ -8,9 +8,9 @@ import typer
 from primacy.cli.current_nodes import current_config
 from primacy.cli.format import console, echo, echo_json, table
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
-from primacy.daemon.doctor.checks import CHECKS, findings, summarise
-from primacy.daemon.doctor.run import run_checks
 from primacy.errors import Rejected
+from primacy.health.doctor.checks import CHECKS, findings, summarise
+from primacy.health.doctor.run import run_checks
 
 
 def doctor(

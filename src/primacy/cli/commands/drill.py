@@ -14,13 +14,13 @@ from primacy.cluster.control.display import when
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.diagnostics import Drill, DrillFault, read_drills
 from primacy.config import Config
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.drill.probe import Probe
-from primacy.daemon.drill.run import DrillRun, check_ready
-from primacy.daemon.store.access import roster, singles_of, store_of
 from primacy.errors import Rejected
+from primacy.health.drill.probe import Probe
+from primacy.health.drill.run import DrillRun, check_ready
 from primacy.local.engines import local_engine
 from primacy.local.setup import is_local
+from primacy.node.adapter import adapter_for
+from primacy.node.store.access import roster, singles_of, store_of
 
 EFFECTS = {
     "host": "kills the primary's database and stops its agent until the lease has expired",

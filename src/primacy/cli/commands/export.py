@@ -11,12 +11,12 @@ from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.config import Config
 from primacy.coordination.records import read
-from primacy.daemon.adapters.sqlite import export_settings
-from primacy.daemon.store.access import store_of
 from primacy.engines.api import Progress
 from primacy.engines.sqlite.export import check_target, export_database
 from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId
+from primacy.node.adapters.sqlite import export_settings
+from primacy.node.store.access import store_of
 from primacy.replication.records import (
     DURABILITY_KEY,
     PRIMARY_KEY,

@@ -18,8 +18,8 @@ from primacy.runtime.extras import install_hint
 from primacy.textfile import read_first_line
 
 if TYPE_CHECKING:
-    from primacy.daemon.importing.servers import Target
-    from primacy.daemon.importing.steps import Cutover, Import, Record, Status
+    from primacy.operations.importing.servers import Target
+    from primacy.operations.importing.steps import Cutover, Import, Record, Status
 
 _INSTALLS = (
     "In the source, this installs the schema primacy_import and a trigger on every table{}. Its"
@@ -67,7 +67,7 @@ def import_(  # noqa: PLR0913 - one parameter per option.
             hint="Begin with `primacy import postgresql://USER@HOST/DATABASE --dry-run`.",
         )
     found = _postgresql_cluster(config)
-    from primacy.daemon.importing import servers, steps
+    from primacy.operations.importing import servers, steps
 
     is_new = not (found.directory / steps.RECORD_NAME).exists()
     record = _record(found.directory, url, password_file, is_new=is_new, is_offline=offline)
@@ -107,7 +107,7 @@ def _postgresql_cluster(path: Path | None) -> Config:
 @contextmanager
 def _target(config: Config, database: str) -> Iterator["Target"]:
     from primacy.cli.admin_client import admin_socket
-    from primacy.daemon.importing.servers import Target
+    from primacy.operations.importing.servers import Target
 
     section = config.postgresql
     with admin_socket(config) as socket:
@@ -119,7 +119,7 @@ def _target(config: Config, database: str) -> Iterator["Target"]:
 def _record(
     directory: Path, url: str | None, password_file: Path | None, *, is_new: bool, is_offline: bool
 ) -> "Record":
-    from primacy.daemon.importing import servers, steps
+    from primacy.operations.importing import servers, steps
 
     password = read_first_line(password_file) if password_file else ""
     if url is None:
@@ -145,7 +145,7 @@ def _continued(begun: "Record", given: "Record") -> "Record":
 
 def _check(record: "Record", target: "Target", *, as_json: bool, is_dry_run: bool) -> None:
     """Print the findings. Return only if the import is to begin."""
-    from primacy.daemon.importing.checks import check
+    from primacy.operations.importing.checks import check
 
     findings = check(record.source, target, is_offline=record.is_offline)
     is_ready = not any(each.is_blocking for each in findings)

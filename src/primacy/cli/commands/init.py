@@ -50,9 +50,9 @@ from primacy.config import (
 )
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
-from primacy.daemon.backup.restored import restored_settings
-from primacy.daemon.seeding import confirm_seed, stage
 from primacy.engines.first_user import FirstUser
+from primacy.node.seeding import confirm_seed, stage
+from primacy.operations.backup.restored import restored_settings
 from primacy.runtime.files import create_file
 from primacy.security import bundles
 from primacy.security.bundles import TOKEN_FILE, create_secret

@@ -10,7 +10,7 @@ from primacy.cli.format import complain, console, echo, echo_json, table, when
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.config import path_of
 from primacy.coordination.jobs import Job
-from primacy.daemon.jobs import describe_jobs, finish_job
+from primacy.operations.jobs import describe_jobs, finish_job
 
 JobArgument = Annotated[str, typer.Argument(metavar="ID", help="The job's id.")]
 

@@ -11,14 +11,14 @@ from primacy.cli.format import complain, console, echo, echo_json, printable, ta
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
-from primacy.daemon.links.control import SiteControl, check_name, site_control
-from primacy.daemon.links.credentials import Credentials, credentials_of
-from primacy.daemon.links.pairing import link_both, link_to
 from primacy.engines.api import Progress
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.multiprimary.records import Topology
 from primacy.multiprimary.status import SiteStatus, site_status
 from primacy.multiprimary.verify import Comparison
+from primacy.operations.links.control import SiteControl, check_name, site_control
+from primacy.operations.links.credentials import Credentials, credentials_of
+from primacy.operations.links.pairing import link_both, link_to
 from primacy.textfile import read_first_line
 
 T = TypeVar("T")

@@ -28,7 +28,6 @@ from primacy.clock import SystemClock
 from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
 from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
-from primacy.daemon.links.engines import check_engine
 from primacy.errors import Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
@@ -40,6 +39,7 @@ from primacy.local.setup import existing, is_local, orphans, prepared
 from primacy.local.shutdown import hand_over
 from primacy.local.stop_record import record_stop
 from primacy.multiprimary.records import Topology
+from primacy.operations.links.engines import check_engine
 from primacy.runtime.files import lock_directory
 
 DirectoryOption = Annotated[

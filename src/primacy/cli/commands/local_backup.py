@@ -26,8 +26,8 @@ def use_archive(cluster: Cluster, url: str | Path | None) -> None:
     """Make a running cluster back up to `url`, unless it does already."""
     if url is None or (url := parse_location(str(url)).url) == cluster.config.backup.url:
         return
-    from primacy.daemon.backup.access import check_unused
-    from primacy.daemon.config_apply import TEXT_BYTES_MAX, apply_plan, plan_change
+    from primacy.operations.backup.access import check_unused
+    from primacy.operations.config_apply import TEXT_BYTES_MAX, apply_plan, plan_change
 
     settings = cluster.config.backup.model_copy(update={"url": url})
     check_unused(cluster.config.model_copy(update={"backup": settings}))

@@ -71,7 +71,7 @@ def down_group(root: Path, record: GroupRecord, *, kill: bool, as_json: bool) ->
 def _record_restore_point(group: Group, timeout_s: float) -> None:
     if group.record.kind != "shards" or not group.first.config.backup.url:
         return
-    from primacy.daemon.restore_points import request_point
+    from primacy.operations.restore_points import request_point
 
     try:
         run_to_end(request_point(group.first.config, timeout_s, progress_printer("waiting: ")))

@@ -16,8 +16,8 @@ from primacy.cli.options import ApiOption, ConfigOption, JsonOption, TokenFileOp
 from primacy.cli.remote import ApiClient
 from primacy.clock import SystemClock
 from primacy.config import Config, is_loopback
-from primacy.daemon.diagnostics.logs import log_path, read_log
 from primacy.errors import Rejected, Unavailable
+from primacy.health.diagnostics.logs import log_path, read_log
 from primacy.model import Address
 from primacy.web.logs import LINES_DEFAULT, LINES_MAX, LOGS, LogReader, LogsAnswer, LogsQuery
 

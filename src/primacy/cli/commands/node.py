@@ -23,16 +23,16 @@ from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.cli.reach import reach
 from primacy.config import Config, is_loopback, path_of, warnings
 from primacy.config.sections import PORT_OFFSETS, PORTS_PER_NODE
-from primacy.daemon.membership.change import NodeChange, Table, checked
-from primacy.daemon.membership.nodes import assign_ports, describe_nodes
-from primacy.daemon.membership.request import change_nodes, text_during
-from primacy.daemon.membership.steps import WAIT_FOR
 from primacy.deploy import logins
 from primacy.deploy.request import Options
 from primacy.deploy.servers import running_version
 from primacy.errors import Rejected
 from primacy.local.setup import existing, is_local
 from primacy.model import NodeId
+from primacy.operations.membership.change import NodeChange, Table, checked
+from primacy.operations.membership.nodes import assign_ports, describe_nodes
+from primacy.operations.membership.request import change_nodes, text_during
+from primacy.operations.membership.steps import WAIT_FOR
 from primacy.security import bundles
 from primacy.security.redaction import secret_lines
 

@@ -5,7 +5,7 @@ import typer
 from primacy.cli.current_nodes import current_config
 from primacy.cli.format import complain, console, echo_json, table
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
-from primacy.daemon.notify.trial import NOT_LOADED, try_channels
+from primacy.health.notify.trial import NOT_LOADED, try_channels
 
 app = typer.Typer(help="Test the notifications that report problems.", no_args_is_help=True)
 

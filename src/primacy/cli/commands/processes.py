@@ -17,7 +17,7 @@ from primacy.cli.options import (
     loaded,
 )
 from primacy.config import DEFAULT_ENGINE, ENGINES, path_of, warnings
-from primacy.daemon.preflight import check_router, check_run
+from primacy.node.preflight import check_router, check_run
 from primacy.runtime.temporary import use_spare_directory
 
 LauncherOption = Annotated[

@@ -9,10 +9,10 @@ import typer
 from primacy.cli.format import complain, echo, echo_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.config import path_of
-from primacy.daemon.membership.promotion import Promotion
 from primacy.errors import Conflict, Rejected
 from primacy.local.promotion import carry_out, read_plan
 from primacy.local.setup import is_local
+from primacy.operations.membership.promotion import Promotion
 
 
 def promote(  # noqa: PLR0913 - one parameter per option.

@@ -9,9 +9,9 @@ import typer
 from primacy.cli.format import complain, echo, echo_json
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.config import path_of
-from primacy.daemon.membership import recover as recovery
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.operations.membership import recover as recovery
 
 
 def recover(

@@ -11,14 +11,14 @@ from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.cluster.control.display import when
 from primacy.config import path_of
-from primacy.daemon.diagnostics.report import (
+from primacy.health.diagnostics.report import (
     Entry,
     cluster_entries,
     host_entries,
     known_secrets,
     write_archive,
 )
-from primacy.daemon.event_log import LOG_NAME
+from primacy.node.event_log import LOG_NAME
 from primacy.security.redaction import Redactor
 
 

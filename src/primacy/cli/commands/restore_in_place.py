@@ -18,12 +18,12 @@ from primacy.clock import SystemClock
 from primacy.cluster.control.last_copies import last_copy_warnings
 from primacy.config import Config, path_of
 from primacy.coordination.jobs import Job, Jobs, Report
-from primacy.daemon.membership.request import refresh_file
-from primacy.daemon.restore import request
-from primacy.daemon.restore.job import goal_of
-from primacy.daemon.restore.orders import Preview
-from primacy.daemon.store.access import store_of
 from primacy.errors import PrimacyError, Rejected
+from primacy.node.store.access import store_of
+from primacy.operations.membership.request import refresh_file
+from primacy.operations.restore import request
+from primacy.operations.restore.job import goal_of
+from primacy.operations.restore.orders import Preview
 
 ROLES_REVERT = (
     "the server's roles, passwords and grants go back to that point too, so repeat any later"

@@ -14,8 +14,8 @@ from primacy.cli.format import complain, echo, echo_json, printable
 from primacy.cli.options import loaded
 from primacy.cli.progress import progress_printer
 from primacy.config.backup import Backup
-from primacy.daemon.backup.access import storage_of
 from primacy.errors import NotFound, Rejected
+from primacy.operations.backup.access import storage_of
 from primacy.sharding.restore.points import POINTS, list_points
 
 FOLDERS_MAX = 300

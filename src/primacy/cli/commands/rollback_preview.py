@@ -12,9 +12,9 @@ from primacy.codes import FindingCode
 from primacy.config import Config
 from primacy.coordination.jobs import Jobs, Report
 from primacy.coordination.records import read
-from primacy.daemon.restore.request import preview_rollback
-from primacy.daemon.store.access import store_of
 from primacy.errors import PrimacyError
+from primacy.node.store.access import store_of
+from primacy.operations.restore.request import preview_rollback
 from primacy.replication.records import NODES_PREFIX, NodeStatus
 
 

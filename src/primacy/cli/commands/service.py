@@ -9,9 +9,6 @@ import typer
 from primacy.cli.format import complain, echo, echo_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded
 from primacy.config import Config, ConfigRejected, path_of
-from primacy.daemon.adapter import adapter_for, new_host_problems
-from primacy.daemon.apparmor_rules import change_rules, plan_removal, plan_rules
-from primacy.daemon.preflight import check_bundle
 from primacy.daemon.systemd.install import (
     DEV_NULL,
     UNIT_DIR,
@@ -29,6 +26,9 @@ from primacy.daemon.systemd.install import (
 )
 from primacy.engines.process import SEARCH_PATH
 from primacy.errors import Conflict, Rejected
+from primacy.node.adapter import adapter_for, new_host_problems
+from primacy.node.apparmor_rules import change_rules, plan_removal, plan_rules
+from primacy.node.preflight import check_bundle
 
 app = typer.Typer(help="Install or remove a node's systemd units.", no_args_is_help=True)
 

@@ -21,12 +21,12 @@ from primacy.cli.format import complain, echo
 from primacy.cli.options import JsonOption, loaded, run_to_end
 from primacy.config import Config
 from primacy.config.loader import path_of
-from primacy.daemon.adapter import adapter_for
-from primacy.daemon.store.access import store_of
-from primacy.daemon.tags import tag_url, tagged
 from primacy.driver.connection import Connection
 from primacy.driver.target import target_of
 from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.node.adapter import adapter_for
+from primacy.node.store.access import store_of
+from primacy.node.tags import tag_url, tagged
 from primacy.sharding import MAP_KEY
 from primacy.sqlwire.shards import FENCE_TABLE
 from primacy.textfile import decode_text, read_first_line, read_stream, stray_space_hint
@@ -215,7 +215,7 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
         return adapter_for(found).url(found, user=user, is_read=is_read)
     if is_read:
         raise Rejected("a sharded database reads from its primaries", hint="Leave --read out.")
-    from primacy.daemon.sharding import has_barrier, sharded_url
+    from primacy.operations.sharding import has_barrier, sharded_url
 
     sharded = sharded_url(found)
     if not run_to_end(has_barrier(found)):

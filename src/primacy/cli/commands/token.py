@@ -11,9 +11,9 @@ from primacy.cli.format import complain, console, echo, echo_json, table, when
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.config import Config
-from primacy.daemon.store.access import store_of
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.node.store.access import store_of
 from primacy.runtime.files import create_file
 from primacy.security import tokens
 from primacy.security.records import Records

@@ -17,12 +17,12 @@ from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.config import Config, path_of
 from primacy.coordination.jobs import Job, Jobs, Report
-from primacy.daemon.membership.request import refresh_file
-from primacy.daemon.store.access import store_of
-from primacy.daemon.upgrade import request
-from primacy.daemon.upgrade.job import job_steps
-from primacy.daemon.upgrade.request import Proposal
 from primacy.errors import Conflict, Rejected
+from primacy.node.store.access import store_of
+from primacy.operations.membership.request import refresh_file
+from primacy.operations.upgrade import request
+from primacy.operations.upgrade.job import job_steps
+from primacy.operations.upgrade.request import Proposal
 
 
 def upgrade(  # noqa: PLR0913 - one parameter per option.

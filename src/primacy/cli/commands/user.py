@@ -14,9 +14,9 @@ from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.embedded.access import Grants
-from primacy.daemon.store.access import store_of
 from primacy.engines.sqlite.users import User
 from primacy.errors import NotFound, Rejected
+from primacy.node.store.access import store_of
 from primacy.security import users
 from primacy.security.records import Records
 from primacy.sqlwire.scram import verifier_of

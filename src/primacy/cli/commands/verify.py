@@ -12,7 +12,7 @@ from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.config.verify import MB_S_MIN
 from primacy.coordination.jobs import Job
-from primacy.daemon.verify.request import compare_now
+from primacy.operations.verify.request import compare_now
 from primacy.verification.differences import Difference, explain
 from primacy.verification.display import in_words
 from primacy.verification.records import Summary

@@ -1,6 +1,6 @@
 """The findings that the store's cluster records show, without I/O.
 
-`primacy.daemon.doctor` adds those that need the configuration or other records.
+`primacy.health.doctor` adds those that need the configuration or other records.
 """
 
 from collections.abc import Iterable, Iterator

@@ -11,9 +11,9 @@ from contextlib import suppress
 from primacy.cluster.actions import Start
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config.changes import changes
-from primacy.daemon.components import Components
-from primacy.daemon.config_sync import parsed
 from primacy.errors import Rejected
+from primacy.node.components import Components
+from primacy.operations.config_sync import parsed
 from primacy.telemetry import Event
 from primacy.textfile import read_text
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 from primacy.cluster import features
 from primacy.coordination.api import Store
-from primacy.daemon.agent_tasks.releases import router_level
-from primacy.daemon.components import Components
-from primacy.daemon.lifecycle import read_pid_file
 from primacy.engines.layout import Layout
 from primacy.errors import PrimacyError
+from primacy.health.doctor.releases import router_level
+from primacy.node.components import Components
+from primacy.node.lifecycle import read_pid_file
 from primacy.runtime.features import NEWEST_LEVEL, FeatureGate, declared_level
 from primacy.telemetry import Event
 

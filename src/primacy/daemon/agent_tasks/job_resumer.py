@@ -12,8 +12,8 @@ import msgspec
 
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.components import Components, rng
 from primacy.errors import PrimacyError
+from primacy.node.components import Components, rng
 
 CHECK_EVERY_S = 5.0
 

@@ -20,8 +20,8 @@ from primacy.coordination.api import (
 )
 from primacy.coordination.recipes.operations import next_change
 from primacy.coordination.recipes.registry import CLUSTER_PREFIX, Instance
-from primacy.daemon.components import Components, route_policy
 from primacy.errors import PrimacyError
+from primacy.node.components import Components, route_policy
 from primacy.replication.records import DURABILITY_KEY, NODES_PREFIX, PRIMARY_KEY
 from primacy.routing.route import Intent, Question, ToDatabase, route
 from primacy.routing.view import RouterView, confirmed, listed

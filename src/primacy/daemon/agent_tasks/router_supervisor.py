@@ -5,7 +5,10 @@ import signal
 import sys
 from contextlib import suppress
 
-from primacy.daemon.components import (
+from primacy.daemon.watchdog import until_exit
+from primacy.engines.process import SEARCH_PATH
+from primacy.errors import PrimacyError
+from primacy.node.components import (
     Components,
     router_digest,
     router_hang_file,
@@ -13,10 +16,7 @@ from primacy.daemon.components import (
     router_pid_file,
     router_socket,
 )
-from primacy.daemon.lifecycle import find_by_arguments, read_pid_file
-from primacy.daemon.watchdog import until_exit
-from primacy.engines.process import SEARCH_PATH
-from primacy.errors import PrimacyError
+from primacy.node.lifecycle import find_by_arguments, read_pid_file
 from primacy.runtime.features import Level, declared_level
 from primacy.runtime.processes import Watched, reap, watch
 from primacy.runtime.spawn import SOURCES, Launch, launch

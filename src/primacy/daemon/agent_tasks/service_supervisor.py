@@ -2,7 +2,7 @@
 
 Like the router, they keep running while the agent restarts. The next agent finds them by their
 command lines, and replaces those that have old settings or run another release. A service with a
-port is replaced while it serves (`daemon/service_port.py`). A service that cannot start, for
+port is replaced while it serves (`node/service_port.py`). A service that cannot start, for
 example because its port is taken, is logged and retried; it never stops the agent.
 """
 
@@ -16,14 +16,14 @@ from contextlib import closing, suppress
 from primacy.config.changes import digest
 from primacy.config.loader import environment
 from primacy.coordination.api import Store
-from primacy.daemon.components import Components
-from primacy.daemon.service_port import REPLACED, borrow_listener, remove_sockets
 from primacy.daemon.services import PROGRAM, SERVICES, Service, watchdog_socket
 from primacy.daemon.watchdog import until_exit
 from primacy.errors import PrimacyError
 from primacy.model import Address, Revision
 from primacy.net.listening import listens_on, wait_for_client
 from primacy.net.network import BACKLOG
+from primacy.node.components import Components
+from primacy.node.service_port import REPLACED, borrow_listener, remove_sockets
 from primacy.runtime import kept_listeners
 from primacy.runtime.files import make_open_folder
 from primacy.runtime.hangs import HangLimits

@@ -11,13 +11,13 @@ from collections import defaultdict
 from contextlib import suppress
 
 from primacy.coordination.api import Store, StoreStatus
-from primacy.daemon.components import Components
-from primacy.daemon.lifecycle import Halt, ProcessLifecycle
-from primacy.daemon.store.access import singles_of
 from primacy.engines.layout import Layout
 from primacy.engines.node_state import NodeStateFile
 from primacy.errors import PrimacyError
 from primacy.model import NodeId, Revision
+from primacy.node.components import Components
+from primacy.node.lifecycle import Halt, ProcessLifecycle
+from primacy.node.store.access import singles_of
 from primacy.replication.records import NODES_PREFIX, NodeStatus, decoded, node_key
 
 ANSWER_WITHIN_S = 0.3

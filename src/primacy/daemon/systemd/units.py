@@ -12,6 +12,7 @@ from pathlib import Path
 
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.node.unit_names import guard_unit_name
 
 UNSAFE = "\"'\\"
 MARK = "# Written by `primacy service install`; `primacy service uninstall` removes it."
@@ -69,10 +70,6 @@ class UnitPaths:
     def launcher(self) -> Path:
         """The launcher's socket."""
         return launcher_socket(self.state_dir)
-
-
-def guard_unit_name(cluster: str, node: NodeId) -> str:
-    return f"primacy-{cluster}-{node}-guard.service"
 
 
 def launcher_socket(state_dir: Path) -> Path:

@@ -10,13 +10,13 @@ from primacy.cluster.control.diverged import dismiss
 from primacy.cluster.control.requests import ControlContext
 from primacy.config import load
 from primacy.coordination.api import Put, Txn
-from primacy.daemon.store.access import roster
 from primacy.demo.database import PAYMENT
 from primacy.demo.faults.context import HEALED_WITHIN_S, FaultContext
 from primacy.demo.faults.primary import hand_over
 from primacy.engines.programs import run_collecting
 from primacy.errors import Unavailable
 from primacy.model import Incarnation, NodeId
+from primacy.node.store.access import roster
 from primacy.replication.records import (
     SWITCHOVER_KEY,
     TASKS_PREFIX,

@@ -13,9 +13,9 @@ from primacy.gateway.postgresql.text import ENGINE, PLANNED_WORDS, Statement
 from primacy.routing.pgwire import messages, queries
 from primacy.routing.pgwire.messages import BackendType, FrontendType
 from primacy.routing.pgwire.queries import Values
-from primacy.sharding.bulk.load import load
 from primacy.sharding.bulk.records import row_writer
 from primacy.sharding.bulk.syntax import Copy, parse_copy
+from primacy.sharding.client.bulk_load import load
 from primacy.sharding.query.analysis.ownership import ShardStatement
 from primacy.sharding.query.api import Request
 from primacy.sharding.query.catalog.model import Catalog, Relation

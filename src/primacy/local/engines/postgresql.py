@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from primacy.config import Config
-from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.errors import Unavailable
 from primacy.local.engines import DATABASE, password, reset_imported_password, user
 from primacy.local.forwarder import stable_address
 from primacy.model import NodeId
+from primacy.node.adapters.postgresql import postgres_settings
 
 if TYPE_CHECKING:
     import psycopg

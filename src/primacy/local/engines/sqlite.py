@@ -4,7 +4,7 @@ from contextlib import closing
 from urllib.parse import urlsplit
 
 from primacy.config import Config
-from primacy.daemon.adapter import adapter_for
+from primacy.node.adapter import adapter_for
 
 SETTINGS: dict[str, object] = {"sqlite": {"user": "auto"}}
 

@@ -10,7 +10,7 @@ from primacy.errors import Corrupt, Rejected, Unavailable
 from primacy.model import Address, Epoch, NodeId, Revision
 from primacy.net.network import Network
 from primacy.routing.link import Link
-from primacy.routing.listeners import ends_of
+from primacy.routing.pipe import ends_of
 from primacy.routing.proxyprotocol import Forwarded, Purpose, encode
 from primacy.routing.remote import protocol
 from primacy.routing.remote.protocol import ClusterSettings, Failure, Reply, Request, Value

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import assert_never
+from typing import Protocol, assert_never
 
 import msgspec
 
@@ -19,7 +19,6 @@ from primacy.replication.records import (
     decoded,
 )
 from primacy.routing.link import Link
-from primacy.routing.moving.mode import SessionMode
 from primacy.routing.pipe import ClientSide
 from primacy.routing.remote import protocol
 from primacy.routing.remote.protocol import ClusterSettings, Failure, Reply, Value
@@ -35,12 +34,18 @@ REQUESTS_MAX = 10_000
 BEATS_PER_LEASE = 4
 
 
+class VerifierSource(Protocol):
+    """The part of a `SessionMode` that reads stored passwords."""
+
+    async def read_verifier(self, role: bytes, context: SessionContext) -> bytes: ...
+
+
 class RemoteService:
     def __init__(
         self,
         context: SessionContext,
         store: Store,
-        mode: SessionMode,
+        mode: VerifierSource,
         settings: Callable[[], ClusterSettings],
     ) -> None:
         self._context = context

@@ -124,7 +124,7 @@ class ShardedConnection:
         `source` is an open file, or an iterable of `bytes` or `str` that may be divided anywhere.
         Returns the number of rows.
         """
-        from primacy.sharding.bulk.load import chunks_of, load
+        from primacy.sharding.client.bulk_load import chunks_of, load
 
         return self._call(load, self._executor, sql, partial(chunks_of, source))
 

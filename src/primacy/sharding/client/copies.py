@@ -12,8 +12,8 @@ from primacy.sharding.client.options import options_of
 from primacy.sharding.client.settings import Value
 from primacy.sharding.query.api import Row
 from primacy.sharding.query.context import Run
+from primacy.sharding.query.copies import CopiedTable, differing_keys
 from primacy.sharding.query.writes.copier import Copier, Scope, lock, parents_first
-from primacy.sharding.query.writes.copies import CopiedTable, differing_keys
 from primacy.sharding.sessions.base import pause
 from primacy.sharding.status import CopyDifference
 

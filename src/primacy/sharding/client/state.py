@@ -15,10 +15,10 @@ from primacy.driver.exceptions import NotSupportedError, StatementRefused
 from primacy.sharding.client import settings
 from primacy.sharding.client.interface import Connection
 from primacy.sharding.client.settings import ALL, IDENTITY, SettingValues, Value
+from primacy.sharding.query.key_locks import KEY_LOCK_CLASS
 from primacy.sharding.query.sql.lexer import quote
 from primacy.sharding.query.sql.parameters import Values
 from primacy.sharding.query.writes.effects import Effects
-from primacy.sharding.query.writes.key_locks import KEY_LOCK_CLASS
 from primacy.sharding.sessions import ShardSession
 from primacy.sharding.sessions.errors import LocksLost
 from primacy.sharding.sessions.qualified import qualified

@@ -17,11 +17,11 @@ from tests.integration.crash.schedule import Setup
 from tests.integration.crash.testbed import WITHIN_S, Bed
 from tests.power import Disk, cut_power
 
-from primacy.daemon.adapter import adapter_for
 from primacy.local.cluster import Cluster
 from primacy.local.group import Group, group_record
 from primacy.local.options import ClusterOptions
 from primacy.local.processes import node_parts, processes_under, send
+from primacy.node.adapter import adapter_for
 
 FAULTS = {"power-cut": 6, "kill-host": 2, "kill-database": 2, "kill-agent": 1}
 

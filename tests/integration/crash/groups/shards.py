@@ -20,9 +20,9 @@ from tests.integration.crash.work import Work
 from tests.integration.sharding.queries.connecting import command
 
 import primacy
-from primacy.daemon.store.access import store_of
 from primacy.local.cluster import run_blocking
 from primacy.local.shards import local_shards
+from primacy.node.store.access import store_of
 from primacy.sharding.sessions import open_session
 from primacy.sharding.status import read_status
 from primacy.sqlwire.shards import GUARD_MESSAGE

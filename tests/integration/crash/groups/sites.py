@@ -13,7 +13,7 @@ from tests.integration.crash.ledger import COMMITS, Rows, read_tables
 from tests.integration.crash.work import Work, commit_row, next_key
 
 import primacy
-from primacy.daemon.drill.connections import open_connection
+from primacy.health.drill.connections import open_connection
 
 WORK = ("update", "delete", "rewrite", "drop", "index", "truncate", "savepoints", "contention")
 MARIADB_WORK = ("copy", "partition", "large-value")

@@ -6,7 +6,6 @@ import pytest
 
 from primacy.config import parse
 from primacy.config.changes import changes, needs_server_restart, refusals
-from primacy.daemon.adapters.postgresql import PostgresAdapter
 from primacy.engines.postgresql.config_file import (
     Role,
     render_config,
@@ -17,6 +16,7 @@ from primacy.engines.postgresql.provisioning import check_initdb_options
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.errors import Rejected
 from primacy.model import Address
+from primacy.node.adapters.postgresql import PostgresAdapter
 
 SETTINGS = PostgresSettings(
     cluster="test",

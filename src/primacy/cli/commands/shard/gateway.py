@@ -15,11 +15,11 @@ from primacy.cli.format import echo, echo_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded
 from primacy.config import Config
 from primacy.coordination.embedded.access import Grants
-from primacy.daemon.sharding import sharded_url
 from primacy.deploy.urls import portable_url
 from primacy.errors import Rejected
 from primacy.gateway.postgresql.service_file import FILE_NAME, PORT, GatewayFile
 from primacy.net.tls import Identity, Kind
+from primacy.operations.sharding import sharded_url
 from primacy.security import bundles, users
 from primacy.security.authority import CA_DAYS, Authority, chain_pem
 from primacy.sharding.map.storage import PREFIX, read_map

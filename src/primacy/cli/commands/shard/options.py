@@ -11,8 +11,8 @@ from primacy.cli.options import loaded, run_to_end
 from primacy.coordination.connect import open_store
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Report
-from primacy.daemon.sharding import sharded_url
 from primacy.errors import Rejected
+from primacy.operations.sharding import sharded_url
 from primacy.sharding.map.url import ShardedUrl
 
 T = TypeVar("T")

@@ -12,7 +12,6 @@ import typer
 from primacy.cli.commands.shard.options import UrlOption, database_url, with_store
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.clock import SystemClock
-from primacy.daemon.event_log import event_sink
 from primacy.errors import Rejected
 from primacy.gateway.postgresql import server
 from primacy.gateway.postgresql.place import SESSIONS_LIMIT, SESSIONS_MAX, WORKERS_MAX
@@ -20,6 +19,7 @@ from primacy.gateway.postgresql.service_file import PORT, GatewayFile, load_file
 from primacy.model import NodeId
 from primacy.net.network import BACKLOG
 from primacy.net.tls import Tls
+from primacy.node.event_log import event_sink
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.storage import read_map
 

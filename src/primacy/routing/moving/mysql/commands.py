@@ -12,9 +12,9 @@ from primacy.routing.moving.mysql.effects import Name, Trait, Value
 from primacy.routing.moving.mysql.facts import Facts, Origin
 from primacy.routing.moving.mysql.packets import OK, Command, number
 from primacy.routing.moving.mysql.previous import FOLLOW_UPS_MAX, Previous
+from primacy.routing.moving.mysql.refusals.unreplicated import ReplicationGuard, Review
 from primacy.routing.moving.mysql.sql_text import Request
 from primacy.routing.moving.mysql.statements import DATABASE, Statement
-from primacy.routing.moving.mysql.unreplicated import ReplicationGuard, Review
 from primacy.routing.moving.reasons import Ended, Unmovable
 
 LAST_STATEMENT = 0xFFFFFFFF

@@ -1,6 +1,6 @@
 """Finds the statements whose effect may be another on a replica, from their text alone. No I/O.
 
-A hazard says what would have to be true for that. `hazard_checks.py` asks the server whether it is.
+A hazard says what would have to be true for that. `refusals/` asks the server whether it is.
 Names keep the bytes that the client sent, as latin-1.
 """
 

@@ -2,7 +2,7 @@
 
 from primacy.sharding.query.analysis.code import reach
 from primacy.sharding.query.context import Context
-from primacy.sharding.query.writes.copies import table_sql
+from primacy.sharding.query.copies import table_sql
 
 
 def copies_read(context: Context, sql: str) -> set[str] | None:

@@ -11,11 +11,11 @@ from primacy.sharding.query.analysis.locks import locked_sources, wait_option
 from primacy.sharding.query.analysis.names import Names, Source
 from primacy.sharding.query.api import Result, Row
 from primacy.sharding.query.context import Plan, Run, Step
+from primacy.sharding.query.copies import CopiedTable
 from primacy.sharding.query.reads.plan import ReadPlan
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Values
 from primacy.sharding.query.sql.syntax import Editor, clauses, has_span, span
-from primacy.sharding.query.writes.copies import CopiedTable
 
 
 def locked_copies(names: Names) -> Iterator[tuple[exp.Lock, Source]]:

@@ -12,6 +12,7 @@ from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.analysis.side_reads import side_reads_among
 from primacy.sharding.query.api import Result, SideReads
 from primacy.sharding.query.context import Cache, Plan, Run, Step
+from primacy.sharding.query.key_locks import key_locks, lock_keys
 from primacy.sharding.query.reads.aggregates import AggregateSplit
 from primacy.sharding.query.reads.gather import GATHERED_LOCK, Gather, SubqueriesFirst
 from primacy.sharding.query.reads.inputs import CannotSplit, Input
@@ -24,7 +25,6 @@ from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import MARKER, Encoded, Values, marker
 from primacy.sharding.query.sql.syntax import Node
-from primacy.sharding.query.writes.key_locks import key_locks, lock_keys
 
 LOCKING_READS_MAX = 3
 _UNSORTABLE = (

@@ -22,8 +22,8 @@ from primacy.errors import Rejected
 from primacy.sharding.query.api import Row
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run
+from primacy.sharding.query.copies import Changes, CopiedTable, Rows, differing_keys
 from primacy.sharding.query.refusal import refused
-from primacy.sharding.query.writes.copies import Changes, CopiedTable, Rows, differing_keys
 from primacy.sharding.sessions.errors import needs_decisions
 from primacy.sharding.sessions.qualified import qualified
 from primacy.sqlwire.shards import DECISIONS_TABLE

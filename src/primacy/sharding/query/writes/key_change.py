@@ -16,18 +16,18 @@ from primacy.sharding.query.analysis.names import Names, Source
 from primacy.sharding.query.api import Result
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run, Step
+from primacy.sharding.query.copies import table_sql
 from primacy.sharding.query.intermediate.mysql import with_all_digits
+from primacy.sharding.query.key_locks import key_locks, lock_keys, obstacle_to_moving
 from primacy.sharding.query.reads.values import Value, fetch_values
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.accounting import account_for
 from primacy.sharding.query.sql.lexer import syntax_error, top_level, words
 from primacy.sharding.query.sql.syntax import clauses, span, subqueries
-from primacy.sharding.query.writes.copies import table_sql
 from primacy.sharding.query.writes.determinism import is_nondeterministic
 from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.query.writes.insert import InsertPlan
 from primacy.sharding.query.writes.insert_syntax import parse_insert
-from primacy.sharding.query.writes.key_locks import key_locks, lock_keys, obstacle_to_moving
 from primacy.sharding.query.writes.sequences import check_assignable, uses_sequence
 
 LEAVING_ROWS_MAX = 1000

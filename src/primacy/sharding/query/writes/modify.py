@@ -15,6 +15,7 @@ from primacy.sharding.query.analysis.side_reads import side_reads_among
 from primacy.sharding.query.api import Result, SideReads
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Plan, Run, Step
+from primacy.sharding.query.key_locks import key_locks, lock_keys
 from primacy.sharding.query.reads.gather import Rewriter, explain_inputs
 from primacy.sharding.query.reads.inputs import Input
 from primacy.sharding.query.reads.preparation import check_distributable
@@ -40,7 +41,6 @@ from primacy.sharding.query.writes.determinism import (
 from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.query.writes.insert_syntax import assignments
 from primacy.sharding.query.writes.key_change import KeyChange
-from primacy.sharding.query.writes.key_locks import key_locks, lock_keys
 from primacy.sharding.query.writes.reference import (
     ACTION,
     Write,

@@ -15,6 +15,7 @@ from primacy.sharding.query.analysis.code import named, reach
 from primacy.sharding.query.api import Request, Result, Row
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run
+from primacy.sharding.query.copies import CopiedTable, Rows
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import words
 from primacy.sharding.query.writes.copier import (
@@ -25,7 +26,6 @@ from primacy.sharding.query.writes.copier import (
     parents_first,
     triggers_of,
 )
-from primacy.sharding.query.writes.copies import CopiedTable, Rows
 from primacy.sharding.query.writes.determinism import is_repeatable
 from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.sessions.errors import explain, is_denied

@@ -19,10 +19,10 @@ from primacy.sharding.query.analysis.code import reach
 from primacy.sharding.query.api import Row
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run
+from primacy.sharding.query.copies import table_sql
 from primacy.sharding.query.ids import SequenceState
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import top_level, without_comments, words
-from primacy.sharding.query.writes.copies import table_sql
 from primacy.sharding.query.writes.determinism import code_with_routines
 from primacy.sharding.query.writes.insert_syntax import Insert, parse_insert
 from primacy.sharding.sessions.qualified import qualified

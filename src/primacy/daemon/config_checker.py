@@ -1,0 +1,141 @@
+"""The program that checks a new configuration on one host. The agent starts it.
+
+It reads a request from its first line of input and prints the answer. It then keeps its marker in
+the archive until the input ends. A process of its own can be killed if a mount hangs.
+"""
+
+import hashlib
+import io
+import re
+import sys
+from collections.abc import Iterator, Set
+from contextlib import ExitStack, redirect_stdout, suppress
+from pathlib import Path
+
+import msgspec
+
+from primacy.backup.archive import LABEL, Archive, check_owner, read_label
+from primacy.backup.storage import STAGING, Storage
+from primacy.config import Config, ConfigRejected, Problem
+from primacy.config.changes import changes, refusals
+from primacy.config.loader import read_config_text
+from primacy.daemon.services import SERVICES
+from primacy.errors import NotFound, PrimacyError
+from primacy.model import NodeId
+from primacy.node.adapter import adapter_for, server_setting_problems
+from primacy.node.preflight import port_problem
+from primacy.operations.backup.access import CHECK_RETRY_S, passphrase_of, reason_of, storage_of
+from primacy.operations.config_check.records import ARCHIVE_KEYS, Answer, Request
+from primacy.operations.config_sync import parsed, untrusted_code
+from primacy.security.inspection import tls_problems
+
+_PATH_SETTING = re.compile(r".*(file|dir|director(y|ies)|path|[_-](ca|cert|key|crl))", re.I)
+_OUTPUT_SETTING = re.compile(r".*(log|pid).*file", re.I)
+
+
+def check(before: Config, request: Request, node: NodeId, cleanup: ExitStack) -> Answer:
+    """Check only what changes, so that an existing fault does not stand in the way of a repair."""
+    after, problems = parsed(request.text, before.directory)
+    if after is None or problems or (problems := refusals(before, after)):
+        return Answer(node=node, problems=tuple(problems))
+    if problems := untrusted_code(before, after):
+        return Answer(node=node, problems=tuple(problems))
+    keys = {each.key for each in changes(before, after)}
+    secrets = {}
+    markers = None
+    problems = [*_network_problems(before, after, node, keys)]
+    if node in after.data_nodes and any(k.startswith(f"{after.cluster.engine}.") for k in keys):
+        problems += _engine_problems(before, after, keys)
+    try:
+        if "api.token_file" in keys:
+            secrets["api.token_file"] = after.api_token() or ""
+        if node in after.data_nodes and after.backup.url and keys & ARCHIVE_KEYS:
+            secrets["backup.key_file"] = passphrase_of(after.backup, after.directory)
+            markers = _try_archive(after, request, node, cleanup)
+    except ConfigRejected as error:
+        problems += error.problems
+    except (PrimacyError, OSError) as error:
+        problems.append(Problem("backup", "", reason_of(error)))
+    fingerprints = {
+        key: hashlib.scrypt(secret.encode(), salt=request.id.encode(), n=1 << 14, r=8, p=5).hex()
+        for key, secret in secrets.items()
+        if secret
+    }
+    return Answer(node=node, problems=tuple(problems), fingerprints=fingerprints, markers=markers)
+
+
+def _network_problems(
+    before: Config, after: Config, node: NodeId, keys: Set[str]
+) -> Iterator[Problem]:
+    if any(key.startswith("tls.") for key in keys):
+        yield from tls_problems(after, node)
+    host = after.node(node).listen or after.node(node).host
+    for name, service in SERVICES.items():
+        is_new = service.is_enabled(after, node) and not service.is_enabled(before, node)
+        if is_new and service.port is not None:
+            yield from port_problem(f"the {name} port", host, service.port(after, node))
+
+
+def _engine_problems(before: Config, after: Config, keys: Set[str]) -> Iterator[Problem]:
+    def problems_of(config: Config) -> list[Problem]:
+        return [*adapter_for(config).program_problems(config), *server_setting_problems(config)]
+
+    if found := problems_of(after):
+        known = problems_of(before)  # A plugin's variables work although they are refused here.
+        yield from (each for each in found if each not in known)
+    engine = after.cluster.engine
+    for name, value in getattr(getattr(after, engine), "settings", {}).items():
+        key = f"{engine}.settings.{name}"
+        path = Path(re.split("[,:]", str(value))[0])
+        if key in keys and path.is_absolute() and _PATH_SETTING.fullmatch(name):
+            needed = path.parent if _OUTPUT_SETTING.fullmatch(name) else path
+            if not needed.exists():
+                yield Problem(key, repr(value), f"{needed} does not exist")
+
+
+def _try_archive(
+    config: Config, request: Request, node: NodeId, cleanup: ExitStack
+) -> frozenset[NodeId]:
+    """Open the archive if it exists, write this node's marker, and return whose markers it has."""
+    storage = storage_of(config.backup, config.directory)
+    stem = f"{STAGING}{request.id}-"
+    storage.retry_for_s = CHECK_RETRY_S
+    if (label := read_label(storage)) is not None:
+        check_owner(label, request.archive_owner, storage.url)
+        Archive(storage, passphrase_of(config.backup, config.directory))
+    elif request.archive_url == config.backup.url:
+        raise NotFound(f"there is no {LABEL} at {storage.url}", hint="Mount the archive.")
+    is_new = storage.is_directory and not Path(storage.url).exists()
+    storage.create_directory()
+    cleanup.callback(_remove_marker, storage, stem + node, with_directory=is_new)
+    storage.put(stem + node, io.BytesIO(b"marker"), replace=False)
+    names = storage.list(STAGING)
+    return frozenset(NodeId(each.removeprefix(stem)) for each in names if each.startswith(stem))
+
+
+def _remove_marker(storage: Storage, name: str, *, with_directory: bool) -> None:
+    with suppress(PrimacyError, OSError):  # Otherwise the archive's upkeep removes it.
+        storage.delete(name)
+        if with_directory:
+            Path(storage.url, STAGING).rmdir()
+            Path(storage.url).rmdir()
+
+
+def main() -> None:
+    path = Path(sys.argv[1])
+    node = NodeId(sys.argv[2])
+    request = msgspec.json.decode(sys.stdin.buffer.readline(), type=Request)
+    before, problems = parsed(read_config_text(path), path.absolute().parent)
+    with ExitStack() as cleanup:
+        with redirect_stdout(sys.stderr):  # The user's SQL functions may print.
+            if before is None:
+                answer = Answer(node=node, problems=tuple(problems))
+            else:
+                answer = check(before, request, node, cleanup)
+        sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
+        sys.stdout.buffer.flush()
+        sys.stdin.buffer.read()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Finds out whether a cluster is healthy, and tells its owner."""

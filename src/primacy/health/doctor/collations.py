@@ -1,0 +1,45 @@
+"""Findings about the versions of PostgreSQL's collations, for the check `versions`."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from primacy.health.doctor.results import critical
+from primacy.model import Finding, NodeId
+from primacy.replication.records import Collation, NodeStatus
+
+
+def collation_findings(nodes: Mapping[NodeId, NodeStatus]) -> Iterator[Finding]:
+    reports: dict[tuple[str, str], dict[NodeId, Collation]] = defaultdict(dict)
+    for node, status in sorted(nodes.items()):
+        for each in status.collations:
+            reports[each.database, each.name][node] = each
+    for (database, name), by_node in reports.items():
+        what = "the default collation" if name == "default" else f"the collation {name}"
+        what += f" of database {database}"
+        changed = {node: each for node, each in by_node.items() if each.actual != each.recorded}
+        if len({each.actual for each in by_node.values()}) > 1:
+            versions = ", ".join(f"{each.actual} on {node}" for node, each in by_node.items())
+            yield critical(
+                f"the nodes have different versions of {what}, so its indexes can miss rows:"
+                f" {versions}",
+                "Give all hosts the same release of the C library and of ICU, and run"
+                " `primacy restart --rolling --databases`.",
+            )
+        elif changed:
+            collation = next(iter(changed.values()))
+            yield critical(
+                f"{what} has changed from version {collation.recorded} to {collation.actual} on"
+                f" {', '.join(changed)}, so its indexes can miss rows",
+                f"In that database, run REINDEX DATABASE {_quoted(database)}, and then"
+                f" {_refreshing(collation)}.",
+            )
+
+
+def _refreshing(collation: Collation) -> str:
+    if collation.name == "default":
+        return f"ALTER DATABASE {_quoted(collation.database)} REFRESH COLLATION VERSION"
+    return f"ALTER COLLATION {_quoted(collation.name)} REFRESH VERSION"
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'

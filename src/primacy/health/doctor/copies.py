@@ -1,0 +1,94 @@
+"""The check `copies`: whether the copies have been compared, and what could not be.
+
+Nodes whose data differs are reported with the other suspected nodes.
+"""
+
+from collections.abc import Iterator
+
+from primacy.cluster.control.display import when
+from primacy.codes import FindingCode
+from primacy.health.doctor.results import DAY_S, critical, ok, unknown, warning
+from primacy.model import Finding
+from primacy.operations.evidence import Evidence
+from primacy.verification.display import unchecked_names
+from primacy.verification.records import JOB_KIND, Summary
+
+AGE_MAX_S = 30 * DAY_S
+"""The limit if nothing compares the copies in the background."""
+
+_VERIFY = "Run `primacy verify`."
+_REMOVE_CAUSE = (
+    "Remove the cause if it lasts, and run `primacy verify`. The manual's \"Tables that their owner"
+    ' cannot read" lists the remedies for PostgreSQL.'
+)
+_SCHEDULE = "Run `primacy verify`, and set verify.every_s to repeat it in the background."
+
+
+def check_copies(evidence: Evidence) -> Iterator[Finding]:
+    summary = evidence.status.comparison
+    every_s = evidence.config.verify.every_s
+    if summary is not None:
+        yield from _of_members(summary)
+    if len(evidence.config.data_nodes) < 2:
+        yield ok("there is no second copy of the data to compare")
+    elif summary is None:
+        message = "the copies of the data have not been compared yet"
+        if every_s:
+            yield unknown(f"{message}; `primacy verify` compares them now")
+        else:
+            yield warning(message, _SCHEDULE)
+    else:
+        yield from list(_gaps(evidence, summary)) or [_agreement(summary)]
+
+
+def _agreement(summary: Summary) -> Finding:
+    at = f"at {when(summary.finished_at_s)} UTC"
+    if any(each.result != "equal" for each in summary.nodes.values()):
+        return unknown(f"the comparison {at} did not find all present copies equal")
+    but = f", but {names} cannot be compared" if (names := unchecked_names(summary)) else ""
+    return ok(f"all copies were equal {at}{but}")
+
+
+def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
+    config = evidence.config
+    every_s = config.verify.every_s
+    if any(job.kind == JOB_KIND and job.state == "running" for job in evidence.jobs):
+        return
+    for each in summary.unchecked:
+        if not each.is_lasting:
+            yield warning(f"{each.table} could not be compared: {each.reason}", _REMOVE_CAUSE)
+            return
+    at = f"at {when(summary.finished_at_s)} UTC"
+    for node, result in summary.nodes.items():
+        is_on_its_way = every_s and result.incarnation is None
+        if result.result == "incomplete" and not (is_on_its_way or config.node(node).delay_s):
+            message = f"{node} was not compared in full {at}. The reason then was: {result.reason}"
+            yield warning(message, _VERIFY)
+    if evidence.status.read_at_s - summary.finished_at_s > (
+        2 * every_s + DAY_S if every_s else AGE_MAX_S
+    ):
+        message = f"the copies were last compared at {when(summary.finished_at_s)} UTC"
+        yield warning(message, _VERIFY if every_s else _SCHEDULE)
+
+
+def _of_members(summary: Summary) -> Iterator[Finding]:
+    at = f"at revision {summary.store_revision}"
+    for node, result in summary.members.items():
+        if result.result == "wrong":
+            yield critical(
+                f"{node}: its copy of the store differed from that of the majority {at}",
+                f"Stop the agent of {node}, move the directory `store` out of its state directory,"
+                f" and start it again. Then run `primacy node replace {node}` and"
+                " `primacy verify`.",
+                is_problem=True,
+                code=FindingCode.STORE_COPY_WRONG,
+                node=node,
+            )
+    if disputed := [node for node, each in summary.members.items() if each.result == "disputed"]:
+        yield critical(
+            f"the store's members {', '.join(disputed)} differed {at}, and no side has a majority",
+            "Start all members and run `primacy verify`. If they still differ, keep one of them"
+            " with `primacy recover`.",
+            is_problem=True,
+            code=FindingCode.STORE_COPIES_DISPUTED,
+        )

@@ -1,0 +1,33 @@
+"""Run all checks once, for `primacy doctor`."""
+
+from primacy.clock import SystemClock
+from primacy.config import Config
+from primacy.health.doctor.checks import results
+from primacy.model import Finding
+from primacy.node.store.access import store_of
+from primacy.operations.evidence import read_evidence
+from primacy.web.sessions import examine_stored_code
+
+MEASURED_WITHIN_S = 5.0
+"""Nodes that have just started need a moment for their first measurements."""
+
+
+async def run_checks(config: Config) -> list[Finding]:
+    clock = SystemClock()
+    deadline_s = clock.now_s() + MEASURED_WITHIN_S
+    async with store_of(config) as store:
+        is_examined = config.router.mode != "session"
+        while True:
+            evidence = await read_evidence(config, store, clock)
+            if not is_examined and evidence.has_store:
+                await examine_stored_code(store, clock)
+                is_examined = True
+                continue
+            measured = [
+                each
+                for each in evidence.vitals
+                if each.clock_offset_s is not None or config.store.only
+            ]
+            if len(measured) == len(evidence.status.stores) or clock.now_s() > deadline_s:
+                return results(evidence)
+            await clock.sleep(0.5)

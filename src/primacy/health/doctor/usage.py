@@ -1,0 +1,70 @@
+"""Measures a node's database for the dashboard and the metrics."""
+
+import asyncio
+import os
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from primacy.clock import Clock
+from primacy.cluster.diagnostics import HostLoad, Usage
+from primacy.engines.activity import Activity, ReportsActivity
+from primacy.errors import PrimacyError
+from primacy.health.doctor.host_load import HostMeter
+from primacy.runtime.features import FeatureGate, Level
+
+ACTIVITY_WITHIN_S = 3.0
+PAUSE_PER_SCAN = 500
+"""A directory with many files is measured less often, so that it takes 0.2% of the time."""
+SCAN_PAUSE_MAX_S = 900.0
+
+
+class UsageMeter:
+    def __init__(self, engine: object, data: Path, clock: Clock) -> None:
+        self._engine = engine
+        self._data = data
+        self._clock = clock
+        self._gate = FeatureGate(data.parent)
+        self._host = HostMeter()
+        self._data_bytes = 0
+        self._next_scan_s = float("-inf")
+
+    async def read(self, *, is_running: bool) -> Usage:
+        clock = self._clock
+        if (began_s := clock.now_s()) >= self._next_scan_s:
+            self._data_bytes = await asyncio.to_thread(size_of_tree, self._data)
+            pause_s = PAUSE_PER_SCAN * (clock.now_s() - began_s)
+            self._next_scan_s = began_s + min(pause_s, SCAN_PAUSE_MAX_S)
+        return Usage(
+            at_s=clock.wall_s(),
+            version=await asyncio.to_thread(own_version),
+            data_bytes=self._data_bytes,
+            activity=await self._activity() if is_running else None,
+            host=await asyncio.to_thread(self._host_load),
+        )
+
+    def _host_load(self) -> HostLoad | None:
+        return self._host.read() if self._gate.allows(Level.V5) else None
+
+    async def _activity(self) -> Activity | None:
+        if isinstance(self._engine, ReportsActivity):
+            with suppress(PrimacyError, TimeoutError):
+                async with asyncio.timeout(ACTIVITY_WITHIN_S):
+                    return await self._engine.activity()
+        return None
+
+
+@cache
+def own_version() -> str:
+    from importlib.metadata import version
+
+    return version("primacy")
+
+
+def size_of_tree(root: Path) -> int:
+    size = 0
+    for directory, _, names in os.walk(root):
+        for name in names:
+            with suppress(OSError):  # The server removes files meanwhile.
+                size += Path(directory, name).lstat().st_size
+    return size

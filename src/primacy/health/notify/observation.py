@@ -1,0 +1,243 @@
+"""Selects from the doctor's results and the history what the owner should hear. No I/O."""
+
+import math
+import re
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from primacy.cluster.earlier_codes import code_of, count_of
+from primacy.cluster.left_behind import named
+from primacy.codes import FindingCode, ReasonCode
+from primacy.health.doctor.checks import findings, results
+from primacy.health.doctor.results import HOUR_S
+from primacy.health.notify.rendering import MESSAGE_BYTES_MAX, REMEDY_BYTES_MAX, clipped
+from primacy.model import Finding, NodeId
+from primacy.operations.evidence import Evidence
+from primacy.operations.membership.change import JOB_GROUP, JOB_KIND
+from primacy.operations.notify_records import Kind, Subject
+from primacy.operations.upgrade.update_plan import UPDATE_GROUP
+from primacy.replication.records import Decision
+from primacy.security.logged_sql import clean_message
+from primacy.security.redaction import Redactor
+
+EXCUSED_S = {"warning": HOUR_S, "critical": 900.0}
+"""For how long planned work can explain a finding. Beyond that, the work is probably stuck."""
+TOPIC_WORDS = 5
+EPOCHS_MAX = 20
+
+_BETWEEN_DIFFERENCES = re.compile(r'("; (?=the (?:rows|definition) of )|"$)')
+_RISKS = (
+    FindingCode.DISK_LOW,
+    FindingCode.DISK_FULL,
+    FindingCode.CERTIFICATE_EXPIRING,
+    FindingCode.JOB_FAILED,
+)
+"""Findings that are sent although `status` succeeds."""
+_PLANNED = (FindingCode.PAUSED, FindingCode.SWITCHOVER_PENDING, FindingCode.UPDATE_UNDER_WAY)
+_DISTURBED_BY_JOBS = ("availability", "durability", "objectives", "versions", "backup")
+_ORDINARY_COPIES = (
+    ReasonCode.NO_DATA,
+    ReasonCode.COPY_REQUESTED,
+    ReasonCode.DIVERGED,
+    ReasonCode.DATA_DISCARDED,
+)
+"""The reasons for a clone that is planned, or that is a part of a failover."""
+_NO_REPAIR = ("", ReasonCode.PRIMARY_VANISHED, ReasonCode.SWITCHOVER_BEGUN)
+"""If the same node is primary again after these causes, it was stopped and started as a whole."""
+_MAY_BE_CUT_OFF = "Confirm this with `primacy status`, since the sender may itself be cut off."
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A condition that lasts, and that will end."""
+
+    subject: Subject
+    excused_s: float = 0.0
+    is_certain: bool = False
+    """It cannot be a passing state, so it need not last before it is sent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Occurrence:
+    """Something that is over by the time that it is seen."""
+
+    id: str
+    kind: Kind
+    subject: Subject
+    wall_s: float
+    is_silent: bool = False
+    """It was planned, or it is reported as a fault."""
+    former_id: str = ""
+    """The id under which a sender of a release up to 0.5.0 knows it, if that differs."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observation:
+    wall_s: float
+    is_healthy: bool = False
+    """Whether `primacy status` would succeed."""
+    faults: Sequence[Fault] = ()
+    occurrences: Sequence[Occurrence] = ()
+    unknown_checks: Collection[str] = ()
+    silent_nodes: Collection[NodeId] = ()
+    """The absence of a finding means nothing for these checks and nodes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Activity:
+    """What the operators and the agents are doing, beyond the jobs in the evidence."""
+
+    nodes_with_tasks: Collection[str] = ()
+    is_adopting: bool = False
+    drilled_epoch: int | None = None
+    decisions: Sequence[Decision] = ()
+
+
+def observe(evidence: Evidence, activity: Activity) -> Observation:
+    status = evidence.status
+    checked = results(evidence)
+    wanted = list(filter(_is_wanted, findings(checked)))
+    if not status.has_majority:
+        # The first finding names the missing nodes, and the others come from a stale copy.
+        wanted = [replace(wanted[0], remedy=f"{_MAY_BE_CUT_OFF} {wanted[0].remedy}")]
+    faults: dict[str, Fault] = {}
+    for finding in wanted:
+        subject = _subject(finding, evidence)
+        is_certain = finding.code == FindingCode.BACKUP_UNPROVEN
+        excused_s = EXCUSED_S[finding.status] if _is_planned(subject, evidence, activity) else 0.0
+        if excused_s and activity.is_adopting:  # The source serves the application meanwhile.
+            excused_s = math.inf
+        faults.setdefault(subject.key, Fault(subject, excused_s, is_certain))
+    return Observation(
+        wall_s=status.read_at_s,
+        is_healthy=not any(each.is_problem for each in wanted),
+        faults=list(faults.values()),
+        occurrences=[
+            *_failovers(evidence, activity),
+            *_restarts(evidence),
+            *_repairs(evidence, activity),
+        ],
+        unknown_checks={each.name for each in checked if each.status == "unknown"},
+        silent_nodes={node for node in status.members if node not in status.stores},
+    )
+
+
+def _is_wanted(finding: Finding) -> bool:
+    return finding.is_problem or finding.code in _RISKS
+
+
+def _subject(finding: Finding, evidence: Evidence) -> Subject:
+    """The text leaves the cluster, so it loses the secrets and row values that it may quote."""
+    members, node = evidence.status.members, finding.node
+    clause = re.split(r"[:.] ", finding.message.removeprefix(f"{node}: "))[0]
+    words = [word for word in re.split("[ ,]", clause) if word.isalpha() and word not in members]
+    redactor = Redactor(())
+    message = redactor.text(_without_literals(finding.message, evidence.config.cluster.engine))
+    return Subject(
+        check=finding.name,
+        node=node,
+        severity=finding.status,
+        message=clipped(message, MESSAGE_BYTES_MAX),
+        remedy=clipped(redactor.text(finding.remedy), REMEDY_BYTES_MAX),
+        is_problem=finding.is_problem,
+        topic=" ".join(words[:TOPIC_WORDS]),
+        code=finding.code,
+        item=finding.item,
+    )
+
+
+def _is_planned(subject: Subject, evidence: Evidence, activity: Activity) -> bool:
+    status = evidence.status
+    if not evidence.has_store or subject.check not in _DISTURBED_BY_JOBS:
+        return False
+    if subject.code in _PLANNED:
+        return True
+    is_down = subject.node is not None and subject.node not in status.stores
+    is_worked_on = subject.node in activity.nodes_with_tasks
+    for job in (each for each in evidence.jobs if each.state == "running"):
+        if job.kind == JOB_KIND:
+            if subject.node in job.params["nodes"]:
+                return True
+        elif job.group == UPDATE_GROUP:
+            is_worked_on |= subject.node == job.params["node"]
+        elif job.group == JOB_GROUP:  # A restore or an upgrade involves all nodes.
+            is_worked_on = True
+    is_first_start = status.epoch == 0 and bool(evidence.config.data_nodes)
+    return (is_first_start or is_worked_on) and not is_down
+
+
+def _failovers(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
+    status = evidence.status
+    drilled = {each.epoch for each in evidence.drills}
+    history = status.history[-EPOCHS_MAX:]
+    for before, change in pairwise(history):
+        if change.kind not in ("failover", "restart"):
+            continue
+        cause, cause_code = (status.cause, status.cause_code) if change == status.last else ("", "")
+        is_planned = change.epoch in drilled or before.epoch == activity.drilled_epoch
+        kind: Kind = "failover"
+        code = FindingCode.PRIMARY_REPLACED
+        message = f"{change.node} has replaced {before.node} as primary"
+        if change.node == before.node:
+            if cause_code in _NO_REPAIR:
+                continue
+            kind, code = "repair", FindingCode.PRIMARY_RESTARTED
+            message = f"{change.node} was restarted as primary"
+        message += f", and writes resumed in epoch {change.epoch}"
+        message += ". No acknowledged write was lost" if change.is_lossless else ""
+        message += f". Left behind: {named(change.left_behind)}" if change.left_behind else ""
+        message += f". Cause: {cause}" if cause else ""
+        remedy = f"See `primacy history`, and look for the cause in the log of {before.node}."
+        finding = Finding("elections", "warning", message, remedy, code=code, node=before.node)
+        subject = replace(_subject(finding, evidence), cause_code=cause_code)
+        yield Occurrence(f"epoch/{change.epoch}", kind, subject, change.wall_s, is_planned)
+
+
+def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
+    wall_s = evidence.status.read_at_s
+    for vitals in evidence.vitals:
+        for finding in vitals.restarts:
+            subject = _subject(replace(finding, node=vitals.node), evidence)
+            former = replace(subject, code="")
+            subject = replace(subject, code=code_of(finding), item=finding.item or subject.topic)
+            # The count falls as hangs age, so each number stands for one of them.
+            for number in range(count_of(finding)):
+                yield Occurrence(
+                    f"{subject.key}/{number}",
+                    "repair",
+                    subject,
+                    wall_s,
+                    is_silent=finding.is_problem,
+                    former_id=f"{former.key}/{number}",
+                )
+
+
+def _repairs(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
+    for decision in activity.decisions:
+        kind: Kind = "repair"
+        cause_code = code_of(decision)
+        if decision.action == "Clone" and cause_code not in _ORDINARY_COPIES:
+            code, what = FindingCode.DATA_REPLACED, "it began to replace its data with a new copy"
+        elif cause_code == ReasonCode.REPLICA_HUNG:
+            code, what = FindingCode.DATABASE_RESTARTED, "its database was restarted"
+        elif cause_code == ReasonCode.PRIMARY_DATA_WRONG:
+            kind = "failover"
+            code, what = FindingCode.PRIMARY_HANDED_OVER, "it gave up the primary role"
+        else:
+            continue
+        node = decision.node
+        message = f"{node}: {what}: {decision.reason}"
+        remedy = f"See `primacy why`, and look for the cause in the log of {node}."
+        finding = Finding("database", "warning", message, remedy, code=code, node=node)
+        subject = replace(_subject(finding, evidence), cause_code=cause_code)
+        yield Occurrence(f"decision/{node}/{decision.number}", kind, subject, decision.wall_s)
+
+
+def _without_literals(message: str, engine: str) -> str:
+    """A comparison lists its differences with their statements, whose quotes open no literal."""
+    parts = _BETWEEN_DIFFERENCES.split(message) if ' after "' in message else [message]
+    parts[::2] = [clean_message(each, engine) for each in parts[::2]]
+    return "".join(parts)

@@ -1,0 +1,249 @@
+"""The adapter of the PostgreSQL engine: its settings, programs and host checks."""
+
+import os
+import re
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from primacy.backup.keys import companion
+from primacy.config import Config, Problem
+from primacy.config.live import NodeMap
+from primacy.engines.api import Engine, ServerState
+from primacy.engines.archiving import BackupSource, Restorer
+from primacy.engines.directory import MARK_NAME
+from primacy.engines.installations import program_version
+from primacy.engines.postgresql.config_file import is_managed, overrides, render_parameters
+from primacy.engines.postgresql.parameters import DEFAULTS, PRELOAD
+from primacy.engines.postgresql.programs import (
+    bin_dir_of,
+    chosen_bin_dir,
+    version_problem,
+    version_warnings,
+)
+from primacy.engines.postgresql.seed import copy_seed, take_over_settings
+from primacy.engines.postgresql.settings import (
+    AGENT_ROLE,
+    PASSWORD_VERSIONS,
+    PostgresSettings,
+    node_role,
+)
+from primacy.engines.programs import run_briefly, server_owner
+from primacy.engines.seed import Outbound, Report
+from primacy.errors import Rejected
+from primacy.model import NodeId
+from primacy.node.adapter import HEALTH_SHARE, EngineContext, upgraded_node
+from primacy.node.adapters.cache_sizes import postgresql_caches
+from primacy.node.programs import output_of, start_problem
+from primacy.routing.postgresql import error_response
+from primacy.routing.refusals import Refusal
+from primacy.security.redaction import shown_setting
+
+_CONTROL_BYTES = 8192
+_SAYS_NOTHING = re.compile(r"postgresql\.auto\.conf|contains errors|is shut down")
+
+
+class PostgresAdapter:
+    """Implements `EngineAdapter` for PostgreSQL."""
+
+    server_units = ("postgresql.service",)
+    log_files = ("postgresql.conf", "pg_hba.conf")
+
+    def encode_refusal(self, refusal: Refusal, message: str) -> bytes:
+        return error_response(refusal, message)
+
+    def page(self, config: Config, node: NodeId) -> Path:
+        return _without_credentials(config, node).page
+
+    @asynccontextmanager
+    async def engine(
+        self, config: Config, node: NodeId, context: EngineContext
+    ) -> AsyncIterator[Engine]:
+        from primacy.engines.postgresql.engine import PostgresEngine
+
+        settings = replace(postgres_settings(config, node), launcher=context.launcher)
+        engine = PostgresEngine(settings, context.clock, context.events)
+        async with engine.serve():
+            yield engine
+
+    def url(self, config: Config, *, user: str, is_read: bool) -> str:
+        node = config.node(config.members[0])
+        address = node.ro if is_read else node.rw
+        raise Rejected(
+            "`primacy sql` works only with the SQLite engine",
+            hint=f"Use PostgreSQL's client: psql -h {address.host} -p {address.port}",
+        )
+
+    def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        copy_seed(source, target, report)
+        from primacy.engines.postgresql.outbound import ARCHIVING
+        from primacy.engines.postgresql.risks import file_warnings
+
+        warnings = [
+            "postgresql.conf and pg_hba.conf are not taken over. Put what you need in"
+            " [postgresql.settings] and postgresql.hba in primacy.toml"
+        ]
+        settings = _without_credentials(config, config.data_nodes[0])
+        if not (companion(source).exists() or source.with_name(MARK_NAME).exists()):
+            # A cluster's own data never ran with the postgresql.conf that it contains.
+            warnings = [take_over_settings(settings, source, target, shown_setting)]
+        others = [name for name in overrides(target) if not ARCHIVING.fullmatch(name)]
+        if kept := [name for name in others if not is_managed(settings, name)]:
+            warnings.append(f"these settings of ALTER SYSTEM stay in effect: {', '.join(kept)}")
+        return warnings + file_warnings(target) + version_warnings(settings, target)
+
+    def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
+        from primacy.engines.postgresql.outbound import find_outbound
+
+        return find_outbound(_of_this_host(config), seed, report)
+
+    def isolate_seed(self, config: Config, seed: Path, report: Report) -> list[str]:
+        from primacy.engines.postgresql.outbound import isolate
+
+        return isolate(_of_this_host(config), seed, report)
+
+    def program_problems(self, config: Config) -> Iterator[Problem]:
+        settings = _of_this_host(config)
+        try:
+            bin_dir_of(settings)
+            owner = settings.owner
+        except Rejected as error:
+            yield Problem("postgresql", "", str(error))
+            return
+        if owner is not None and owner[0] == 0:
+            yield Problem("postgresql.user", repr(settings.unix_user), "must not be root")
+
+    def version_problems(self, config: Config) -> Iterator[Problem]:
+        if any(self.program_problems(config)):
+            return
+        server = bin_dir_of(_of_this_host(config)) / "postgres"
+        owner = server_owner(config.postgresql.user)
+        version = program_version(server, owner)
+        if why := version_problem(version) if version else start_problem(str(server), owner):
+            yield Problem("postgresql", "", f"{server}: {why}")
+
+    def confined_program(self, config: Config) -> str:
+        return ""
+
+    def setting_problems(self, config: Config) -> Iterator[Problem]:
+        """Have the server program check the parameters, if it is installed on this host."""
+        settings = _of_this_host(config)
+        if not settings.parameters or any(self.program_problems(config)):
+            return
+        with tempfile.TemporaryDirectory() as folder:
+            text = render_parameters({**DEFAULTS, **settings.parameters})
+            Path(folder, "postgresql.conf").write_text(text, encoding="utf-8")
+            loads = PRELOAD in settings.parameters and _copy_control_files(settings, Path(folder))
+            asked = "shared_memory_size" if loads else "port"  # The first loads the libraries.
+            if owner := settings.owner:
+                for path in (*Path(folder).rglob("*"), Path(folder)):
+                    os.chown(path, *owner)
+            program = str(bin_dir_of(settings) / "postgres")
+            done = run_briefly([program, "-C", asked, "-D", folder], owner=owner)
+        if done.returncode != 0:
+            found = re.findall(r"(?:LOG|HINT|FATAL): +(.*?)(?: in file .*)?$", done.stderr, re.M)
+            reasons = [each for each in found if not _SAYS_NOTHING.search(each)]
+            yield Problem("postgresql.settings", "", "; ".join(reasons) or done.stderr.strip())
+
+    def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
+        state, reason = _without_credentials(config, node).data_directory().state()
+        if state is ServerState.FOREIGN:
+            rule = f"{reason}. Move it away or choose another directory"
+            yield Problem(f"nodes.{node}.state_dir", repr(str(config.state_dir(node))), rule)
+        elif state is ServerState.ABSENT:
+            yield from self.version_problems(config)
+
+    def unix_user(self, config: Config) -> str:
+        return config.postgresql.user
+
+    def is_shard(self, config: Config, node: NodeId) -> bool:
+        from primacy.engines.postgresql.in_place import is_shard
+
+        return is_shard(_without_credentials(config, node))
+
+    def in_place_restorer(self, config: Config) -> Restorer:
+        return self.restorer(config)
+
+    def backup_source(self, config: Config, node: NodeId) -> BackupSource:
+        from primacy.engines.postgresql.backup.source import PostgresBackupSource
+
+        return PostgresBackupSource(
+            _without_credentials(config, node), lambda: postgres_settings(config, node)
+        )
+
+    def restorer(self, config: Config | None) -> Restorer:
+        from primacy.engines.postgresql.backup.restorer import PostgresRestorer
+
+        if config is None:
+            return PostgresRestorer()
+        settings = _of_this_host(config)
+        chosen = partial(chosen_bin_dir, settings)
+        return PostgresRestorer(settings.bin_dir, settings.unix_user, chosen, settings.parameters)
+
+    def versions(self, config: Config) -> list[str]:
+        try:
+            programs = bin_dir_of(_of_this_host(config))
+        except Rejected as error:
+            return [error.what]
+        owner = server_owner(config.postgresql.user)
+        return [f"server {output_of(str(programs / 'postgres'), '--version', owner=owner)}"]
+
+    def secrets(self, config: Config) -> set[str]:
+        settings = replace(
+            _without_credentials(config, config.data_nodes[0]), secret=config.secret()
+        )
+        roles = (AGENT_ROLE, *map(node_role, config.data_nodes))
+        in_rules = re.findall(r'(?:passwd|secrets)=("[^"]+"|\S+)', "\n".join(settings.hba))
+        own = (settings.password(role, version) for role in roles for version in PASSWORD_VERSIONS)
+        return {*own, *(each.strip('"') for each in in_rules)}
+
+
+def postgres_settings(config: Config, node: NodeId) -> PostgresSettings:
+    settings = _without_credentials(config, node)
+    return replace(settings, secret=config.secret(), network=config.network(node))
+
+
+def _copy_control_files(settings: PostgresSettings, folder: Path) -> bool:
+    """Return whether this host has data. The server's user gets no file that is not its own."""
+    (folder / "global").mkdir()
+    with suppress(OSError):
+        for name in ("PG_VERSION", "global/pg_control"):
+            with (settings.layout.pgdata / name).open("rb") as file:
+                if settings.owner and os.fstat(file.fileno()).st_uid != settings.owner[0]:
+                    return False
+                (folder / name).write_bytes(file.read(_CONTROL_BYTES))
+        return True
+    return False
+
+
+def _of_this_host(config: Config) -> PostgresSettings:
+    return _without_credentials(config, upgraded_node(config))
+
+
+def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
+    section = config.postgresql
+    return PostgresSettings(
+        cluster=config.cluster.name,
+        node=node,
+        peers=NodeMap(config, lambda each: each.database_address, data_only=True),
+        upstreams=NodeMap(config, lambda each: each.upstream, data_only=True),
+        delays_s=NodeMap(config, lambda each: each.delay_s, data_only=True),
+        state_dir=config.state_dir(node),
+        seed=config.seed_path,
+        first_user=config.first_user_path,
+        secret=b"",
+        bin_dir=section.bin_dir and str(config.directory / section.bin_dir),
+        unix_user=section.user,
+        superuser=section.superuser,
+        initdb_options=section.initdb_options,
+        parameters=section.settings,
+        cache_sizes=postgresql_caches(config, node),
+        hba=section.hba,
+        clone_mb_s=section.clone_mb_s,
+        marks_all_slots=section.failover_slots == "all",
+        keeps_readers=bool(config.node(node).purpose),
+        health_s=HEALTH_SHARE * config.lease_ttl_s,
+    )

@@ -1,0 +1,1 @@
+"""Work on a running cluster, such as backups, restores, upgrades and changes of its nodes."""

@@ -1,0 +1,179 @@
+"""Checks whether a MariaDB or MySQL server can be adopted. They only read from the server."""
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+
+from primacy.engines.mariadb.config_file import SQL_MODE
+from primacy.engines.mariadb.connection import Connection, is_mariadb, rows, value
+from primacy.engines.mariadb.data_checks import (
+    RESERVED_NAME,
+    SYSTEM_SCHEMAS,
+    Table,
+    not_innodb,
+    outside,
+)
+from primacy.engines.mariadb.installation import Version, parse_version
+from primacy.engines.mysql.settings import SQL_MODE as MYSQL_SQL_MODE
+from primacy.operations.adoption.api import Finding, about
+
+_USER_TABLES = (
+    "SELECT table_schema, table_name FROM information_schema.tables"
+    f" WHERE table_schema NOT IN {SYSTEM_SCHEMAS}"
+)
+_WITHOUT_KEY = (
+    "table_type = 'BASE TABLE' AND (table_schema, table_name) NOT IN"
+    " (SELECT table_schema, table_name FROM information_schema.statistics WHERE non_unique = 0)"
+)
+_OUTSIDE_ON_MARIADB = """
+SELECT DISTINCT CONVERT(BINARY SUBSTRING_INDEX(name, '/', 1) USING filename) AS db,
+  CONVERT(BINARY SUBSTRING_INDEX(SUBSTRING_INDEX(name, '/', -1), '#', 1) USING filename) AS name
+FROM information_schema.innodb_sys_tablespaces WHERE name LIKE '%/%' AND filename LIKE '/%'"""
+"""For the column CREATE_OPTIONS, MariaDB would open every view and call users' functions."""
+_SYSTEM_USERS = r"^(root|mysql|mysql[.].*|mariadb[.]sys|debian-sys-maint)$"
+_MYSQL_PRIVILEGES = {"SELECT", "PROCESS", "SUPER", "EVENT", "REPLICATION SLAVE", "BACKUP_ADMIN"}
+_FILE_FORMAT = {
+    "lower_case_table_names": "0",
+    "innodb_page_size": "16384",
+    "innodb_data_file_path": "ibdata1:12M:autoextend",
+}
+_BEHAVIOUR = {
+    "character_set_server": "utf8mb4",
+    "time_zone": "SYSTEM",
+    "tx_isolation": "REPEATABLE-READ",
+    "transaction_isolation": "REPEATABLE-READ",
+    "auto_increment_increment": "1",
+}
+_OPTION_NAMES = {"time_zone": "default_time_zone", "tx_isolation": "transaction_isolation"}
+
+
+def column(connection: Connection, sql: str, *arguments: object) -> list[str]:
+    return [str(next(iter(row.values()))) for row in rows(connection, sql, *arguments)]
+
+
+def findings(
+    connection: Connection, engine: str, installed: Version | None, configured: Mapping[str, str]
+) -> Iterator[Finding]:
+    """`installed` is the version of the cluster's server, and `configured` its variables."""
+    found = rows(connection, "SHOW GLOBAL VARIABLES")
+    variables = {str(row["Variable_name"]): str(row["Value"]) for row in found}
+    version = variables["version"]
+    actual = "mariadb" if "MariaDB" in version else "mysql"
+    grants = " ".join(each for each in column(connection, "SHOW GRANTS") if " ON *.* " in each)
+    has_all = engine == "mysql" and all(each in grants for each in _MYSQL_PRIVILEGES)
+    if actual != engine:
+        yield Finding(f"the source is version {version}", f"Begin its URL with {actual}://.")
+    elif installed and (parse_version(version) or ())[:2] != installed[:2]:
+        yield Finding(
+            f"the source is version {version}, and this host has {installed[0]}.{installed[1]}",
+            f"Upgrade the source, or set {engine}.server to a program of the same series.",
+        )
+    elif not has_all and "ALL PRIVILEGES" not in grants:
+        yield Finding("the account lacks privileges", "Use an account that has ALL ON *.*.")
+    else:
+        yield from _replication(connection, engine, variables)
+        yield from (_mysql(connection, variables) if engine == "mysql" else _mariadb(connection))
+        yield from _contents(connection)
+        yield from _settings(connection, engine, variables, configured)
+
+
+def _replication(
+    connection: Connection, engine: str, variables: Mapping[str, str]
+) -> Iterator[Finding]:
+    is_mysql = engine == "mysql"
+    log_format = variables["binlog_format"]
+    if variables["log_bin"] != "ON":
+        yield Finding("the binary log is off", "Set log_bin on the source and restart it.")
+    if log_format == "STATEMENT" or (is_mysql and log_format != "ROW"):
+        remedy = "Run SET GLOBAL binlog_format = ROW, and have all clients reconnect."
+        yield Finding(f"binlog_format is {log_format}", remedy)
+    logs = rows(connection, "SHOW BINARY LOG STATUS" if is_mysql else "SHOW MASTER STATUS")
+    if any(row["Binlog_Do_DB"] or row["Binlog_Ignore_DB"] for row in logs):
+        remedy = "Remove binlog_do_db and binlog_ignore_db, and restart the source."
+        yield Finding("the binary log omits some databases", remedy)
+    if rows(connection, "SHOW REPLICA STATUS" if is_mysql else "SHOW ALL SLAVES STATUS"):
+        yield Finding("the source is a replica", "Adopt its primary, or run RESET REPLICA ALL.")
+    if variables.get("wsrep_on") == "ON" or variables.get("group_replication_group_name"):
+        yield Finding("the source is part of a cluster", "Make it a standalone server first.")
+
+
+def _mariadb(connection: Connection) -> Iterator[Finding]:
+    read_only_admin = 1 << 33
+    query = (
+        "SELECT IF(Host = '', QUOTE(User), CONCAT(QUOTE(User), '@', QUOTE(Host)))"
+        " FROM mysql.global_priv WHERE CAST(JSON_VALUE(Priv, '$.access') AS UNSIGNED) & %s"
+        " AND User NOT RLIKE %s AND User <> %s"
+    )
+    own = str(value(connection, "SELECT CURRENT_USER()")).rpartition("@")[0]
+    yield from about(
+        column(connection, query, read_only_admin, _SYSTEM_USERS, own),
+        "these accounts could still write to the source after the cutover",
+        "Run REVOKE READ_ONLY ADMIN ON *.* FROM each of them.",
+    )
+    yield Finding(
+        "read_only does not stop root or the account in the URL",
+        "Make sure that no application uses them.",
+        is_blocking=False,
+    )
+
+
+def _mysql(connection: Connection, variables: Mapping[str, str]) -> Iterator[Finding]:
+    if variables["gtid_mode"] != "ON":
+        yield Finding("GTIDs are off", "Set enforce_gtid_consistency and gtid_mode to ON.")
+    if "clone_buffer_size" not in variables:
+        remedy = "Run INSTALL PLUGIN clone SONAME 'mysql_clone.so'."
+        yield Finding("the clone plugin is not installed", remedy)
+    query = "SELECT path FROM information_schema.innodb_datafiles WHERE path LIKE '/%.ibd'"
+    yield from about(
+        column(connection, query), "these files are outside the data directory", "Move them there."
+    )
+
+
+def _contents(connection: Connection) -> Iterator[Finding]:
+    def tables(query: str) -> list[Table]:
+        found = rows(connection, f"{query} ORDER BY 1, 2")
+        return [Table(*map(str, row.values())) for row in found]
+
+    with_directory = f"{_USER_TABLES} AND create_options LIKE '%DATA DIRECTORY%'"
+    has_reserved_name = column(connection, "SHOW DATABASES LIKE 'primacy'")
+    for each in (
+        *([RESERVED_NAME] if has_reserved_name else []),
+        *not_innodb(tables(f"{_USER_TABLES} AND engine <> 'InnoDB'")),
+        *outside(tables(_OUTSIDE_ON_MARIADB if is_mariadb(connection) else with_directory)),
+    ):
+        yield Finding(each.problem, each.remedy)
+    yield from about(
+        list(map(str, tables(f"{_USER_TABLES} AND {_WITHOUT_KEY}"))),
+        "these tables have no primary key, so their changes replicate slowly",
+        "Add a primary key.",
+        is_blocking=False,
+    )
+    accounts = rows(
+        connection, "SELECT User, Host FROM mysql.user WHERE User NOT RLIKE %s", _SYSTEM_USERS
+    )
+    named = [row for row in accounts if re.fullmatch(r"[^:]*[a-z][^:]*", str(row["Host"]))]
+    yield from about(
+        [f"{row['User']}@{row['Host']}" for row in named],
+        "the cluster does not resolve host names, so these accounts cannot log in over TCP",
+        "Create accounts for an address pattern or for '%'.",
+        is_blocking=False,
+    )
+
+
+def _settings(
+    connection: Connection, engine: str, variables: Mapping[str, str], configured: Mapping[str, str]
+) -> Iterator[Finding]:
+    """Compare the variables that matter most to the files and to applications."""
+    defaults = {**_FILE_FORMAT, **_BEHAVIOUR}
+    defaults["sql_mode"] = MYSQL_SQL_MODE if engine == "mysql" else SQL_MODE
+    if column(connection, "SELECT 1 FROM information_schema.events LIMIT 1"):
+        defaults["event_scheduler"] = "OFF"
+    for name, default in defaults.items():
+        option = _OPTION_NAMES.get(name, name)
+        actual = variables.get(name, default).removesuffix(",NO_ENGINE_SUBSTITUTION")
+        if actual != default and option not in configured:
+            yield Finding(
+                f"{name} is {actual!r} on the source and {default!r} in the cluster",
+                f"Set {engine}.settings.{option} = {json.dumps(actual)}.",
+                is_blocking=name in _FILE_FORMAT,
+            )

@@ -1,0 +1,78 @@
+"""The state of an adoption: a private file on each node, and records in the store."""
+
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from primacy.config import Config
+from primacy.coordination.api import Store
+from primacy.errors import Corrupt
+from primacy.operations.adoption import STATE_NAME
+from primacy.operations.adoption.api import SourceUrl
+from primacy.replication.records import PREFIX
+
+REQUEST_KEY = f"{PREFIX}adoption/request"
+REPORTS_PREFIX = f"{PREFIX}adoption/nodes/"
+LOCK_PREFIX = f"{PREFIX}adoption/lock/"
+
+
+class Copy(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes a node's complete copy. It contains the source's password."""
+
+    format: Literal[1] = 1
+    id: str
+    url: SourceUrl
+    source_identity: str
+    replicas: tuple[str, ...] = ()
+    """The source's replicas at the time of the copy. They may be disconnected at the cutover."""
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    """What the command asks of the nodes. Unless it is a commit, it expires with the command."""
+
+    id: str
+    phase: Literal["catch-up", "finish", "commit"]
+    position: str
+    source_identity: str
+    copies: tuple[str, ...] = ()
+    """In a commit, the ids of the copies that were verified."""
+
+
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's progress."""
+
+    copy: str = ""
+    position: str = ""
+    fulfilled: str = ""
+    """The id of the request that the node has fulfilled."""
+    error: str = ""
+
+
+def state_file(config: Config, node: str) -> Path:
+    return config.state_dir(node) / STATE_NAME
+
+
+def read_copy(config: Config, node: str) -> Copy | None:
+    path = state_file(config, node)
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Copy)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise Corrupt(
+            f"cannot read {path}: {error}", hint="Delete it and run `primacy adopt` again."
+        ) from error
+
+
+async def read_request(store: Store) -> Request | None:
+    items = (await store.range(REQUEST_KEY)).items
+    return msgspec.json.decode(items[0].value, type=Request) if items else None
+
+
+async def read_reports(store: Store, config: Config) -> dict[str, NodeReport]:
+    """Return the last report of every data node."""
+    items = (await store.range(REPORTS_PREFIX, is_prefix=True)).items
+    found = {item.key: msgspec.json.decode(item.value, type=NodeReport) for item in items}
+    missing = NodeReport(error="it has no copy or has not started")
+    return {node: found.get(REPORTS_PREFIX + node, missing) for node in config.data_nodes}

@@ -1,0 +1,303 @@
+"""The job that takes a base backup. Anyone creates it, and the most suitable node runs it."""
+
+import asyncio
+import math
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from primacy.backup.archive import Archive
+from primacy.backup.catalog import BASE_FORMAT, SHARING_FORMAT, Base
+from primacy.backup.parallel import spawn
+from primacy.backup.pins import publish
+from primacy.backup.sharing import choose_parent, is_second_copy_due
+from primacy.backup.state import BackupState, announce_change, hasten_log, read_state
+from primacy.backup.storage import RETRY_FOR_S
+from primacy.backup.uploading import Upload, new_base_id, remove_unfinished, upload_base
+from primacy.backup.workspace import scratch_directory
+from primacy.clock import SystemClock
+from primacy.cluster.suspects import mark_suspect, read_suspects
+from primacy.config import Config
+from primacy.coordination.api import Store
+from primacy.coordination.jobs import ACTIVE_PREFIX, Job, JobRun, Jobs, Step
+from primacy.coordination.recipes.operations import change_within
+from primacy.coordination.records import read_prefix
+from primacy.engines.archiving import SourceDamaged
+from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.model import ORIGIN, Member, NodeId
+from primacy.operations.backup.access import in_thread, own_archive
+from primacy.operations.backup.engines import backup_adapter
+from primacy.replication.records import NODES_PREFIX, NodeStatus
+from primacy.runtime.features import FeatureGate, Level
+
+KIND = "backup"
+SCRATCH = "backup-scratch"
+POLL_S = 0.1
+STATUS_AGE_MAX_S = 5.0
+LAG_MAX_S = 30.0
+WATCH_S = 300.0
+CATCH_UP_MAX_S = 150.0
+RETRY_SHOWN_S = 10.0
+UPLOADS_KEPT = 20
+
+_CLOCK = SystemClock()
+
+
+async def request_backup(jobs: Jobs, avoided: Sequence[str] = (), *, is_full: bool = False) -> Job:
+    """The nodes in `avoided` take the backup only if no other can, the first of them last."""
+    params: dict[str, Any] = {"avoided": list(avoided)} if avoided else {}
+    params |= {"full": True} if is_full else {}
+    return await jobs.create(KIND, "Take a base backup", params, group=KIND)
+
+
+async def active_job(jobs: Jobs) -> Job | None:
+    items = (await jobs.store.range(ACTIVE_PREFIX + KIND)).items
+    return await jobs.get(items[0].value.decode()) if items else None
+
+
+async def next_job(jobs: Jobs) -> Job | None:
+    """Return the active job, after waiting a while for one if there is none."""
+    found = await jobs.store.range(key := ACTIVE_PREFIX + KIND)
+    if not found.items:
+        await change_within(jobs.store, key, found.revision, WATCH_S)
+    return await active_job(jobs)
+
+
+def lasting_failure(job: Job) -> str:
+    """The job's error, also while it is being retried. One failure can be due to a switchover."""
+    return str(job.data["failure"]) if job.data.get("failures", 0) > 1 else ""
+
+
+async def abandoned_uploads(jobs: Jobs) -> set[str]:
+    """The ids of the uploads that recent jobs began, and that will never be finished."""
+    found: set[str] = set()
+    for job in await jobs.all():
+        uploads = job.data.get("uploads", []) if job.kind == KIND else []
+        found.update(uploads if job.state in ("failed", "cancelled") else uploads[:-1])
+    return found
+
+
+async def node_statuses(store: Store) -> dict[NodeId, NodeStatus]:
+    statuses = await read_prefix(store, NODES_PREFIX, NodeStatus)
+    return {status.node: status for status in statuses.values()}
+
+
+def candidates(config: Config, statuses: Mapping[NodeId, NodeStatus]) -> list[NodeId]:
+    """Backup replicas first, then replicas that do not acknowledge, the others and the primary."""
+    newest_s = max((each.wall_s for each in statuses.values()), default=0.0)
+    ranked = []
+    for name in statuses.keys() & set(config.data_nodes):
+        status = statuses[name]
+        purpose = config.node(name).purpose
+        is_primary = not status.is_read_only
+        is_current = status.is_healthy_replica and (status.lag_s or 0) <= LAG_MAX_S
+        is_usable = is_primary or (is_current and purpose != "delayed")
+        if is_usable and newest_s - status.wall_s <= STATUS_AGE_MAX_S:
+            ranked.append((is_primary, purpose != "backup", status.acknowledges, name))
+    return [each[-1] for each in sorted(ranked)]
+
+
+async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
+    """Each attempt goes to the next candidate, in case the last failure was that node's own."""
+    suspects = await read_suspects(store)
+    usable = candidates(config, await node_statuses(store))
+    nodes = [each for each in usable if each not in suspects or suspects[each].is_origin]
+    nodes = nodes or [each for each in usable if not suspects[each].is_wrong] or usable
+    avoided = job.params.get("avoided", [])[::-1]
+    nodes.sort(key=lambda each: avoided.index(each) if each in avoided else -1)
+    return nodes[int(job.data.get("attempts", 0)) % len(nodes)] if nodes else None
+
+
+def job_steps(
+    config: Config, store: Store, _job: Job, node: NodeId | None = None
+) -> Sequence[Step]:
+    return [Step("Copy the database to the archive", partial(_take, config, store, node))]
+
+
+async def _take(config: Config, store: Store, node: NodeId | None, run: JobRun) -> None:
+    if node is None:
+        raise Rejected(
+            "the nodes retry a base backup by themselves",
+            hint="To try again now, run `primacy backup create`.",
+        )
+    ident = new_base_id(_CLOCK.wall_s())
+    data = run.job.data
+    uploads = [*data.get("uploads", [])[-UPLOADS_KEPT:], ident]
+    await run.save(attempts=data.get("attempts", 0) + 1, uploads=uploads)
+    if len(uploads) > 1:
+        await announce_change(store)  # The primary removes what the last attempt has left.
+    try:
+        base = await _Attempt(config, store, node, run).take(ident)
+    except (PrimacyError, OSError) as error:
+        with suppress(PrimacyError):
+            failure = f"the base backup failed on {node}: {error}"
+            await run.save(failures=data.get("failures", 0) + 1, failure=failure)
+        raise
+    await announce_change(store)
+    await run.save(
+        id=base.id,
+        node=node,
+        position=str(base.info.position),
+        size_bytes=base.size_bytes,
+        added_bytes=base.stored_bytes,
+        is_full=not base.shared,
+    )
+
+
+class _Attempt:
+    def __init__(self, config: Config, store: Store, node: NodeId, run: JobRun) -> None:
+        self._config = config
+        self._store = store
+        self._node = node
+        self._run = run
+        self._done_bytes = 0
+        self._retry = ("", -math.inf)
+        self._is_cancelled = threading.Event()
+
+    async def take(self, ident: str) -> Base:
+        archive = await own_archive(self._config, self._store, self._on_retry)
+        incarnation = (await node_statuses(self._store))[self._node].incarnation
+        await self._check_not_damaged()
+        upload = spawn(partial(self._upload, archive, ident, await self._archived()))
+        try:
+            base = await self._confirmed(archive, await self._follow(upload))
+            await self._check_not_damaged()
+        except BaseException as error:
+            self._is_cancelled.set()
+            archive.storage.close()
+            upload.add_done_callback(lambda _: spawn(partial(remove_unfinished, archive, ident)))
+            if isinstance(error, SourceDamaged) and incarnation:
+                member = Member(self._node, incarnation)
+                await mark_suspect(
+                    self._store, member, "damaged", error.what, wall_s=_CLOCK.wall_s()
+                )
+            raise
+        base = replace(base, incarnation=str(incarnation or ""))
+        await in_thread(publish, archive, base)
+        return base
+
+    async def _check_not_damaged(self) -> None:
+        suspect = (await read_suspects(self._store)).get(self._node)
+        if suspect is not None and suspect.is_wrong:
+            raise Conflict(
+                f"a backup of damaged data does not count: {suspect.detail}",
+                hint="It is taken again once an intact node can.",
+            )
+
+    async def _archived(self) -> int:
+        """Wait until this node has reached the end of the archived log, and return that end.
+
+        A copy from before the start of the archived log could not be rolled forward.
+        """
+        config = self._config
+        store = self._store
+        state = await wait_for_state(config, store, lambda state: state.archived is not None)
+        if state.error:  # The archiver may have to restart from a later position.
+            stale_s = state.current_at_s
+            state = await wait_for_state(config, store, lambda new: new.current_at_s != stale_s)
+        end = state.archived or ORIGIN
+        deadline_s = _CLOCK.now_s() + CATCH_UP_MAX_S
+        while not (status := (await node_statuses(store)).get(self._node)) or status.applied < end:
+            if _CLOCK.now_s() > deadline_s:
+                raise Unavailable(
+                    f"{self._node} is too far behind", hint="Another node tries next."
+                )
+            await _CLOCK.sleep(POLL_S)
+        return end.sequence
+
+    def _upload(self, archive: Archive, ident: str, archived: int) -> Base:
+        config = self._config
+        directory = self._config.state_dir(self._node)
+        source = backup_adapter(config.cluster.engine).backup_source(config, self._node)
+        gate, parent = FeatureGate(directory), None
+        version = SHARING_FORMAT if gate.allows(Level.V5) else BASE_FORMAT
+        if version == SHARING_FORMAT and not self._run.job.params.get("full"):
+            parent = self._parent(archive)
+        with scratch_directory(directory / SCRATCH) as scratch:
+            upload = Upload(
+                id=ident,
+                node=self._node,
+                scratch=scratch,
+                archived=archived,
+                format=version if gate.allows(Level.V4) else 1,
+                parent=parent,
+                progress=self._on_progress,
+            )
+            return upload_base(archive, source, upload, _CLOCK)
+
+    def _parent(self, archive: Archive) -> Base | None:
+        settings, catalog, now_s = self._config.backup, archive.catalog(), _CLOCK.wall_s()
+        if settings.keeps_two_copies and is_second_copy_due(catalog, now_s, settings.every_s):
+            return None
+        return choose_parent(catalog, self._node, now_s, settings.full_every_s)
+
+    def _on_progress(self, count: int) -> None:
+        self._done_bytes = count
+        if self._is_cancelled.is_set():
+            raise Conflict("the backup was cancelled", hint="Start another one.")
+
+    def _on_retry(self, reason: str) -> None:
+        self._retry = reason, _CLOCK.now_s()
+
+    async def _follow(self, upload: Future[Base]) -> Base:
+        result = asyncio.wrap_future(upload)
+        try:
+            while not result.done():
+                reason, at_s = self._retry
+                note = f"; retrying, because {reason}" * (_CLOCK.now_s() - at_s < RETRY_SHOWN_S)
+                with suppress(Unavailable, OutcomeUnknown):  # The job's lock decides when to stop.
+                    await self._run.progress(
+                        f"{self._done_bytes >> 20} MiB copied from {self._node}{note}"
+                    )
+                await asyncio.wait([result], timeout=1)
+            return result.result()
+        finally:
+            result.cancel()
+
+    async def _confirmed(self, archive: Archive, base: Base) -> Base:
+        """Wait until the archive has the log up to the backup, and check that it is complete."""
+        await self._run.progress("waiting for the log to be archived")
+        with suppress(Unavailable, OutcomeUnknown):
+            await hasten_log(self._store)
+        position = base.info.position
+        state = await wait_for_state(
+            self._config, self._store, lambda s: s.has_archived(position), RETRY_FOR_S
+        )
+        catalog = await in_thread(lambda: archive.with_parts(archive.catalog(), [base]))
+        if not catalog.head.contains(position):
+            raise Conflict(f"a failover discarded {position}", hint="The backup is taken again.")
+        lost = catalog.lost_parts | set(filter(base.uses, catalog.marked))
+        if lost or not catalog.has_log_of(base):
+            what = min(lost, default="log that was written during the backup")
+            raise Conflict(f"the archive lacks {what}", hint="The backup is taken again.")
+        return replace(base, time_s=max(base.time_s, state.archived_s))  # This clock may be behind.
+
+
+async def wait_for_state(
+    config: Config,
+    store: Store,
+    is_reached: Callable[[BackupState], bool],
+    stall_max_s: float = CATCH_UP_MAX_S,
+) -> BackupState:
+    """Wait for as long as the archiver makes progress."""
+    archived = None
+    moved_s = _CLOCK.now_s()
+    while True:
+        state = None
+        with suppress(Unavailable):
+            state = await read_state(store)
+        if state is not None and state.url == config.backup.url:
+            if is_reached(state):
+                return state
+            if state.archived != archived:
+                archived = state.archived
+                moved_s = _CLOCK.now_s()
+        if _CLOCK.now_s() - moved_s > stall_max_s:
+            hint = state.error if state and state.error else "See `primacy status`."
+            raise Unavailable("the log is not being archived", hint=hint)
+        await _CLOCK.sleep(POLL_S)

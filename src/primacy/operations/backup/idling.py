@@ -1,0 +1,50 @@
+"""Decides whether the primary may put off uploading log that has only heartbeats."""
+
+import asyncio
+import math
+
+from primacy.backup.catalog import IDLE_UPLOAD_S
+from primacy.backup.state import PROVING_KEY, WANTED_KEY
+from primacy.clock import Clock
+from primacy.coordination.api import KeyValue, Store
+from primacy.coordination.jobs import ACTIVE_PREFIX
+from primacy.errors import PrimacyError
+from primacy.model import Position
+from primacy.operations.backup import base_job
+from primacy.operations.membership.change import JOB_GROUP
+
+STORE_WITHIN_S = 0.5
+WANTED_FOR_S = 5.0
+"""A request also covers the next heartbeats, which show that the log has passed its time."""
+
+_WAITING_KEYS = (ACTIVE_PREFIX + base_job.KIND, ACTIVE_PREFIX + JOB_GROUP, PROVING_KEY)
+"""Base backups, restores in place, upgrades and proofs wait for exact positions."""
+
+
+class Idling:
+    def __init__(self, store: Store, clock: Clock) -> None:
+        self._store = store
+        self._clock = clock
+        self._request: tuple[KeyValue, ...] = ()
+        self._requested_s = self._held_s = -math.inf
+        self._archived: Position | None = None
+
+    async def may_hold(self, archived: Position) -> bool:
+        """Call it in each round that ends with log held back after `archived`."""
+        if archived != self._archived:
+            self._archived, self._held_s = archived, self._clock.now_s()
+        try:
+            async with asyncio.timeout(STORE_WITHIN_S):
+                request = await self._read(WANTED_KEY)
+                waiting = [key for key in _WAITING_KEYS if await self._read(key)]
+        except (PrimacyError, TimeoutError):
+            return False
+        now_s = self._clock.now_s()
+        if request != self._request:
+            self._request, self._requested_s = request, now_s
+        is_wanted = bool(waiting) or now_s - self._requested_s < WANTED_FOR_S
+        return not is_wanted and now_s - self._held_s < IDLE_UPLOAD_S
+
+    async def _read(self, key: str) -> tuple[KeyValue, ...]:
+        """The nearest member answers. What it does not have yet is seen in the next round."""
+        return tuple((await self._store.range(key, is_serializable=True)).items)

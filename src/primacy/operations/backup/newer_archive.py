@@ -1,0 +1,24 @@
+"""Recognises an archive that is newer than its cluster, as after a return to snapshots."""
+
+from primacy.backup.archive import Archive
+from primacy.backup.claims import Claims, read_claims
+from primacy.backup.state import ArchiveEnd, read_state
+from primacy.backup.writing import TAKEN_OVER
+from primacy.coordination.api import Store
+from primacy.model import ORIGIN
+from primacy.operations.backup.access import in_thread
+from primacy.operations.backup.base_job import node_statuses
+
+
+async def newer_end(store: Store, archive: Archive) -> ArchiveEnd | None:
+    """Return the archive's end if neither the store nor any node has come that far.
+
+    The archive is read first, so that the store cannot seem to lag just because time has passed.
+    """
+    tail = await in_thread(archive.tail)
+    state = await read_state(store)
+    if state is None or not Claims(await read_claims(store), state.archived_s).is_behind(tail):
+        return None
+    received = [each.received for each in (await node_statuses(store)).values()]
+    is_missing = ORIGIN < max(received, default=ORIGIN) < tail.end
+    return ArchiveEnd(tail.end, tail.end_s) if is_missing or TAKEN_OVER in state.error else None

@@ -1,0 +1,99 @@
+"""Starts a cluster from restored data: a new id, gaps in its counters, and the store's keys."""
+
+import asyncio
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from primacy.backup.keys import companion, read_companion
+from primacy.cluster import lineage
+from primacy.cluster.features import start_at_newest
+from primacy.consensus.machine import SnapshotMeta
+from primacy.coordination.api import Put, Store, Txn, absent
+from primacy.coordination.embedded.snapshot_chunks import pieces_of
+from primacy.coordination.recipes.operations import retried
+from primacy.engines.seed import discard_seed
+from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.model import LogIndex, Revision, Term
+from primacy.node.components import Components
+from primacy.replication.records import EPOCH_KEY
+from primacy.runtime.files import sync_directory
+from primacy.runtime.member.storage import MemberStorage
+
+RETRY_S = 0.5
+SHARDING_PREFIX = "sharding/"
+"""With these keys in place, a copy would resolve transactions on the original cluster's shards."""
+
+
+def restored_settings(source: str | Path | None) -> dict[str, Any]:
+    """The `[cluster]` keys for a start from `source`. Empty unless `primacy restore` wrote it."""
+    copy = None if source is None else read_companion(Path(source))
+    if copy is None:
+        return {}
+    return {
+        "engine": copy.engine,
+        "id": lineage.new_cluster_id(),
+        "epoch_floor": copy.epoch + lineage.EPOCH_GAP,
+        "revision_floor": copy.revision + lineage.REVISION_GAP,
+    }
+
+
+def restored_tables(source: str | Path | None) -> dict[str, Any]:
+    """The engine's settings on which restored data depends, as tables of the configuration.
+
+    The file could name any setting, so only those that an archive may record are taken.
+    """
+    from primacy.engines.mariadb.variables import trusted
+    from primacy.engines.postgresql.backup.parameters import RECORDED
+
+    copy = None if source is None else read_companion(Path(source))
+    if copy is None or copy.engine == "sqlite":
+        return {}
+    allowed = RECORDED if copy.engine == "postgresql" else trusted(copy.settings)
+    settings = {name: text for name, text in copy.settings.items() if name in allowed}
+    return {copy.engine: {"settings": settings}} if settings else {}
+
+
+async def create_store(parts: Components) -> None:
+    """Give a new member the empty snapshot with which the cluster's log begins."""
+    cluster = parts.config.cluster
+    directory = parts.config.state_dir(parts.node) / "store"
+    if not cluster.revision_floor or directory.exists():
+        return
+    new = directory.with_suffix(".new")
+    index = LogIndex(cluster.revision_floor)
+    shutil.rmtree(new, ignore_errors=True)
+    pieces = pieces_of(
+        index=index, revision=Revision(index), keys=iter(()), leases=(), sessions=iter(())
+    )
+    with MemberStorage.open(
+        new, cluster=cluster.name, node=parts.node, algorithm=cluster.consensus
+    ) as storage:
+        await storage.snapshots.save(SnapshotMeta(index=index, term=Term(0)), pieces, parts.clock)
+    new.rename(directory)
+    sync_directory(directory.parent)
+
+
+async def load_keys(parts: Components, store: Store) -> None:
+    """Write the restored keys. The first primary does this before it claims the first epoch."""
+    seed = parts.config.seed_path
+    if seed is None or not parts.config.cluster.epoch_floor:
+        return
+    if (parts.config.state_dir(parts.node) / "data").exists():
+        discard_seed(companion(seed))
+        return
+    if (copy := await asyncio.to_thread(read_companion, seed)) is None:
+        if not seed.exists():
+            return
+        raise Rejected(
+            f"{companion(seed)} is missing", hint=f"Copy it to this host along with {seed.name}."
+        )
+    await retried(lambda: start_at_newest(store))  # The largest values need that level.
+    for name, value in copy.keys:  # One at a time, which keeps their order of creation.
+        key = f"restored/{name}" if name.startswith(SHARDING_PREFIX) else name
+        while True:
+            with suppress(Unavailable, OutcomeUnknown):
+                await store.txn(Txn((absent(key), absent(EPOCH_KEY)), (Put(key, value),)))
+                break
+            await parts.clock.sleep(RETRY_S)

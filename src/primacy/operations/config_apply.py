@@ -1,0 +1,417 @@
+"""Apply a new configuration file to a running cluster, for `primacy config apply`.
+
+All errors and unsupported changes, including those that the nodes find on their own hosts, are
+reported before anything changes. Every host must have the same current file. The new file is then
+published in the store, from where each agent writes it (`config_sync`). Finally the nodes restart
+one at a time, and the first failure stops the procedure.
+"""
+
+import asyncio
+from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from primacy.backup.location import UNCONDITIONAL
+from primacy.clock import Clock, SystemClock
+from primacy.cluster.control import rolling_restart, tasks
+from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
+from primacy.cluster.control.rolling_restart import Progress
+from primacy.cluster.diagnostics import LEASE_RAISED_KEY
+from primacy.cluster.features import cluster_level, require_level
+from primacy.config import Config, ConfigRejected, Problem
+from primacy.config.changes import (
+    PRELOAD_KEY,
+    changes,
+    digest,
+    is_reload,
+    needs_server_restart,
+    refusals,
+)
+from primacy.config.live import changed_delays, needs_no_restart
+from primacy.config.loader import read_config_text
+from primacy.config.sections import PROFILES
+from primacy.coordination.api import Put, Store, Txn, unchanged
+from primacy.coordination.records import read, read_prefix
+from primacy.errors import Conflict, Unavailable
+from primacy.model import NodeId, Revision
+from primacy.node.adapter import server_setting_problems
+from primacy.node.store.access import roster, singles_of, store_of
+from primacy.operations.config_check.exchange import ask
+from primacy.operations.config_check.records import UNFIT, verdict
+from primacy.operations.config_sync import PREVIOUS, parsed, take_over
+from primacy.operations.links.control import check_site, is_site
+from primacy.replication.records import (
+    CONFIG_KEY,
+    CONFIG_SEEN_PREFIX,
+    NODES_PREFIX,
+    POLICY_KEY,
+    ConfigRecord,
+    ConfigSeen,
+    DurabilityPolicy,
+    NodeStatus,
+    encoded,
+)
+from primacy.runtime.features import Level
+from primacy.security.redaction import secret_lines
+
+TEXT_BYTES_MAX = 1 << 18
+WRITTEN_WITHIN_S = 30.0
+DELAYED_WITHIN_S = 20.0
+POLL_S = 0.1
+
+Parts = tuple[tasks.Kind, ...]
+"""The processes to restart on each node."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigChange:
+    text: str
+    base: str
+    """The digest of the file on which the change is based."""
+    path: Path | None = None
+    """That file. On an administrator's machine there is no agent to replace it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """A new file that has passed the checks that need no running cluster."""
+
+    before: Config
+    after: Config
+    change: ConfigChange
+    source: str
+    """The name of the new file in error messages."""
+
+    @property
+    def differences(self) -> list[str]:
+        return [str(each) for each in changes(self.before, self.after)]
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    detail: str
+    warnings: list[str]
+
+
+def validate(text: str, directory: Path, source: str) -> Config:
+    """Parse a file's text, resolving relative paths against `directory`.
+
+    Raises `ConfigRejected` with every error.
+    """
+    config, problems = parsed(text, directory)
+    if config is None or problems:
+        raise ConfigRejected(source, tuple(problems))
+    return config
+
+
+def plan_change(before: Config, path: Path, text: str, source: str) -> Plan:
+    """Check that `text` can replace the file at `path`, from which `before` was loaded.
+
+    Raises `ConfigRejected` with every reason why it cannot.
+    """
+    after = validate(text, before.directory, source)
+    changed = changes(before, after)
+    problems = refusals(before, after)
+    if not problems and (needs_server_restart(changed) or is_reload(changed)):
+        known = server_setting_problems(before)  # A plugin's variables work although refused here.
+        problems += [each for each in server_setting_problems(after) if each not in known]
+    rule = "it looks like a secret, which must not pass through the store. Copy the file by hand"
+    problems += [Problem(line, "", rule) for line in secret_lines(text)]
+    if problems:
+        raise ConfigRejected(source, tuple(problems))
+    return Plan(before, after, ConfigChange(text, digest(read_config_text(path)), path), source)
+
+
+async def apply_plan(
+    plan: Plan,
+    progress: Progress,
+    *,
+    report: Report,
+    warn: Report,
+    may_restart: bool = True,
+    timeout_s: float = tasks.RESTART_WITHIN_S,
+) -> Outcome:
+    """Distribute the file and restart what it affects, unless a node cannot be reached.
+
+    `progress` records the restarted nodes, even after an error. `timeout_s` limits each step of
+    each node's restart.
+    """
+    for line in plan.differences:
+        report(line)
+    parts, absent = await _publish(plan, report, warn)
+    warnings = [
+        f"{node} cannot be reached; it checks and takes the file when it returns" for node in absent
+    ]
+    is_restarting = bool(parts) and may_restart and not absent
+    late = [] if is_restarting else await _nodes_with_old_delay(plan, absent)
+    warnings += [
+        f"the new delay of {node} is not in force yet; see `primacy status`" for node in late
+    ]
+    if parts and may_restart and absent:
+        warnings.append("nothing was restarted; run this command again when all nodes are back")
+    if late or (parts and not is_restarting):
+        return Outcome("written", warnings)
+    if parts:
+        await _restart(plan, parts, progress, timeout_s, report)
+    return Outcome("in force" if parts or plan.differences else "nothing is different", warnings)
+
+
+async def _nodes_with_old_delay(plan: Plan, absent: Sequence[NodeId]) -> list[NodeId]:
+    """Wait until the replicas whose delay has changed report the new one."""
+    if not (late := changed_delays(plan.before, plan.after)):
+        return []
+    with suppress(TimeoutError, Unavailable):
+        async with store_of(plan.before) as store, asyncio.timeout(DELAYED_WITHIN_S):
+            while late.keys() - set(absent):
+                await SystemClock().sleep(POLL_S)
+                statuses = (await read_prefix(store, NODES_PREFIX, NodeStatus)).values()
+                in_force = {each.node: each.delay_s for each in statuses}
+                late = {node: it for node, it in late.items() if in_force.get(node) != it}
+    return list(late)
+
+
+# ---- Distribution
+
+
+async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, list[NodeId]]:
+    """Return the processes that have yet to be restarted, and the nodes that cannot be reached."""
+    before, change = plan.before, plan.change
+    changed = changes(before, plan.after)
+    async with store_of(before) as store:
+        absent = await _check_on_nodes(store, plan, warn)
+        present = [each for each in before.members if each not in absent]
+        if not changed:
+            path = change.path or Path()
+            return await unfinished(store, before, path, change.base, absent, report=report), absent
+        if await is_site(store, before):
+            check_site(plan.after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
+        await distribute(store, present, change, SystemClock(), report=report, warn=warn)
+        if plan.after.lease_ttl_s > before.lease_ttl_s:
+            now = msgspec.msgpack.encode(SystemClock().wall_s())
+            await store.txn(Txn(then=(Put(LEASE_RAISED_KEY, now),)))
+        if (await store.range(POLICY_KEY)).items:
+            report("[durability] is overridden by `primacy durability set` until you reset it")
+        seen = await _seen(store)
+    is_loaded = all(seen[each].running == digest(change.text) for each in present)
+    if is_loaded and needs_no_restart(changed):
+        return (), absent
+    return rolling_restart.parts_of(databases=needs_server_restart(changed), agents=True), absent
+
+
+_LEVELS_OF_KEYS = {
+    "cluster.on_left_behind": Level.V6,
+    "cluster.minor_updates": Level.V6,
+    "cluster.cache_size": Level.V6,
+    "router.unreplicated_writes": Level.V6,
+    "postgresql.failover_slots": Level.V6,
+    "router.replace_table_select": Level.V7,
+    "durability.absent_failover": Level.V8,
+    "router.processes": Level.V8,
+}
+
+
+async def _require_levels(store: Store, plan: Plan) -> None:
+    if plan.after.router.mode == "session":
+        await require_level(store, Level.V4, 'router.mode = "session"')
+    if plan.after.router.allow is not None:
+        await require_level(store, Level.V5, "router.allow")
+    if plan.after.router.unreplicated_writes == "strict":
+        await require_level(store, Level.V8, 'router.unreplicated_writes = "strict"')
+    if UNCONDITIONAL in plan.after.backup.url:
+        await require_level(store, Level.V8, f"{UNCONDITIONAL} in backup.url")
+    if any(each.key == PRELOAD_KEY for each in changes(plan.before, plan.after)):
+        await require_level(store, Level.V8, PRELOAD_KEY)
+    for name, level in _LEVELS_OF_KEYS.items():
+        section, key = name.split(".")
+        if key in getattr(plan.after, section).model_fields_set:
+            await require_level(store, level, name)
+
+
+async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId]:
+    """Return the nodes that cannot be reached. Raises `ConfigRejected` if another objects."""
+    await _require_levels(store, plan)
+    if await cluster_level(store) < Level.V4:
+        warn("warning: the nodes do not check the file until all of them are upgraded")
+        return []
+    members = plan.before.members
+    answers = await ask(store, members, plan.change.text, SystemClock())
+    if problems := verdict(answers):
+        raise ConfigRejected(plan.source, tuple(problems))
+    if not answers:
+        raise Unavailable("no node answers", hint="Nothing was changed. See `primacy status`.")
+    return [each for each in members if each not in {answer.node for answer in answers}]
+
+
+async def distribute(  # noqa: PLR0913 - the last three are options.
+    store: Store,
+    members: Sequence[NodeId],
+    change: ConfigChange,
+    clock: Clock,
+    *,
+    report: Report = ignore_progress,
+    warn: Report = ignore_progress,
+    within_s: float = WRITTEN_WITHIN_S,
+) -> None:
+    """Publish the change in the store and wait until every host has written the new file.
+
+    Raises `Conflict` if a host has a different file or refuses the change, and `Unavailable` if one
+    does not respond.
+    """
+    seen = await _seen(store)
+    known, mod = await read(store, CONFIG_KEY, ConfigRecord)
+    # After an incomplete earlier attempt, some hosts already have the new file.
+    applied = () if known is None or known.digest != change.base else (known.base, *known.earlier)
+    unfit = [each.file for each in seen.values() if each.problem.startswith(UNFIT)]
+    _check_same(seen, members, (change.base, digest(change.text), *set(unfit) & set(applied)))
+    record = ConfigRecord(
+        version=1 if known is None else known.version + 1,
+        text=change.text,
+        base=change.base,
+        digest=digest(change.text),
+        wall_s=clock.wall_s(),
+        earlier=tuple({each.file for each in seen.values()}.intersection(applied)),
+    )
+    put = Put(CONFIG_KEY, encoded(record))
+    written = await store.txn(Txn(compares=(unchanged(CONFIG_KEY, mod),), then=(put,)))
+    if not written.is_success:
+        raise Conflict("another `config apply` is in progress", hint="Wait for it, then try again.")
+    if change.path is not None:
+        await asyncio.to_thread(_update_own_file, change.path, record, warn)
+    await _until_written(store, members, record, within_s)
+    report(f"written on {', '.join(members)} (version {record.version})")
+
+
+def _update_own_file(path: Path, record: ConfigRecord, warn: Report) -> None:
+    try:
+        _, problem = take_over(path.absolute(), record)
+    except OSError as error:
+        problem = str(error)
+    if problem:
+        warn(f"note: {path} was not updated by this command: {problem}")
+
+
+def _check_same(
+    seen: Mapping[NodeId, ConfigSeen], members: Sequence[NodeId], files: Sequence[str]
+) -> None:
+    others = [name for name in members if name not in seen or seen[name].file not in files]
+    for name in others:
+        if name in seen and seen[name].problem.startswith(UNFIT):
+            hint = "Correct that on its host, or apply another file."
+            raise Conflict(f"{name}: {seen[name].problem}", hint=hint)
+    if others:
+        raise Conflict(
+            f"these nodes have a different file or have not reported: {', '.join(others)}",
+            hint="If your own file is outdated or edited, replace it with a node's, as"
+            " `primacy config fetch` does, and make the change in a copy. Otherwise copy it to"
+            " these hosts, start them, and try again.",
+        )
+
+
+async def _until_written(
+    store: Store, members: Sequence[NodeId], record: ConfigRecord, within_s: float
+) -> None:
+    missing: list[NodeId] = list(members)
+    try:
+        async with asyncio.timeout(within_s):
+            found = await store.range(CONFIG_SEEN_PREFIX, is_prefix=True)
+            async with store.watch(
+                CONFIG_SEEN_PREFIX, is_prefix=True, from_revision=Revision(found.revision + 1)
+            ) as batches:
+                missing = await _missing(store, members, record)
+                if not missing:
+                    return
+                async for _ in batches:
+                    missing = await _missing(store, members, record)
+                    if not missing:
+                        return
+    except TimeoutError:
+        raise Unavailable(
+            f"not written within {within_s:.0f} s on {', '.join(missing)}",
+            hint="Nothing was restarted. Check these nodes' logs, or apply the old file to revert.",
+        ) from None
+
+
+async def _missing(store: Store, members: Sequence[NodeId], record: ConfigRecord) -> list[NodeId]:
+    """Return the nodes that lack the new file. Raises `Conflict` if one refuses it."""
+    seen = await _seen(store)
+    refused = [
+        f"{name}: {seen[name].problem}"
+        for name in members
+        if seen[name].problem and seen[name].version in (0, record.version)
+    ]
+    if refused:
+        raise Conflict(
+            f"refused by {'; '.join(refused)}",
+            hint="Nothing was restarted. Fix the problem on that host, or apply the old file to"
+            " revert.",
+        )
+    return [name for name in members if seen[name].file != record.digest]
+
+
+async def _seen(store: Store) -> dict[NodeId, ConfigSeen]:
+    records = await read_prefix(store, CONFIG_SEEN_PREFIX, ConfigSeen)
+    return {each.node: each for each in records.values()}
+
+
+# ---- Restarts
+
+
+async def unfinished(
+    store: Store,
+    config: Config,
+    path: Path,
+    own: str,
+    absent: Sequence[NodeId] = (),
+    *,
+    report: Report = ignore_progress,
+) -> Parts:
+    """Return the processes that an interrupted or failed `apply` has yet to restart.
+
+    Raises `Conflict` unless every host has the file whose digest is `own`.
+    """
+    seen = await _seen(store)
+    present = [each for each in config.members if each not in absent]
+    _check_same(seen, present, (own,))
+    late = [name for name in present if seen[name].running != own]
+    if not late:
+        return ()
+    report(f"already distributed, but not yet loaded by {', '.join(late)}")
+    needs_servers = _may_need_servers(config, path, {seen[name].running for name in late})
+    return rolling_restart.parts_of(databases=needs_servers, agents=True)
+
+
+def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
+    """Whether the databases must restart, judging by the previous file.
+
+    If the agents do not run with that file, the changes are unknown and the result is True.
+    """
+    place = path.resolve()
+    try:
+        text = read_config_text(place.with_name(place.name + PREVIOUS))
+    except ConfigRejected:
+        return True
+    before = parsed(text, config.directory)[0]
+    if before is None or running != {digest(text)}:
+        return True
+    return needs_server_restart(changes(before, config))
+
+
+async def _restart(
+    plan: Plan, parts: Parts, progress: Progress, timeout_s: float, report: Report
+) -> None:
+    config = plan.after
+    # A shorter lease would expire while the primary's agent restarts.
+    in_place = is_reload(changes(plan.before, config)) and config.lease_ttl_s >= PROFILES["default"]
+    async with store_of(config) as store, singles_of(config) as singles:
+        await rolling_restart.restart(
+            ControlContext(store, roster(config), SystemClock(), singles),
+            parts=parts,
+            progress=progress,
+            timeout_s=timeout_s,
+            report=report,
+            in_place=in_place,
+            may_cure=True,
+        )

@@ -1,0 +1,186 @@
+"""Both sides of a check: the command that asks, and the agent that answers."""
+
+import asyncio
+import secrets
+import sys
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import msgspec
+
+from primacy.backup.state import CREATED_KEY, OWNER_KEY
+from primacy.clock import Clock
+from primacy.config import Problem
+from primacy.config.changes import digest
+from primacy.config.loader import environment
+from primacy.coordination.api import KeyValue, Put, Store, Txn, unchanged
+from primacy.coordination.records import read_prefix
+from primacy.errors import PrimacyError
+from primacy.model import NodeId, Revision
+from primacy.operations.config_check.records import (
+    ANSWERS_PREFIX,
+    CHECK_WITHIN_S,
+    REQUESTS_PREFIX,
+    Answer,
+    Request,
+)
+from primacy.replication.records import decoded, encoded
+from primacy.runtime.spawn import SOURCES
+
+PROGRAM = "primacy.daemon.config_check.host"
+"""The released name of `daemon/config_checker.py`; see `moved.py`."""
+BEGIN_WITHIN_S = 6.0
+"""A node that has not begun its check by then counts as unreachable."""
+CLEAN_UP_WITHIN_S = 5.0
+LEASE_S = BEGIN_WITHIN_S + CHECK_WITHIN_S + 9
+POLL_S = 0.1
+RETRY_S = 1.0
+
+
+async def new_request(store: Store, text: str) -> Request:
+    owner, url = [
+        b"".join(item.value for item in (await store.range(key)).items).decode()
+        for key in (OWNER_KEY, CREATED_KEY)
+    ]
+    return Request(id=secrets.token_hex(8), text=text, archive_owner=owner, archive_url=url)
+
+
+async def ask(
+    store: Store,
+    members: Sequence[NodeId],
+    text: str,
+    clock: Clock,
+    begin_within_s: float = BEGIN_WITHIN_S,
+) -> list[Answer]:
+    """Return the answers of the nodes that can be reached."""
+    request = await new_request(store, text)
+    lease = (await store.grant(LEASE_S)).lease
+    try:
+        await store.txn(Txn(then=(Put(REQUESTS_PREFIX + request.id, encoded(request), lease),)))
+        began_s = clock.now_s()
+        while True:
+            answers = (await read_prefix(store, f"{ANSWERS_PREFIX}{request.id}/", Answer)).values()
+            done = [each for each in answers if each.is_done]
+            waited_s = clock.now_s() - began_s
+            expected = answers if waited_s > begin_within_s else members
+            if len(done) >= len(expected) or waited_s > begin_within_s + CHECK_WITHIN_S:
+                return done
+            await clock.sleep(POLL_S)
+    finally:
+        with suppress(PrimacyError):
+            await store.revoke(lease)
+
+
+class Checker:
+    """Runs the checks of one node."""
+
+    def __init__(
+        self,
+        path: Path,
+        node: NodeId,
+        store: Store,
+        clock: Clock,
+        needs_check: Callable[[str], bool],
+    ) -> None:
+        """`needs_check` says whether a text names other files or addresses than the node's file."""
+        self._needs_check = needs_check
+        self._path = path
+        self._node = node
+        self._store = store
+        self._clock = clock
+        self._passed = ""
+        """The digest of the last file that passed on request."""
+
+    async def problems_of(self, text: str) -> Sequence[Problem]:
+        """Check a published file, unless this node did so before it was published."""
+        if digest(text) == self._passed:
+            return ()
+        async with self._checked(await new_request(self._store, text)) as answer:
+            return answer.problems
+
+    async def run(self) -> None:
+        """Answer requests, one at a time."""
+        answered: set[str] = set()
+        while True:
+            try:
+                found = await self._store.range(REQUESTS_PREFIX, is_prefix=True)
+                answered &= {item.key for item in found.items}
+                for item in found.items:
+                    if item.key not in answered:
+                        await self._answer(item)
+                        answered.add(item.key)
+                await self._changed(REQUESTS_PREFIX, found.revision)
+            except (PrimacyError, msgspec.ValidationError):  # Other tasks report the store.
+                await self._clock.sleep(RETRY_S)
+
+    async def _answer(self, item: KeyValue) -> None:
+        request = decoded(Request, item.value)
+
+        async def publish(answer: Answer) -> bool:
+            put = Put(f"{ANSWERS_PREFIX}{request.id}/{self._node}", encoded(answer), item.lease)
+            return (await self._store.txn(Txn((unchanged(item.key, item.mod),), (put,)))).is_success
+
+        if not await asyncio.to_thread(self._needs_check, request.text):
+            await publish(Answer(node=self._node))
+        elif await publish(Answer(node=self._node, is_done=False)):
+            async with self._checked(request) as answer:
+                self._passed = "" if answer.problems else digest(request.text)
+                if await publish(answer):  # The marker must stay until all nodes have looked.
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(LEASE_S):
+                            await self._changed(item.key, item.mod)
+
+    async def _changed(self, prefix: str, after: Revision) -> None:
+        watch = self._store.watch(prefix, is_prefix=True, from_revision=Revision(after + 1))
+        async with watch as batches:
+            async for batch in batches:
+                if batch.changes:
+                    return
+
+    @asynccontextmanager
+    async def _checked(self, request: Request) -> AsyncIterator[Answer]:
+        variables = environment()
+        variables["PYTHONPATH"] = f"{SOURCES}:{variables.get('PYTHONPATH', '')}".rstrip(":")
+        argv = [sys.executable, "-P", "-m", PROGRAM, str(self._path), self._node]
+        pipe = asyncio.subprocess.PIPE
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *argv, stdin=pipe, stdout=pipe, env=variables
+            )
+        except OSError as error:
+            yield self._failed(f"cannot be started: {error}")
+            return
+        try:
+            yield await self._answer_of(process, request)
+        finally:
+            await _stop(process)
+
+    async def _answer_of(self, process: asyncio.subprocess.Process, request: Request) -> Answer:
+        try:
+            if process.stdin is not None and process.stdout is not None:
+                process.stdin.write(msgspec.json.encode(request) + b"\n")
+                async with asyncio.timeout(CHECK_WITHIN_S - 5):
+                    line = await process.stdout.readline()
+                return msgspec.json.decode(line, type=Answer)
+        except TimeoutError:
+            return self._failed("did not end in time; a mount or a server does not answer")
+        except (msgspec.DecodeError, ValueError, OSError):
+            pass
+        return self._failed("crashed; see the agent's log")
+
+    def _failed(self, reason: str) -> Answer:
+        return Answer(node=self._node, problems=(Problem("file", "", f"the check {reason}"),))
+
+
+async def _stop(process: asyncio.subprocess.Process) -> None:
+    """The end of its input makes the program clean up and exit."""
+    if process.stdin is not None:
+        process.stdin.close()
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLEAN_UP_WITHIN_S):
+                await process.wait()
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()

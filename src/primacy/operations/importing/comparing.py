@@ -1,0 +1,145 @@
+"""Compares the copy with the source, and copies what logical replication does not carry.
+
+`copy` is always a connection of the loader, since reading or writing a row can run a user's code.
+"""
+
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from typing import Any
+
+from psycopg.sql import SQL, Composed, Identifier, Literal
+
+from primacy.engines.seed import Report
+from primacy.errors import Corrupt
+from primacy.operations.importing.catalog import Relation
+from primacy.operations.importing.roles import grant_of
+from primacy.operations.importing.servers import Connection, composed, value
+
+PIECE_BYTES = 1 << 20
+SEQUENCES_PER_QUERY = 200
+NAMES_SHOWN = 10
+
+_DIGEST = """
+SAVEPOINT locks;
+SELECT count(*), sum(hashtextextended(textin(record_out(ROW({}))) COLLATE "C", 0)) FROM ONLY {};
+ROLLBACK TO locks; RELEASE locks"""
+"""Locks on thousands of tables would fill the server's memory for them."""
+_LARGE_OBJECTS = """
+SELECT oid::int8, md5(lo_get(oid)), pg_get_userbyid(lomowner), ARRAY(
+  SELECT DISTINCT ARRAY[CASE WHEN grantee = 0 THEN '' ELSE pg_get_userbyid(grantee) END,
+    privilege_type, CASE WHEN is_grantable THEN 'grantable' ELSE '' END]
+  FROM aclexplode(lomacl) WHERE grantee <> lomowner ORDER BY 1)
+FROM pg_largeobject_metadata"""
+_SET_SEQUENCES = """
+SELECT count(setval(format('%%I.%%I', schema, name), number, is_called))
+FROM unnest(%s::text[], %s::text[], %s::int8[], %s::bool[]) s (schema, name, number, is_called)"""
+
+
+def require_equal(
+    source: Connection, copy: Connection, tables: Sequence[Relation], report: Report
+) -> None:
+    """Both connections must be in transactions."""
+    if found := [f"{it} ({rows})" for it, rows in _differences(source, copy, tables, report)]:
+        raise Corrupt(
+            f"the copy differs from the source in {', '.join(found[:NAMES_SHOWN])}",
+            hint="The cluster stays closed. If a table was truncated meanwhile, try again."
+            " Otherwise run `primacy import --cancel`, and begin again.",
+        )
+
+
+def _differences(
+    source: Connection, copy: Connection, tables: Sequence[Relation], report: Report
+) -> Iterator[tuple[Relation, str]]:
+    with ThreadPoolExecutor(1) as thread:
+        for number, table in enumerate(tables):
+            report(f"comparing table {number + 1} of {len(tables)}")
+            query = composed(_DIGEST, _columns(table), table.sql)
+            ours = thread.submit(_digest, copy, query)
+            if (theirs := _digest(source, query)) != ours.result():
+                yield table, f"{theirs[0]} rows on the source, {ours.result()[0]} in the copy"
+
+
+def _digest(server: Connection, query: Composed) -> tuple[object, ...]:
+    cursor = server.execute(query)
+    cursor.nextset()
+    return cursor.fetchall()[0]
+
+
+def _columns(table: Relation) -> Composed:
+    return SQL(", ").join(map(Identifier, table.columns))
+
+
+def copy_the_rest(
+    source: Connection, copy: Connection, relations: Sequence[Relation], report: Report
+) -> None:
+    """Make sequences, large objects and unpublished tables equal, in one transaction.
+
+    The source's writers must be paused.
+    """
+    tables = [each for each in relations if each.kind == "r" and not each.is_published]
+    with source.transaction(), copy.transaction():
+        copy.execute("SET LOCAL session_replication_role = replica")  # Triggers have already run.
+        changed = [table for table, _ in _differences(source, copy, tables, report)]
+        for table in changed:
+            report(f"copying {table}")
+            _copy_table(source, copy, table)
+        require_equal(source, copy, changed, report)
+        copy_large_objects(source, copy, report)
+        _copy_sequences(source, copy, [each for each in relations if each.kind == "S"])
+
+
+def _copy_table(source: Connection, copy: Connection, table: Relation) -> None:
+    copy.execute(composed("DELETE FROM ONLY {}", table.sql))
+    what = composed("{} ({})" if table.columns else "{}", table.sql, _columns(table))
+    with (
+        source.cursor().copy(composed("COPY {} TO STDOUT", what)) as rows,
+        copy.cursor().copy(composed("COPY {} FROM STDIN", what)) as out,
+    ):
+        piece = bytearray()
+        for row in rows:
+            piece += row
+            if len(piece) >= PIECE_BYTES:
+                out.write(bytes(piece))
+                piece.clear()
+        out.write(bytes(piece))
+
+
+def copy_large_objects(source: Connection, copy: Connection, report: Report) -> None:
+    """Copy those that differ, with their owners and grants."""
+
+    def described(server: Connection) -> dict[int, list[Any]]:
+        return {int(oid): rest for oid, *rest in server.execute(_LARGE_OBJECTS)}
+
+    wanted, present = described(source), described(copy)
+    if wanted == present:
+        return
+    for oid in (each for each in present if present[each] != wanted.get(each)):
+        copy.execute("SELECT lo_unlink(%s::oid)", [oid])
+    for oid, _, owner, grants in ((k, *v) for k, v in wanted.items() if v != present.get(k)):
+        report(f"copying large object {oid}")
+        copy.execute("SELECT lo_create(%s::oid)", [oid])
+        for start in count(0, PIECE_BYTES):
+            piece = value(source, "SELECT lo_get(%s::oid, %s, %s::int)", oid, start, PIECE_BYTES)
+            copy.execute("SELECT lo_put(%s::oid, %s, %s)", (oid, start, piece))
+            if len(piece) < PIECE_BYTES:
+                break
+        what = composed("LARGE OBJECT {}", Literal(oid))
+        copy.execute(composed("ALTER {} OWNER TO {}", what, str(owner)))
+        for grant in grants:
+            copy.execute(grant_of(what, *grant))
+    if described(copy) != wanted:
+        raise Corrupt("the copied large objects differ from the source's", hint="Try again.")
+
+
+def _copy_sequences(source: Connection, copy: Connection, sequences: Sequence[Relation]) -> None:
+    for start in range(0, len(sequences), SEQUENCES_PER_QUERY):
+        selects = (
+            composed(
+                "SELECT {}, {}, last_value, is_called FROM {}",
+                *(Literal(each.schema), Literal(each.name), each.sql),
+            )
+            for each in sequences[start : start + SEQUENCES_PER_QUERY]
+        )
+        rows = source.execute(SQL(" UNION ALL ").join(selects)).fetchall()
+        copy.execute(_SET_SEQUENCES, [*map(list, zip(*rows, strict=True))])

@@ -1,0 +1,103 @@
+"""A requested change of nodes, and the configuration files that it leads to."""
+
+import contextlib
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from primacy.config import Config, ConfigRejected
+from primacy.operations.config_sync import parsed
+
+JOB_KIND = JOB_GROUP = "node"
+REMOVED_PREFIX = "cluster/membership/removed/"
+"""Followed by the incarnation of a store directory that must stay out. The value is the reason."""
+
+Table = dict[str, Any]
+Action = Literal["add", "remove", "replace", "address"]
+
+
+class NodeChange(msgspec.Struct, frozen=True, kw_only=True):
+    """The parameters of a node job."""
+
+    action: Action
+    nodes: dict[str, Table]
+    """The nodes concerned, each with the keys to set in its table."""
+    acks: int | str | None = None
+    """A new value for `durability.acks`."""
+    text: str = ""
+    """The configuration file at the start."""
+
+    @property
+    def title(self) -> str:
+        verb = "Change the address of" if self.action == "address" else self.action.capitalize()
+        return f"{verb} {', '.join(self.nodes)}"
+
+    def first_text(self, text: str) -> str:
+        """The file while the change is under way: nodes that come or go are passive."""
+        if self.action not in ("add", "remove"):
+            return edited(text, self.nodes)
+        tables = {name: table | {"passive": True} for name, table in self.nodes.items()}
+        return edited(text, tables, acks=self.acks if self.action == "remove" else None)
+
+    def final_text(self, text: str) -> str:
+        """The file when the change is complete, given the one from `first_text`."""
+        if self.action == "remove":
+            return edited(text, dict.fromkeys(self.nodes))
+        return self.active_text(text, acks=self.acks) if self.action == "add" else text
+
+    def active_text(self, text: str, *, acks: int | str | None) -> str:
+        return edited(text, {name: {"passive": None} for name in self.nodes}, acks=acks)
+
+
+def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | None = None) -> str:
+    """Update node tables, keeping comments. None deletes a node or a key.
+
+    `cluster.nodes_version` is raised if anything changed, so repeating an edit has no effect.
+    """
+    import tomlkit  # The agent imports this module, and does not edit the file.
+
+    document = tomlkit.parse(text)
+    expected = tomllib.loads(text)
+    for each in (document, expected):
+        _edit(each, nodes, acks)
+    if expected == tomllib.loads(text):
+        return text
+    version = expected["cluster"].get("nodes_version", 0) + 1
+    for each in (document, expected):
+        update_table(each["cluster"], {"nodes_version": version})
+    with contextlib.suppress(tomllib.TOMLDecodeError):
+        if tomllib.loads(result := tomlkit.dumps(document)) == expected:
+            return result
+    return tomlkit.dumps(expected)  # tomlkit misplaces a new table among top-level dotted keys.
+
+
+def _edit(document: Any, nodes: Mapping[str, Table | None], acks: int | str | None) -> None:
+    for name, table in nodes.items():
+        if table is None:
+            document["nodes"].pop(name, None)
+        elif name not in document["nodes"]:
+            document["nodes"][name] = table
+        else:
+            update_table(document["nodes"][name], table)
+    if acks is not None:
+        document.setdefault("durability", {})["acks"] = acks
+
+
+def update_table(table: Any, values: Table) -> None:
+    """Set keys of a TOML table. None deletes a key."""
+    for key, value in values.items():
+        if value is None:
+            table.pop(key, None)
+        else:
+            table[key] = value
+
+
+def checked(text: str, directory: Path) -> Config:
+    """Parse a changed file, or raise `ConfigRejected`."""
+    config, problems = parsed(text, directory)
+    if config is None or problems:
+        raise ConfigRejected("the configuration after this change", tuple(problems))
+    return config

@@ -1,0 +1,149 @@
+"""Checks a change of nodes against the running cluster, and starts or resumes its job."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from primacy.clock import SystemClock
+from primacy.cluster.control.last_copies import last_copy_warnings
+from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.features import require_level
+from primacy.config import Config, load
+from primacy.config.changes import digest
+from primacy.config.live import adopt_nodes
+from primacy.coordination.api import Store
+from primacy.coordination.jobs import Job, Jobs, Report
+from primacy.coordination.records import read
+from primacy.errors import Conflict, PrimacyError, Unavailable
+from primacy.node.store.access import singles_of, store_of
+from primacy.operations.config_sync import is_node_change, take_over
+from primacy.operations.links.control import check_site, is_site
+from primacy.operations.membership import checks, records
+from primacy.operations.membership.change import JOB_GROUP, JOB_KIND, NodeChange, checked
+from primacy.operations.membership.steps import job_steps
+from primacy.replication.records import (
+    CONFIG_KEY,
+    POLICY_KEY,
+    ConfigRecord,
+    DurabilityPolicy,
+)
+from primacy.runtime.features import Level
+from primacy.textfile import read_text
+
+
+async def change_nodes(
+    path: Path,
+    change: NodeChange,
+    *,
+    prepare: Callable[[NodeChange], None],
+    report: Report,
+    timeout_s: float | None,
+) -> Job:
+    """Carry out `change` on the cluster of the configuration file at `path`, and update that file.
+
+    `prepare` is called once the change has passed its checks. With `timeout_s=None` the job is only
+    created. An agent continues a job that this call leaves unfinished.
+    """
+    config = load(path)
+    checks.require_raft(config)
+    async with store_of(config) as store:
+        jobs = Jobs(store, SystemClock())
+        try:
+            await refresh_file(store, config, path)
+        except Unavailable as error:
+            async with singles_of(config) as singles:
+                if not await read_statuses(singles):
+                    raise
+            hint = (
+                "Start a majority of the nodes. If they are lost for good, see `primacy recover`."
+            )
+            raise Unavailable(error.what, hint=hint) from error
+        job = await _same_job(jobs, change)
+        if job is None:
+            change = msgspec.structs.replace(change, text=read_text(path))
+            await _check(store, config, change)
+            if change.action in ("remove", "replace"):
+                for warning in await last_copy_warnings(store, change.nodes):
+                    report(f"warning: {warning}")
+            prepare(change)
+            params = msgspec.to_builtins(change)
+            job = await jobs.create(
+                JOB_KIND, change.title, params, group=JOB_GROUP, auto_resume=True
+            )
+        if timeout_s is None:
+            return job
+        try:
+            async with asyncio.timeout(timeout_s):
+                job = await jobs.run(job.id, job_steps(config, store, job), report=report)
+        except TimeoutError:
+            raise Unavailable(
+                f"job {job.id} has not finished after {timeout_s:g} s",
+                hint="The cluster continues it in the background. Follow it with `primacy jobs`,"
+                f" or stop it with `primacy jobs cancel {job.id}`.",
+            ) from None
+        with contextlib.suppress(PrimacyError):
+            await refresh_file(store, config, path)
+        return job
+
+
+async def text_during(path: Path, change: NodeChange) -> str:
+    """Check `change` without starting it, and return the file that its new nodes start with."""
+    config = load(path)
+    async with store_of(config) as store:
+        await refresh_file(store, config, path)
+        if job := await _same_job(Jobs(store, SystemClock()), change):
+            return change.first_text(job.params["text"])
+        change = msgspec.structs.replace(change, text=read_text(path))
+        await _check(store, config, change)
+        return change.first_text(change.text)
+
+
+async def refresh_file(store: Store, config: Config, path: Path) -> None:
+    """Bring the node list of a file that no agent maintains up to date."""
+    try:
+        record, _ = await read(store, CONFIG_KEY, ConfigRecord)
+    except Unavailable:  # The leader may be a node that the file does not name yet.
+        record, _ = await read(store, CONFIG_KEY, ConfigRecord, is_serializable=True)
+        if record is None or not is_node_change(config, record):
+            raise
+    if record is not None and is_node_change(load(path), record):
+        with contextlib.suppress(OSError):  # The file may be read-only for this user.
+            await asyncio.to_thread(take_over, path, record)
+    if record is not None and is_node_change(config, record):
+        adopt_nodes(config, checked(record.text, config.directory))
+
+
+async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:
+    for job in await jobs.unfinished():
+        if job.group == JOB_GROUP:
+            if job.params | {"text": ""} == msgspec.to_builtins(change):
+                return job
+            raise Conflict(
+                f"job {job.id} ({job.title}) has not finished, and nodes change one job at a time",
+                hint=f"Run `primacy jobs resume {job.id}` or `primacy jobs cancel {job.id}`.",
+            )
+    return None
+
+
+async def _check(store: Store, config: Config, change: NodeChange) -> None:
+    after = checks.check_request(config, change)
+    await require_level(store, Level.V2, "changing nodes")
+    if change.action == "add" and await is_site(store, config):
+        check_site(after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
+    reachable = await records.reachable_members(config)
+    seen = await records.files_seen(store)
+    different = [n for n in reachable if n in seen and seen[n].file != digest(change.text)]
+    if different:
+        raise Conflict(
+            f"the configuration file on {', '.join(sorted(different))} differs from this one",
+            hint="Use the same file on every host.",
+        )
+    checks.check_majority(after, change, reachable)
+    policy, _ = await read(store, POLICY_KEY, DurabilityPolicy)
+    is_leaving = change.action in ("remove", "address")
+    running = [name for name in config.active_nodes if name in reachable and is_leaving]
+    healthy = await records.healthy_nodes(store, running, SystemClock())
+    checks.check_durability(after, change, healthy, override=policy.acks if policy else None)

@@ -1,0 +1,199 @@
+"""Checks a restore in place against the running cluster, previews it, and runs its job."""
+
+import secrets
+from collections.abc import Callable
+
+import msgspec
+
+from primacy.backup.histories import Goal
+from primacy.backup.state import newer_archive, read_access, read_state, request_log
+from primacy.cluster.features import require_level
+from primacy.cluster.restore import read_view
+from primacy.cluster.view import StoreView
+from primacy.config import Config
+from primacy.coordination.api import Store
+from primacy.coordination.jobs import Job, Jobs, Report
+from primacy.engines.archiving import Target
+from primacy.errors import Conflict, Rejected, Unavailable
+from primacy.model import Epoch, NodeId, Position
+from primacy.node.orders import ask
+from primacy.operations.backup.base_job import KIND as BACKUP_KIND
+from primacy.operations.backup.base_job import active_job
+from primacy.operations.links.control import is_site
+from primacy.operations.membership.change import JOB_GROUP
+from primacy.operations.restore.job import KIND, POLL_S, goal_of, job_steps, title_of
+from primacy.operations.restore.orders import Order, Preview, shard_refusal
+from primacy.operations.restore.stranded import nodes_to_restore_on
+from primacy.replication.records import PAUSE_KEY
+from primacy.runtime.features import Level
+from primacy.sharding import MAP_KEY
+
+CATCH_UP_S = 5.0
+BACKUP_STARTS_WITHIN_S = 60.0
+
+
+async def directed(jobs: Jobs, goal: Goal) -> Goal:
+    """Say whether a restore rolls forward. Only then does it need no target."""
+    store = jobs.store
+    newer = newer_archive(await read_access(store), await read_state(store), jobs.clock.wall_s())
+    begun = [goal_of(each) for each in await jobs.unfinished() if each.kind == KIND]
+    if begun[0].is_forward if begun else newer is not None:
+        return msgspec.structs.replace(goal, is_forward=True)
+    if goal.target == Target():
+        raise Rejected(
+            "a restore in place needs --to-time or --to-position",
+            hint="`primacy backup find TEXT` shows the position before a statement.",
+        )
+    return goal
+
+
+async def unfinished_restore(jobs: Jobs, goal: Goal) -> Job | None:
+    """Return the job that this request continues. Raises `Conflict` if another is in the way.
+
+    A restore that has failed after the switch can be continued with another goal.
+    """
+    for job in await jobs.unfinished():
+        if job.group != JOB_GROUP:
+            continue
+        is_stranded = job.state == "failed" and not job.can_cancel
+        if job.kind == KIND and (goal_of(job) == goal or is_stranded):
+            return job
+        cancel = f" or `primacy jobs cancel {job.id}`" * job.can_cancel
+        raise Conflict(
+            f"job {job.id} ({job.title}) has not finished",
+            hint=f"Wait for it, or run `primacy jobs resume {job.id}`{cancel}.",
+        )
+    return None
+
+
+async def check_cluster(config: Config, store: Store) -> None:
+    await require_level(store, Level.V4, "a restore in place")
+    if (await store.range(MAP_KEY)).items:
+        raise shard_refusal()
+    if await is_site(store, config):
+        raise Rejected(
+            "this cluster is a linked site, and the other sites would keep the discarded writes",
+            hint="Restore it with --output, and copy back the rows that you need.",
+        )
+    if (upgrade := (await read_view(store)).upgrade) is not None and upgrade.holds:
+        raise Rejected(
+            f"{upgrade.held} still keeps the version from before the upgrade",
+            hint="Run `primacy upgrade` with --finish or --rollback first.",
+        )
+    if (await store.range(PAUSE_KEY)).items:
+        raise Rejected("failover is paused", hint="Run `primacy resume` first.")
+
+
+async def preview_rollback(jobs: Jobs, report: Report) -> Preview:
+    """List what a rollback of the held upgrade discards. The cluster must have an archive."""
+    return await preview(jobs, Goal(), report, is_rollback=True)
+
+
+async def preview(jobs: Jobs, goal: Goal, report: Report, *, is_rollback: bool = False) -> Preview:
+    """Have a node check the goal against the archive. Nothing is changed."""
+    store = jobs.store
+    view = await read_view(store)
+    node = view.restore.node if view.restore else view.primary.node if view.primary else None
+    is_forward = goal.is_forward
+    if view.primary is None and (
+        left := await nodes_to_restore_on(store, jobs.clock, view, is_forward=is_forward)
+    ):
+        node = left[0]
+    elif node is None:
+        raise Unavailable(
+            "the cluster has no primary that could archive the remaining log",
+            hint="See `primacy why`. If it cannot be repaired, restore with --output instead.",
+        )
+    is_running = view.restore is None and view.primary is not None and not is_forward
+    if is_running:
+        await _let_archive_catch_up(jobs)
+    order = Order(
+        id=secrets.token_hex(8),
+        kind="preview",
+        node=node,
+        goal=goal,
+        is_discarding=is_running and not is_rollback,
+        is_rollback=is_rollback,
+        origins=await _origins(jobs, view),
+    )
+    return await _answer(jobs, order, report)
+
+
+async def _origins(jobs: Jobs, view: StoreView) -> dict[int, Position]:
+    """Where the histories that restores and a rollback have begun got their data."""
+    origins = {}
+    for job in await jobs.all():
+        if job.kind == KIND and {"epoch", "position"} <= job.data.keys():
+            epoch, sequence = map(int, job.data["position"].split("/"))
+            origins[job.data["epoch"]] = Position(Epoch(epoch), sequence)
+    if (upgrade := view.upgrade) and upgrade.is_rolled_back and upgrade.last_write:
+        origins[upgrade.first_epoch] = upgrade.last_write
+    return origins
+
+
+async def _let_archive_catch_up(jobs: Jobs) -> None:
+    """Wait briefly for a round of archiving that begins after this call."""
+    await request_log(jobs.store)
+    rounds: set[float] = set()
+    deadline_s = jobs.clock.now_s() + CATCH_UP_S
+    while (state := await read_state(jobs.store)) and jobs.clock.now_s() < deadline_s:
+        rounds.add(state.current_at_s)
+        if len(rounds) > 2:
+            return
+        await jobs.clock.sleep(POLL_S / 4)
+    if state is None:
+        raise Rejected("the cluster has not archived anything", hint="See `primacy status`.")
+    if state.error and len(rounds) == 1:
+        raise Unavailable(
+            f"the remaining log cannot be archived: {state.error.rstrip('.')}",
+            hint="Repair the archive first. Nothing was changed.",
+        )
+
+
+async def _answer(jobs: Jobs, asked: Order, report: Report) -> Preview:
+    async def show(order: Order) -> None:
+        report(f"{order.node}: {order.progress or 'waiting for its backup process'}")
+
+    order = (await ask(jobs.store, jobs.clock, [asked], report=show)).get(asked.node, asked)
+    if order.preview is not None:
+        return order.preview
+    if (failure := order.failure) is not None:
+        kind = Unavailable if failure.is_temporary else Rejected
+        raise kind(failure.what, hint=failure.hint)
+    raise _silent(asked.node)
+
+
+def _silent(node: NodeId) -> Unavailable:
+    return Unavailable(
+        f"the backup process of {node} does not respond",
+        hint="Nothing was changed. See `primacy status` and that node's log.",
+    )
+
+
+async def create_job(jobs: Jobs, goal: Goal) -> Job:
+    params = msgspec.to_builtins(goal)
+    return await jobs.create(KIND, title_of(goal), params, group=JOB_GROUP, auto_resume=True)
+
+
+async def run_job(config: Config, jobs: Jobs, job: Job, goal: Goal, report: Report) -> Job:
+    return await jobs.run(job.id, job_steps(config, jobs.store, job, goal), report=report)
+
+
+async def first_backup(jobs: Jobs, epoch: int, report: Callable[[str], None]) -> str | None:
+    """Wait for the base backup that makes the new history restorable, and return its id.
+
+    The nodes take it by themselves. Returns None if none of them has been at work for a while.
+    """
+    working_s = jobs.clock.now_s()
+    while jobs.clock.now_s() - working_s < BACKUP_STARTS_WITHIN_S:
+        for job in await jobs.all():
+            is_taken = job.kind == BACKUP_KIND and job.state == "done"
+            if is_taken and int(job.data["position"].partition("/")[0]) >= epoch:
+                return str(job.data["id"])
+        active = await active_job(jobs)
+        if active is not None and active.state == "running" and active.progress:
+            report(active.progress)
+            if not await jobs.is_interrupted(active):
+                working_s = jobs.clock.now_s()
+        await jobs.clock.sleep(POLL_S)
+    return None

@@ -1,0 +1,268 @@
+"""Checks, previews and restores a target on a data node, beside its running server. Blocks."""
+
+import math
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Protocol, runtime_checkable
+
+from primacy.backup import restoring
+from primacy.backup.archive import Archive
+from primacy.backup.catalog import IDLE_UPLOAD_S, Base, Catalog
+from primacy.backup.clock_steps import steps_in
+from primacy.backup.discards import Discards
+from primacy.backup.instants import Locator
+from primacy.backup.keys import companion
+from primacy.backup.lineage import Stretch, discarded_stretches
+from primacy.backup.parallel import in_order
+from primacy.backup.targets import format_time
+from primacy.clock import Clock
+from primacy.config import Config
+from primacy.engines.archiving import LoggedTransaction, Restorer, Target, encodable
+from primacy.engines.seed import Report
+from primacy.errors import Corrupt, Rejected
+from primacy.node.adapter import adapter_for
+from primacy.operations.backup.engines import backup_adapter
+from primacy.operations.restore.orders import Order, Preview, Staged, shard_refusal
+from primacy.runtime.files import free_bytes, make_open_folder
+
+COUNT_WITHIN_S = 20.0
+SILENCE_MIN_S = 15.0
+TABLES_MAX = 200
+RESERVE_BYTES = 64 << 20
+
+
+@runtime_checkable
+class RestoresInPlace(Protocol):
+    """An adapter whose engine implements `Engine.reseed`."""
+
+    def in_place_restorer(self, config: Config) -> Restorer: ...
+
+    def is_shard(self, config: Config, node: str) -> bool:
+        """Whether the running database has the tables of a shard."""
+        ...
+
+
+class _OutOfTime(Exception):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class Staging:
+    """Carries out one order."""
+
+    config: Config
+    archive: Archive
+    order: Order
+    clock: Clock
+    report: Report
+
+    def preview(self) -> Preview:
+        if self.order.is_rollback:  # It goes back to the data from which this history began.
+            current = self.archive.catalog()
+            return self._counted(current, [Stretch(current, 0, math.inf)], None)
+        is_running = self.order.is_discarding or self.order.goal.is_forward
+        if is_running and self._adapter.is_shard(self.config, self.order.node):
+            raise shard_refusal()
+        current, plan = self._plan()
+        self._check_space(plan)
+        histories = [current, *self.archive.discarded(current)]
+        target = plan.target
+        sequence = target.timed_after if target.sequence is None else target.sequence
+        if target == Target():
+            return self._counted(current, [], plan)
+        stretches = discarded_stretches(histories, self.order.origins, plan.catalog, sequence)
+        return self._counted(current, stretches, plan)
+
+    def _counted(
+        self, current: Catalog, stretches: list[Stretch], plan: restoring.Plan | None
+    ) -> Preview:
+        emptied = self._emptied_tables()
+        count = 0
+        first_s = None
+        is_complete = False
+        statements = Discards(self.config.cluster.engine)
+        with suppress(_OutOfTime):
+            for each in self._discarded(stretches, plan):
+                count = count + 1
+                first_s = first_s or each.time_s
+                statements.add(each.statements)
+            is_complete = all(map(_is_readable, stretches))
+        return Preview(
+            backup=plan.base.id if plan else "",
+            end=current.end,
+            end_s=current.end_s,
+            is_earlier_history=plan is None or plan.catalog is not current,
+            transactions=count,
+            first_s=first_s,
+            is_complete=is_complete,
+            statements=statements.entries,
+            more_statements=statements.has_more,
+            emptied=emptied[:TABLES_MAX],
+            emptied_count=len(emptied),
+            is_from_target=True,
+        )
+
+    def restore(self, output: Path) -> Staged:
+        """Create `output`. An interrupted call continues where it can."""
+        goal = self.order.goal
+        current, plan = self._plan()
+        for folder in (output.parent.parent, output.parent):
+            make_open_folder(folder)
+        for path in (output, companion(output)):  # A result that was never reported.
+            shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+        engine = self._adapter.in_place_restorer(self.config)
+        done = restoring.restore_target(
+            self.archive, plan.catalog, goal.target, engine, output, self.report, goal.base_id
+        )
+        if goal.is_forward:
+            self._check_abandoned(current, self.archive.tail())
+        if self.order.is_discarding:
+            self._check_present_state(current, done.base)
+        return Staged(
+            backup=done.base.id,
+            position=done.point.position,
+            time_s=done.point.time_s or 0.0,
+            warnings=[encodable(each) for each in done.point.warnings],
+            end=current.end,
+            end_s=current.end_s,
+            head_epoch=current.head.epoch,
+            head_claim=current.head.claim,
+        )
+
+    @property
+    def _adapter(self) -> RestoresInPlace:
+        adapter = adapter_for(self.config)
+        if not isinstance(adapter, RestoresInPlace):
+            what = f"the {self.config.cluster.engine} engine cannot be restored in place"
+            raise Rejected(what, hint="Use --output, and start a new cluster from the result.")
+        return adapter
+
+    def _plan(self) -> tuple[Catalog, restoring.Plan]:
+        goal = self.order.goal
+        current = self.archive.catalog()
+        current = self.archive.with_parts(current, current.bases)
+        if self.order.is_discarding and not current.reaches_end:
+            raise _unprotected("".join(f"; {each}" for each in current.problems[:3]))
+        if goal.is_forward:
+            self._check_abandoned(current, current)
+        catalog = goal.history(self.archive, current)
+        if catalog is not current:
+            catalog = self.archive.with_parts(catalog, catalog.bases)
+        engine = self._adapter.in_place_restorer(self.config)
+        target = Locator(self.archive, catalog, engine, self.report).located(goal.target)
+        plan = restoring.plan_restore(catalog, target, goal.base_id)
+        usable = [each for each in catalog.whole_bases if goal.base_id in (None, each.id)]
+        if not any(each.sequence <= plan.base.sequence for each in usable):
+            raise Corrupt(
+                f"base backup {plan.base.id} is incomplete: {'; '.join(catalog.problems[:3])}",
+                hint="Repair it, or choose a later target.",
+            )
+        return current, plan
+
+    def _check_abandoned(self, before: Catalog, now: Catalog) -> None:
+        """A copy of a running cluster looks the same, and must not take its archive away."""
+        silence_s = SILENCE_MIN_S + 2 * self.config.backup.log_every_s
+        silence_s += IDLE_UPLOAD_S * bool(now.head.write_within_s)
+        has_changed = (now.head.claim, now.end) != (before.head.claim, before.end)
+        if has_changed or self.clock.wall_s() - now.end_s < silence_s:
+            raise Rejected(
+                f"another cluster may still be writing to the archive, which ends at"
+                f" {format_time(now.end_s)}",
+                hint=f"If none is, check this host's clock, and try again in {silence_s:.0f} s."
+                " Otherwise give this cluster a new backup.url.",
+            )
+
+    def _emptied_tables(self) -> list[str]:
+        if not self.order.is_discarding and not self.order.is_rollback:
+            return []  # No server is running.
+        adapter = backup_adapter(self.config.cluster.engine)
+        return adapter.backup_source(self.config, self.order.node).unlogged_tables()
+
+    def _check_present_state(self, current: Catalog, restored: Base) -> None:
+        """Read the objects that a restore of the present state needs, before it is discarded."""
+        start = current.ranges[-1].base
+        is_read = restored in current.bases and restored.sequence >= start.sequence
+        base = restored if is_read else current.whole_bases[-1]
+        names = [each.name for each in current.logs_after(base.log_start)]
+        names += [] if is_read else base.part_names
+        for number, error in enumerate(in_order(self.archive.damage_in, names), 1):
+            self.report(f"checking the history to be discarded: object {number} of {len(names)}")
+            if isinstance(error, Corrupt):  # A missing object has been merged since the listing.
+                raise _unprotected(f"; {error.what}")
+
+    def _check_space(self, plan: restoring.Plan) -> None:
+        directory = self.config.state_dir(self.order.node)
+        log_bytes = sum(plan.catalog.objects[each.name].size_bytes for each in plan.logs)
+        needed = plan.base.size_bytes + log_bytes + RESERVE_BYTES
+        free = free_bytes(directory)
+        if free < needed:
+            raise Rejected(
+                f"the restore needs at least {needed >> 20} MiB in {directory} on"
+                f" {self.order.node}, which has {free >> 20} MiB free",
+                hint="Free some space. The present data is kept until the restore is complete.",
+            )
+
+    def _discarded(
+        self, stretches: list[Stretch], plan: restoring.Plan | None
+    ) -> Iterator[LoggedTransaction]:
+        """Yield the transactions that the present data has and the restored data will lack."""
+        deadline_s = self.clock.now_s() + COUNT_WITHIN_S
+
+        def report(message: str) -> None:
+            self.report(message)
+            if self.clock.now_s() > deadline_s:
+                raise _OutOfTime
+
+        for stretch in stretches:
+            # On PostgreSQL, a transaction can begin to take effect long before it commits.
+            is_timed = plan and plan.catalog.head.first_epoch == stretch.history.head.first_epoch
+            timed = plan.target if plan and is_timed and not steps_in(plan.catalog) else Target()
+            is_after = False
+            for each in self._transactions(stretch, report):
+                start = each.before.sequence
+                if each.is_prepared:
+                    if stretch.after <= start < stretch.until:
+                        yield each
+                    continue
+                if start >= stretch.until:
+                    break
+                is_late = timed.is_past(stretch.after + 1, each.time_s)
+                if is_after := is_after or start >= stretch.after or is_late:
+                    yield each
+
+    def _transactions(self, stretch: Stretch, report: Report) -> Iterator[LoggedTransaction]:
+        """Begin at a base backup if there is one before, since it tells the names of the tables."""
+        history = stretch.history
+        engine = self._adapter.in_place_restorer(self.config)
+        earlier = [each for each in history.bases if each.sequence <= stretch.after]
+        done = earlier[-1].sequence if earlier else 0
+        for log in history.logs if history.bases else ():
+            if log.last.sequence > done and log.after.sequence < stretch.until:
+                start = max(done, log.after.sequence)
+                logs = history.logs_after(start, stretch.until)
+                bases = [each for each in history.bases if each.sequence >= start]
+                chunks = restoring.read_chunks(self.archive, logs, start, report)
+                yield from engine.transactions((bases or history.bases[-1:])[0].info, chunks)
+                done = logs[-1].last.sequence
+
+
+def _is_readable(stretch: Stretch) -> bool:
+    """Whether the archive has a base backup to name the tables, and no gap in the stretch."""
+    history = stretch.history
+    logs = [
+        e
+        for e in history.logs
+        if stretch.after < e.last.sequence and e.after.sequence < stretch.until
+    ]
+    return bool(history.bases) and all(a.last >= b.after for a, b in pairwise(logs))
+
+
+def _unprotected(details: str) -> Rejected:
+    return Rejected(
+        f"the archive cannot restore the cluster's present state, which would be lost{details}",
+        hint="Run `primacy backup create` first, while writes are enabled.",
+    )

@@ -1,0 +1,250 @@
+"""The steps of a major upgrade that converts the data, and of finishing it.
+
+The agents carry out the pause by themselves. The job asks for it, and takes the cluster back to the
+old version if the new one does not reach the point of accepting writes.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from primacy.cluster import restore
+from primacy.cluster.upgrade import go_back_txn, live_attempt, put_txn, requested
+from primacy.cluster.view import StoreView
+from primacy.config import Config
+from primacy.coordination.api import Txn
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.jobs import Job, JobRun
+from primacy.engines.upgrading import Assessment
+from primacy.errors import Rejected
+from primacy.model import NodeId
+from primacy.node.policy import policy
+from primacy.operations.upgrade.orders import Kind, ask
+from primacy.operations.upgrade.steps import SILENT_S, Steps
+from primacy.replication.restore import RestoreRecord
+from primacy.replication.upgrade import BEFORE_SWITCH, UpgradeRecord
+
+OPEN_WITHIN_S = 120.0
+"""How long the new version may take to accept writes, besides twice the estimated pause."""
+SETTLE_WITHIN_S = 60.0
+
+_UNCHANGED = "The cluster runs the old version, and nothing was lost."
+_FAILED_OVER = (
+    "The cluster runs the old version, and nothing was lost that survives a failover. Unlogged"
+    " tables and settings of ALTER SYSTEM may not."
+)
+
+
+class Converting(Steps):
+    def __init__(self, config: Config, store: DeclaredStore, job: Job) -> None:
+        super().__init__(config, store, job)
+        self._since_s: dict[object, float] = {}
+        self._unable: dict[NodeId, str] = {}
+        """The nodes that have failed to start from their old data, with the reasons."""
+        self._is_cancelled = False
+
+    # ---- upgrading
+
+    async def prepare(self, run: JobRun, view: StoreView) -> str:
+        record = await self.own_record(run, view, "preparing")
+        if record is None:
+            return "starting"
+        if record.phase == "preparing" and not record.failure:
+            answers = await self._ask(run, self.config.data_nodes, "prepare", record)
+            if failure := failure_of(answers):
+                await self.commit(run, put_txn(view, replace(record, failure=failure)))
+                return "giving up"
+        return ""
+
+    async def upgrade(self, run: JobRun, view: StoreView) -> str:
+        record = stored_record(view)
+        if record.phase == "preparing" and not record.failure:
+            return await self._request(run, view, record)
+        if record.phase in BEFORE_SWITCH and live_attempt(view) is not None:
+            return self.doing(record.node)
+        if record.phase in (*BEFORE_SWITCH, "preparing"):
+            return await self._after_void_attempt(run, view, record)
+        if view.restore is not None:
+            return await self._start(run, view, record, view.restore)
+        if waiting := self._settling(view, record):
+            return waiting
+        if not record.holds and record.phase != "ended" and not await self.end(run, view, record):
+            return "finishing"
+        if record.failure and not self._is_cancelled and not record.is_rolled_back:
+            what = f"the upgrade failed: {record.failure.rstrip('.')}"
+            is_same = not record.first_epoch and view.primary and view.primary.node == record.node
+            await self.give_up(
+                run, what, _UNCHANGED if is_same or not record.node else _FAILED_OVER
+            )
+        held = record.held if record.holds else None
+        await run.save(primary=view.primary and view.primary.node, held=held)
+        return ""
+
+    async def _request(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> str:
+        current = policy(self.config).under(view.policy)
+        asked = requested(view, record, current, has_archive=bool(self.config.backup.url))
+        if asked is None:
+            return "waiting for a primary"
+        if self.job.params["has_fallback"] and asked.held is None:
+            asked = replace(record, failure="no replica can keep the old version any more")
+        await self.commit(run, put_txn(view, asked))
+        return "the primary is about to stop"
+
+    async def _after_void_attempt(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> str:
+        """The agents elect a primary as usual. Routers hold their clients until the record ends."""
+        if not record.failure:  # This also fails a switch that the reads above have missed.
+            failure = f"{record.node} stopped being the primary"
+            await self.commit(run, put_txn(view, replace(record, failure=failure)))
+            return "going back"
+        is_open = view.durability is not None and not record.is_pausing(view.durability.epoch)
+        if is_open or self._waited_s("election") > SETTLE_WITHIN_S:
+            await self.end(run, view, record)
+        return "going back to the old version"
+
+    async def _start(
+        self, run: JobRun, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
+    ) -> str:
+        """See the history of the last switch to its durability record, or replace it."""
+        if restore.is_complete(view):
+            await self.commit(run, restore.end_txn(view))
+            return "enabling writes"
+        if record.phase == "reverted" or record.is_rolled_back:
+            return await self._keep_going_back(run, view, record, attempt)
+        if why := self._reason_to_go_back(view, record, attempt):
+            await self.commit(run, go_back_txn(view, record, record.held or record.node, why))
+            return f"going back to the old version: {why}"
+        return self.doing(attempt.node)
+
+    def _reason_to_go_back(
+        self, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
+    ) -> str:
+        if attempt.failure:
+            return f"{attempt.node} could not start the new version: {attempt.failure}"
+        if self._is_cancelled and self.silent_s(record.node) > SILENT_S:
+            return f"it was cancelled while {record.node} did not respond"
+        if record.held is None or self.silent_s(record.held) > SILENT_S:
+            return ""  # No data is certain to be untouched, so it is better to wait.
+        if self._is_cancelled:
+            return "it was cancelled"
+        if self.silent_s(record.node) > SILENT_S:
+            return f"{record.node} does not respond"
+        current = policy(self.config).under(view.policy).led_by(record.node)
+        needed = set(current.ack_nodes) - {record.node, record.held}
+        lost = sorted(n for n in needed if self.silent_s(n) > SILENT_S or self.nodes[n].donor)
+        if len(needed) - len(lost) < current.acks:
+            return f"{', '.join(lost)} cannot acknowledge writes in the new version"
+        limit_s = OPEN_WITHIN_S + 2 * self.job.params["pause_s"]
+        is_late = self._waited_s("opening") > limit_s
+        return f"the new version accepted no writes within {limit_s:.0f} s" if is_late else ""
+
+    async def _keep_going_back(
+        self, run: JobRun, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
+    ) -> str:
+        """Try the nodes in turn."""
+        if attempt.failure:
+            self._unable[attempt.node] = attempt.failure
+        elif self.silent_s(attempt.node) <= SILENT_S:
+            return self.doing(attempt.node)
+        order = await self._starting_nodes(record)
+        left = [n for n in order if n in self.config.candidates and n not in self._unable]
+        if not left and not run.job.data.get("is_stranded"):
+            await run.save(is_stranded=True)
+            reasons = "; ".join(f"{node}: {why}" for node, why in self._unable.items())
+            raise Rejected(
+                f"no node can start ({reasons})",
+                hint=f"The cluster is down. Remove the cause and run `primacy jobs resume"
+                f" {self.job.id}`, or start a new cluster from `primacy restore --output`.",
+            )
+        if not left:  # The job was resumed.
+            self._unable.clear()
+            left = order
+        if run.job.data.get("is_stranded"):
+            await run.save(is_stranded=False)
+        for node in (node for node in left if self.silent_s(node) <= SILENT_S):
+            why = f"{attempt.node}: {attempt.failure or 'it does not respond'}"
+            await self.commit(run, self._start_txn(view, record, node, why))
+            return f"{node} starts instead ({why})"
+        return f"waiting for {', '.join(left)}"
+
+    async def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
+        """The nodes from whose data the cluster can start again, best first."""
+        return list(dict.fromkeys(filter(None, (record.held, record.node, *record.replicas))))
+
+    def _start_txn(self, view: StoreView, record: UpgradeRecord, node: NodeId, why: str) -> Txn:
+        return go_back_txn(view, record, node, record.failure or why)
+
+    def _settling(self, view: StoreView, record: UpgradeRecord) -> str:
+        """Wait a little for the other nodes. From here on, they are the agents' concern."""
+        for node, status in self.nodes.items():
+            is_primary = view.primary is not None and view.primary.node == node
+            is_ready = not status.is_read_only if is_primary else status.is_healthy_replica
+            is_ready = is_ready and status.sealed_epoch >= view.first_epoch
+            is_exempt = self.silent_s(node) > SILENT_S or (record.holds and node == record.held)
+            if not (is_ready or is_exempt) and self._waited_s("settling") < SETTLE_WITHIN_S:
+                return self.doing(node)
+        return ""
+
+    async def cancel(self, run: JobRun, view: StoreView) -> str:
+        self._is_cancelled = True
+        record = view.upgrade
+        if record is None or record.id != self.job.id:
+            return ""
+        if record.phase in (*BEFORE_SWITCH, "preparing") and not record.failure:
+            await self.commit(run, put_txn(view, replace(record, failure="it was cancelled")))
+            return "cancelling"
+        if not record.failure and (view.restore is None or restore.is_complete(view)):
+            await run.update(state="running", error="", can_cancel=False)
+            raise Rejected(
+                "the new version has already accepted writes",
+                hint="The job goes on. Afterwards, see `primacy upgrade --rollback`.",
+            )
+        return await self.upgrade(run, view)
+
+    async def analyze(self, run: JobRun, view: StoreView) -> str:
+        if view.primary is None:
+            return "waiting for a primary"
+        answers = await self._ask(run, [view.primary.node], "analyze", stored_record(view))
+        if failure := failure_of(answers):
+            if (await restore.read_view(self.store)).primary != view.primary:
+                return "starting again on the new primary"
+            await self.warn(
+                run, f"statistics are missing, so run ANALYZE in each database: {failure}"
+            )
+        await self.warn(run, *answers[view.primary.node].warnings)
+        return ""
+
+    # ---- finishing
+
+    async def finish(self, run: JobRun, view: StoreView) -> str:
+        record, node = stored_record(view), self.job.params["held"]
+        if record.held is not None:
+            await self.commit(run, put_txn(view, replace(record, held=None)))
+            return f"releasing {node}"
+        status = self.nodes.get(node)
+        if status is not None and self.silent_s(node) > SILENT_S:
+            await self.warn(run, f"{node} does not respond. It will be copied when it returns.")
+        elif status and not (status.is_healthy_replica and status.sealed_epoch >= view.first_epoch):
+            return self.doing(node)
+        return "" if await self.end(run, view, record) else "finishing"
+
+    # ---- helpers
+
+    async def _ask(
+        self, run: JobRun, nodes: Sequence[NodeId], kind: Kind, record: UpgradeRecord
+    ) -> dict[NodeId, Assessment]:
+        return await ask(
+            self.jobs, nodes, kind, report=run.progress, attempt=record.id, bin_dir=record.bin_dir
+        )
+
+    def _waited_s(self, what: object) -> float:
+        return self.clock.now_s() - self._since_s.setdefault(what, self.clock.now_s())
+
+
+def stored_record(view: StoreView) -> UpgradeRecord:
+    if view.upgrade is None:
+        raise Rejected("the record of the upgrade was deleted", hint="Cancel this job.")
+    return view.upgrade
+
+
+def failure_of(answers: Mapping[NodeId, Assessment]) -> str:
+    return "; ".join(f"{node}: {text}" for node, each in answers.items() for text in each.blockers)

@@ -1,0 +1,44 @@
+"""The steps of each kind of upgrade job.
+
+docs/contributors/protocols/upgrade.md explains why they are safe.
+"""
+
+from collections.abc import Sequence
+
+from primacy.config import Config
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.jobs import Job, Step
+from primacy.operations.upgrade.converting import Converting
+from primacy.operations.upgrade.rolling import Rolling
+from primacy.operations.upgrade.rolling_back import RollingBack
+from primacy.operations.upgrade.updating import METHOD, Updating
+
+
+def job_steps(config: Config, store: DeclaredStore, job: Job) -> Sequence[Step]:
+    if job.params.get("method") == METHOD:
+        return Updating(config, store, job).steps()
+    if job.params.get("method") == "rolling":
+        rolling = Rolling(config, store, job)
+        steps = [
+            Step("Upgrade the replicas", rolling.polling(rolling.replicas), undo=rolling.withdraw),
+            Step("Switch over and upgrade the former primary", rolling.polling(rolling.primary)),
+        ]
+        return steps + (rolling.backup_steps() if job.params["is_major"] else [])
+    own = Converting(config, store, job)
+    polling = own.polling
+    if job.params["action"] == "finish":
+        return [Step("Upgrade the held replica", polling(own.finish), is_irreversible=True)]
+    if job.params["action"] == "rollback":
+        back = RollingBack(config, store, job)
+        return [
+            Step("Stop writes", back.polling(back.stop_writes), back.polling(back.resume_writes)),
+            Step("Save the log of the new version", back.polling(back.save_log)),
+            Step("Start from the old version", back.polling(back.roll_back)),
+            *back.backup_steps(),
+        ]
+    return [
+        Step("Prepare the nodes", polling(own.prepare), undo=polling(own.cancel)),
+        Step("Pause writes and upgrade the data", polling(own.upgrade)),
+        Step("Gather statistics", polling(own.analyze), is_irreversible=True),
+        *own.backup_steps(),
+    ]

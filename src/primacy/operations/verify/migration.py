@@ -1,0 +1,326 @@
+"""Leads the comparisons that are due after schema changes, in the primary's side process.
+
+A round compares what it can, definitions and small tables first. `migration_schedule` starts it.
+"""
+
+from collections import Counter, deque
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from primacy.cluster.suspects import read_suspects, record_unreplicated
+from primacy.coordination.api import Compare, Delete, Op, Put, Store, Txn, unchanged
+from primacy.coordination.pagination import read_all
+from primacy.coordination.records import read
+from primacy.errors import Unavailable
+from primacy.model import Incarnation, NodeId, Revision
+from primacy.node.components import Components
+from primacy.operations.verify.copies import reader_for
+from primacy.operations.verify.exchange import StoreReplicas
+from primacy.operations.verify.roster import compared_nodes, obstacles, read_statuses
+from primacy.operations.verify.runner import COMPARING, TURN
+from primacy.operations.verify.scanner import Batch, add_range
+from primacy.replication.records import PrimaryRecord, decoded, encoded
+from primacy.telemetry import Event
+from primacy.verification.comparison import Comparison, Findings, NodeFailed
+from primacy.verification.differences import Difference
+from primacy.verification.migrations import CHANGES_AT_ONCE, Due, due_key
+from primacy.verification.model import OBJECTS, Range, Table, TableName, values_of
+from primacy.verification.mysql.definitions import shown
+from primacy.verification.orders import Copy, Order
+from primacy.verification.records import DUE_PREFIX, MIGRATION_KEY, ROUND_KEY, Migration
+
+ROUND_MIN_S = 2.0
+"""After this long, a round gives way to further schema changes."""
+CONFIRM_AFTER_S = 1.0
+"""Long enough for the agent to record a schema change that ran during a comparison."""
+OBSTACLES_SHOWN = 3
+WAITING_MAX = 10_000
+"""If more comparisons wait for a replica, they are left to the next one of all data."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    key: str
+    mod: Revision
+    due: Due
+    table: Table
+    """As the primary spells it, which need not be how the statement did."""
+    has_ended: bool = False
+    error: str = ""
+
+    def has_part(self, part: Range) -> bool:
+        is_one = self.due.is_one_definition
+        return part == self.due.target if is_one else part.table == self.table.name
+
+    def has_difference(self, difference: Difference) -> bool:
+        if (key := self.due.target.until) is not None:
+            return any(row.key == shown(values_of(key)) for row in difference.rows)
+        return difference.table == str(self.table.name)
+
+
+class MigrationRound:
+    """Any error leaves what is due in the store."""
+
+    def __init__(
+        self, parts: Components, store: Store, primary: PrimaryRecord, fence: Compare
+    ) -> None:
+        """`fence` holds while this node is the primary."""
+        self._config = parts.config
+        self._clock = parts.clock
+        self._events = parts.events
+        self._store = store
+        self._primary = primary
+        self._node = primary.node
+        self._fence = fence
+        self._replicas = StoreReplicas(store, (fence,))
+        self._own = Copy(reader_for(parts.config, parts.node))
+        self._ready: dict[NodeId, Incarnation | None] = {}
+        self._obstacles: list[str] = []
+        self._revision = Revision(0)
+        self._queue: deque[_Entry] = deque()
+
+    async def run(self) -> None:
+        migration, self._revision = await read(self._store, MIGRATION_KEY, Migration)
+        try:
+            is_complete = await self._compare_all()
+        except Unavailable as error:
+            self._obstacles.insert(0, error.what)
+            is_complete = True
+        if migration is not None and is_complete:
+            await self._conclude(migration)
+        await self._store.txn(Txn((self._fence,), (Delete(ROUND_KEY),)))
+
+    async def _compare_all(self) -> bool:
+        """Return False if the round has given way to further schema changes."""
+        async with TURN:
+            self._ready = await self._participants(self._config.data_nodes)
+            self._queue = deque(await self._entries())
+        until_s = self._clock.now_s() + ROUND_MIN_S
+        while entries := await self._next_entries():
+            began_s = self._clock.now_s()
+            async with TURN:
+                size_bytes = await self._compare(entries)
+            if self._clock.now_s() >= until_s and await self._has_changed(MIGRATION_KEY):
+                return False
+            allowed_s = size_bytes / (self._config.verify.mb_s * (1 << 20)) if self._queue else 0
+            await self._clock.sleep(max(began_s + allowed_s - self._clock.now_s(), 0))
+        return True
+
+    async def _conclude(self, migration: Migration) -> None:
+        left = len((await read_all(self._store, DUE_PREFIX)).items)
+        changes: list[Op] = []
+        if left > WAITING_MAX:
+            changes.append(Delete(DUE_PREFIX, is_prefix=True))
+            reason = f"{left} comparisons after schema changes were given up; run `primacy verify`"
+            self._events(Event("comparison-failed", {"reason": reason}))
+        reasons = list(dict.fromkeys(self._obstacles))[:OBSTACLES_SHOWN]
+        is_due = 0 < left <= WAITING_MAX
+        obstacle = ("; ".join(reasons) or "it was interrupted") if is_due else ""
+        changes.append(
+            Put(MIGRATION_KEY, encoded(replace(migration, is_due=is_due, obstacle=obstacle)))
+        )
+        fences = (self._fence, unchanged(MIGRATION_KEY, self._revision))
+        if (await self._store.txn(Txn(fences, tuple(changes)))).is_success and not left:
+            self._events(Event("migration-compared", {}))
+
+    async def _participants(self, among: Collection[NodeId]) -> dict[NodeId, Incarnation | None]:
+        """Return the replicas that can be compared now, and note why the others cannot."""
+        statuses = await read_statuses(self._store)
+        reasons = obstacles(self._config, self._primary, statuses)
+        for node, mark in (await read_suspects(self._store)).items():
+            if mark.is_wrong and node == self._node:
+                raise Unavailable("the primary's data is to be replaced", hint="Try again.")
+            if mark.is_wrong and node in reasons:
+                reasons[node] = "its data is to be replaced"
+        order = Order(kind="version")
+        own = await COMPARING.run(partial(self._own.carry_out, order))
+        if own.error:
+            raise NodeFailed(self._node, own.error)
+        asked = [node for node, reason in reasons.items() if not reason and node in among]
+        for node, answer in (await self._replicas.ask(asked, order) if asked else {}).items():
+            is_alike = answer.knows_objects and answer.text == own.text
+            reasons[node] = answer.error or ("" if is_alike else "it runs another release")
+        self._obstacles += [f"{node}: {reason}" for node, reason in reasons.items() if reason]
+        return {node: statuses[node].incarnation for node in asked if not reasons[node]}
+
+    async def _entries(self) -> list[_Entry]:
+        items = (await read_all(self._store, DUE_PREFIX)).items
+        dues = [decoded(Due, item.value) for item in items]
+        listed: list[Table] = []
+        if any(due.target.table != OBJECTS for due in dues):
+            listing = COMPARING.run(self._own.reader.tables)
+            _ = COMPARING.run(self._own.release)
+            listed = await listing
+        tables = {each.name: each for each in (Table(OBJECTS), *listed)}
+        entries = []
+        for item, due in zip(items, dues, strict=True):
+            name = due.target.table
+            lowered = TableName("", name.schema.lower(), name.name.lower())
+            table = tables.get(name) or tables.get(lowered) or Table(name, obstacle="it is gone")
+            entries.append(_Entry(item.key, item.mod, due, table))
+        return sorted(
+            entries, key=lambda each: (not each.due.is_one_definition, each.table.size_bytes)
+        )
+
+    async def _next_entries(self) -> list[_Entry]:
+        """Take entries from the queue that need the same nodes, and remove those that need none."""
+        taken: list[_Entry] = []
+        needless: list[_Entry] = []
+        while self._queue and len(taken) < CHANGES_AT_ONCE:
+            entry = self._queue[0]
+            due = entry.due.next_attempt(self._node, self._ready)
+            if entry.table.obstacle or self._is_done(entry.due):
+                needless.append(entry)
+            elif due is not None:
+                if taken and not _go_together(taken[0].due, due):
+                    break
+                entry.due = due
+                taken.append(entry)
+            self._queue.popleft()
+        for start in range(0, len(needless), CHANGES_AT_ONCE):
+            await self._save(needless[start : start + CHANGES_AT_ONCE])
+        return taken
+
+    def _is_done(self, due: Due) -> bool:
+        nodes = compared_nodes(self._config)
+        return len(nodes) < 2 or due.compared.issuperset(nodes)
+
+    async def _compare(self, entries: Sequence[_Entry]) -> int:
+        """Compare one batch, put back what is left of `entries`, and return the bytes read."""
+        nodes = sorted(entries[0].due.comparing - {self._node})
+        batch = Batch(cursor=None, units=0)
+        try:
+            read_entries = await COMPARING.run(partial(self._hash, entries, batch))
+            comparison = Comparison(
+                self._node, self._own, COMPARING, self._replicas, nodes, Counter()
+            )
+            findings = await comparison.compare(batch.hashed)
+        except NodeFailed as failure:
+            if failure.node == self._node:
+                raise
+            del self._ready[failure.node]
+            self._obstacles.append(failure.what)
+            self._queue.extendleft(reversed(entries))
+            return batch.size_bytes
+        finally:
+            _ = COMPARING.run(self._own.release)
+        self._queue.extendleft(reversed(entries[len(read_entries) :]))
+        if findings.differences and not await self._confirm(read_entries, findings):
+            return batch.size_bytes
+        for entry in read_entries:
+            await self._advance(entry, batch, findings)
+        await self._save(read_entries)
+        self._queue.extendleft(each for each in read_entries if each.due.comparing)
+        return batch.size_bytes
+
+    def _hash(self, entries: Sequence[_Entry], batch: Batch) -> list[_Entry]:
+        """Fill the batch, blocking, and return the entries that it has a part of."""
+        for count, entry in enumerate(entries):
+            due, hashed, unchecked = entry.due, len(batch.hashed), len(batch.unchecked)
+            rest = due.target if due.is_one_definition else Range(entry.table.name, due.after)
+            batch.cursor, batch.units = rest, due.units
+            entry.has_ended = add_range(self._own.reader, batch, rest, self._clock)
+            entry.error = "".join(each.reason for each in batch.unchecked[unchecked:])
+            if not entry.has_ended:
+                return [*entries[: count + (len(batch.hashed) > hashed)]]
+        return [*entries]
+
+    async def _confirm(self, entries: Sequence[_Entry], findings: Findings) -> bool:
+        """Whether the differences stand. If not, the entries are compared again.
+
+        No lock covers all kinds of definition, so an object that is created and dropped repeatedly
+        can seem to differ. A replica may also have been replaced meanwhile.
+        """
+        changed = []
+        if entries[0].table.name == OBJECTS:
+            await self._clock.sleep(CONFIRM_AFTER_S)
+            for entry in entries:
+                watched = (
+                    (entry.key, entry.mod) if entry.due.is_one_definition else (MIGRATION_KEY,)
+                )
+                is_found = any(map(entry.has_difference, findings.differences))
+                if is_found and await self._has_changed(*watched):
+                    changed.append(entry)
+        before, self._ready = self._ready, await self._participants(self._ready)
+        nodes = entries[0].due.comparing - {self._node}
+        if not changed and all(self._ready.get(node, "") == before[node] for node in nodes):
+            return True
+        self._queue.extendleft(each for each in reversed(entries) if each not in changed)
+        return False
+
+    async def _has_changed(self, key: str, mod: Revision | None = None) -> bool:
+        items = (await self._store.range(key)).items
+        return [each.mod for each in items] != [mod or self._revision]
+
+    async def _advance(self, entry: _Entry, batch: Batch, findings: Findings) -> None:
+        """Report the entry's differences, and note how far each node has come."""
+        due = entry.due
+        errors = [entry.error, *(why for part, why in findings.unchecked if entry.has_part(part))]
+        differing: set[NodeId] = set()
+        for difference in filter(entry.has_difference, findings.differences):
+            errors += [f"{node}: {error}" for node, error in difference.damaged.items()]
+            if difference.groups:
+                await self._report(entry, difference)
+                differing.update(*(each for each in difference.groups if self._node not in each))
+        error = next(filter(None, errors), "")
+        if error:
+            self._obstacles.append(f"{entry.table.name} could not be compared: {error}")
+        done = due.comparing if entry.has_ended and not error else differing
+        compared = due.compared.union(done, [self._node]) if done else due.compared
+        left = due.comparing - done - {self._node}
+        if error or not left or batch.cursor is None:
+            entry.due = replace(due, compared=compared, comparing=frozenset(), after=None, units=0)
+        else:
+            comparing, after = left | {self._node}, batch.cursor.after
+            entry.due = replace(
+                due, compared=compared, comparing=comparing, after=after, units=batch.units
+            )
+
+    async def _report(self, entry: _Entry, difference: Difference) -> None:
+        due = entry.due
+        seen_on = (each.seen_on for each in (await read_suspects(self._store)).values())
+        sides = {node: group for group in difference.groups for node in group}
+        origin = (
+            next((each for each in (due.origin, *seen_on) if each in sides), None) or self._node
+        )
+        equal = set(sides.get(origin, ()))
+        if self._node in equal:
+            equal |= due.compared
+        if entry.table.name == OBJECTS:
+            what = f"the definition of {difference.rows[0].key} differs"
+        else:
+            what = f"the rows of {entry.table.name} differ"
+        detail = f"{what} after {due.cause}"
+        await record_unreplicated(self._store, self._clock, origin, detail, equal=equal)
+        if due.target.until is not None:  # Rows cannot be compared under different definitions.
+            _, schema, name = map(str, values_of(due.target.until))
+            rows = due_key(Range(TableName("", schema, name)))
+            self._queue = deque(each for each in self._queue if each.key != rows)
+            await self._store.txn(Txn((self._fence,), (Delete(rows),)))
+
+    async def _save(self, entries: Sequence[_Entry]) -> None:
+        """An entry that a later schema change has overwritten is left to the next round."""
+        compares = (self._fence, *(unchanged(each.key, each.mod) for each in entries))
+        changes = tuple(
+            Delete(each.key)
+            if each.table.obstacle or self._is_done(each.due)
+            else Put(each.key, encoded(each.due))
+            for each in entries
+        )
+        result = await self._store.txn(Txn(compares, changes))
+        for entry in entries:
+            if result.is_success:
+                entry.mod = result.revision
+            elif len(entries) > 1:
+                await self._save([entry])
+            else:
+                entry.due = replace(entry.due, comparing=frozenset())
+
+
+def _go_together(first: Due, other: Due) -> bool:
+    """Whether a difference in one batch can be told to belong to either."""
+    kinds = {(each.is_one_definition, each.target.table == OBJECTS) for each in (first, other)}
+    return first.comparing == other.comparing and len(kinds) == 1

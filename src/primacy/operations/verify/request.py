@@ -1,0 +1,78 @@
+"""Starts a comparison and follows it, for `primacy verify` and for the schedule."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import msgspec
+
+from primacy.clock import SystemClock
+from primacy.cluster.features import cluster_level
+from primacy.config import Config
+from primacy.coordination.api import Put, Txn
+from primacy.coordination.jobs import Job, Jobs
+from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
+from primacy.node.store.access import store_of
+from primacy.operations.verify.store_digests import with_members
+from primacy.replication.records import encoded
+from primacy.runtime.features import Level, level_too_low
+from primacy.verification.differences import Difference
+from primacy.verification.progress import Progress
+from primacy.verification.records import JOB_KIND, SUMMARY_KEY, Summary
+
+POLL_S = 0.2
+STALLED_S = 60.0
+"""The command gives up if no node has run the job for this long."""
+
+
+async def request_comparison(jobs: Jobs, *, mb_s: float, is_background: bool) -> Job:
+    """Create the job. Raises `Conflict` if another comparison with other settings is running."""
+    title = "Compare all copies" + (" in the background" if is_background else "")
+    params = {"mb_s": mb_s, "is_background": is_background}
+    return await jobs.create(JOB_KIND, title, params, group=JOB_KIND)
+
+
+async def compare_now(
+    config: Config, report: Callable[[Job], None], *, mb_s: float
+) -> tuple[Summary, list[Difference]]:
+    """Compare all copies from the start, in place of a comparison in the background."""
+    async with store_of(config) as store:
+        if (level := await cluster_level(store)) < Level.V5:
+            raise level_too_low("comparing copies", Level.V5, level)
+        jobs = Jobs(store, SystemClock())
+        if not config.data_nodes:  # There is no primary to lead a job.
+            summary = await with_members(config, store, jobs.clock, None)
+            await store.txn(Txn(then=(Put(SUMMARY_KEY, encoded(summary)),)))
+            return summary, []
+        for job in await jobs.unfinished():
+            if job.kind == JOB_KIND and job.params["is_background"]:
+                with suppress(Rejected):  # It has just finished.
+                    await jobs.cancel(job.id, ())
+        job = await request_comparison(jobs, mb_s=mb_s, is_background=False)
+        job = await _follow(jobs, job, report)
+    if job.state == "cancelled":
+        raise Conflict("the comparison was cancelled", hint="See `primacy jobs`.")
+    progress = msgspec.convert(job.data.get("progress", {"started_at_s": 0.0}), Progress)
+    return msgspec.convert(job.data["summary"], Summary), progress.differences
+
+
+async def _follow(jobs: Jobs, job: Job, report: Callable[[Job], None]) -> Job:
+    running_s = jobs.clock.now_s()
+    reason = ""
+    while not job.is_finished:
+        report(job)
+        await jobs.clock.sleep(POLL_S)
+        with suppress(Unavailable, OutcomeUnknown):  # The store may be electing a leader.
+            earlier, job = job, await jobs.get(job.id)
+            is_led = job.state == "running" and not await jobs.is_interrupted(job)
+            if job.data != earlier.data:
+                reason = ""
+            reason = job.error.rstrip(".") or reason
+            if is_led and not reason:
+                running_s = jobs.clock.now_s()
+        if jobs.clock.now_s() - running_s > STALLED_S:
+            raise Unavailable(
+                f"the comparison does not advance: {reason or 'no primary is leading it'}",
+                hint=f"See `primacy status`. The cluster keeps trying until"
+                f" `primacy jobs cancel {job.id}`.",
+            )
+    return job

@@ -1,0 +1,118 @@
+"""The side process that compares copies. It runs only while there is a comparison.
+
+On a replica it carries out orders, and on the primary it also leads the job and the rounds that
+follow schema changes.
+"""
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from primacy.coordination.api import KeyValue, unchanged
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.jobs import Jobs, Step
+from primacy.errors import Conflict, PrimacyError
+from primacy.node.components import Components, store_client
+from primacy.operations.verify.copies import reader_for
+from primacy.operations.verify.exchange import answer_orders
+from primacy.operations.verify.job import primary_steps
+from primacy.replication.records import PRIMARY_KEY, PrimaryRecord, decoded
+from primacy.telemetry import Event
+from primacy.verification.orders import Copy
+from primacy.verification.records import ACTIVE_KEY, ROUND_KEY
+
+POLL_S = 0.5
+RETRY_S = 2.0
+LINGER_S = 35.0
+"""The process stays for this long after a comparison. The supervisor would take an earlier exit for
+a failure, and delay the next start."""
+
+
+async def serve(parts: Components, _listener: socket.socket | None) -> None:
+    copy = Copy(reader_for(parts.config, parts.node))
+    async with store_client(parts.config, parts.clock, near=parts.node) as store:
+        service = _Service(parts, store)
+        # Up to release 0.5.0, both replicas of MariaDB could skip the same rows.
+        may_lack_rows = parts.config.cluster.engine == "mariadb"
+        answering = partial(answer_orders, store, parts.node, copy, may_lack_rows=may_lack_rows)
+        async with asyncio.TaskGroup() as tasks:
+            duties = [
+                tasks.create_task(service.repeat(answering)),
+                tasks.create_task(service.repeat(service.lead)),
+                tasks.create_task(service.repeat(service.lead_round)),
+            ]
+            await service.until_idle()
+            for duty in duties:
+                duty.cancel()
+
+
+class _Service:
+    def __init__(self, parts: Components, store: DeclaredStore) -> None:
+        self._parts = parts
+        self._clock = parts.clock
+        self._store = store
+
+    async def repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        reported = ""
+        while True:
+            try:
+                await work()
+                await self._clock.sleep(POLL_S)
+            except (PrimacyError, OSError) as error:
+                if str(error) != reported and not isinstance(error, Conflict):
+                    reported = str(error)
+                    self._parts.events(Event("comparison-failed", {"reason": reported}))
+                await self._clock.sleep(RETRY_S)
+
+    async def until_idle(self) -> None:
+        active_s = self._clock.now_s()
+        while self._clock.now_s() - active_s < LINGER_S:
+            await self._clock.sleep(2 * POLL_S)
+            with suppress(PrimacyError):
+                for key in (ACTIVE_KEY, ROUND_KEY):
+                    if (await self._store.range(key)).items:
+                        active_s = self._clock.now_s()
+
+    async def lead_round(self) -> None:
+        """A round ends by itself when this node is no longer the primary, as its orders fail."""
+        if (await self._store.range(ROUND_KEY)).items and (election := await self._election()):
+            primary = decoded(PrimaryRecord, election.value)
+            if primary.node == self._parts.node:
+                from primacy.operations.verify.migration import MigrationRound
+
+                fence = unchanged(PRIMARY_KEY, election.mod)
+                await MigrationRound(self._parts, self._store, primary, fence).run()
+
+    async def lead(self) -> None:
+        """Run the job if this node is the primary, and stop when it no longer is."""
+        active = (await self._store.range(ACTIVE_KEY)).items
+        if not active or (election := await self._election()) is None:
+            return
+        primary = decoded(PrimaryRecord, election.value)
+        if primary.node != self._parts.node:
+            return
+        steps = primary_steps(
+            self._parts, self._store, primary, unchanged(PRIMARY_KEY, election.mod)
+        )
+        async with asyncio.TaskGroup() as tasks:
+            job = tasks.create_task(self._attempt(active[0].value.decode(), steps))
+            while not (await asyncio.wait([job], timeout=POLL_S))[0]:
+                with suppress(PrimacyError):  # Without the store, the job loses its lock.
+                    if await self._election() != election:
+                        job.cancel()
+                        break
+        if not job.cancelled() and (error := job.result()) is not None:
+            raise error
+
+    async def _attempt(self, job_id: str, steps: Sequence[Step]) -> Exception | None:
+        """Return the error instead of raising it, which would cancel the task of `lead`."""
+        try:
+            await Jobs(self._store, self._clock).run(job_id, steps)
+        except (PrimacyError, OSError) as error:
+            return error
+        return None
+
+    async def _election(self) -> KeyValue | None:
+        return next(iter((await self._store.range(PRIMARY_KEY)).items), None)

@@ -1,0 +1,129 @@
+"""Finds the requests of a session whose effect would not be the same on the replicas. No I/O."""
+
+from dataclasses import dataclass
+
+from primacy.routing.moving.mysql.assignments import Scope
+from primacy.routing.moving.mysql.effects import Trait
+from primacy.routing.moving.mysql.refusals.hazard_watch import HazardWatch
+from primacy.routing.moving.mysql.sql_text import LOG_SWITCH, Request, Step
+from primacy.routing.moving.mysql.statements import Statement
+from primacy.sqlwire import lexer
+from primacy.sqlwire.volatile_defaults import leading_name
+
+HEAD_BYTES = 500
+"""This much of a statement is searched for the name of its table."""
+
+_ALLOW = ' To allow it, set router.unreplicated_writes = "allow".'
+UNLOGGED_WRITE = (
+    "primacy: a write with sql_log_bin = 0 would reach no replica and no backup. Leave sql_log_bin"
+    " on: use myloader --enable-binlog, or mysqldump --set-gtid-purged=OFF." + _ALLOW
+)
+VOLATILE_DEFAULT = (
+    "primacy: each node would compute different values for the added column. Add it without this"
+    " default, set the default in a second ALTER TABLE, and fill the existing rows with UPDATE."
+    + _ALLOW
+)
+REPLACEMENT = (
+    "primacy: a failover during CREATE OR REPLACE TABLE ... SELECT can destroy the old table."
+    " Create it under another name, and swap the two with one RENAME TABLE. To allow it, set"
+    ' router.replace_table_select = "allow".'
+)
+NOT_RECORDED = (
+    "primacy: this write with sql_log_bin = 0 was not made, because the cluster's store could not"
+    " record it. Try again."
+)
+
+_NEVER_WRITING = frozenset(
+    b"""show explain describe desc help use begin start commit rollback savepoint release xa lock
+    unlock prepare deallocate handler flush optimize check checksum repair backup kill purge
+    get signal""".split()
+)
+_QUERIES = frozenset((b"select", b"with", b"values", b"table", b"do", b"set", b""))
+_BEFORE_TABLE = ("INTO", "TABLE", "UPDATE", "FROM")
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """An errand: the router refuses or records the request, unless it turns out to be logged."""
+
+    request: Request
+    statement: Statement | None
+    payload: bytes
+
+
+class ReplicationGuard:
+    def __init__(self, watch: HazardWatch | None = None) -> None:
+        self.watch = watch
+        """None unless the cluster refuses hazards."""
+        self._is_in_xa = False
+        self.is_logged: bool | None = True
+        """The session's `sql_log_bin`, or None if the server has to be asked."""
+        self.is_reviewed = False
+        """Whether the request that is being held may pass."""
+
+    def lets_pass(self, request: Request) -> bool:
+        """Take a request that is about to be sent. It needs a `Review` if this returns False."""
+        if self.is_logged and not request.may_bypass_log and not self._is_in_xa:
+            self.is_reviewed = False
+            return True
+        is_risky = has_volatile_default(request) or replaces_table(request)
+        is_risky = is_risky or (self.watch is not None and self.watch.needs_review(request))
+        if not self.is_reviewed and (is_risky or self.may_skip_log(request)):
+            return False
+        self.is_reviewed = False
+        if self.watch is not None:
+            self.watch.on_sent(request)
+            self._is_in_xa = self.watch.xa_tables is not None
+        if LOG_SWITCH in request.effects.settings:
+            self.is_logged = None  # The assignment can fail, and its value can be computed.
+        return True
+
+    def on_reset(self) -> None:
+        self.is_logged = self.is_logged or None
+        if self.watch is not None:
+            self.watch.on_reset()
+
+    def may_skip_log(self, request: Request) -> bool:
+        """Whether the request writes at a point where `sql_log_bin` is not known to be on."""
+        is_logged = self.is_logged
+        for step in request.steps:
+            if step.assignments is None and LOG_SWITCH in step.effects.settings:
+                is_logged = None
+            if _may_write(step) and (step.skips_log or not is_logged):
+                return True
+            for each in step.assignments or ():
+                if each.name == LOG_SWITCH and each.scope is Scope.SESSION:
+                    is_logged = each.word in (b"1", b"on", b"true", b"default")
+        return False
+
+
+def has_volatile_default(request: Request) -> bool:
+    return any(step.has_volatile_default for step in request.steps)
+
+
+def replaces_table(request: Request) -> bool:
+    return any(step.replaces_table for step in request.steps)
+
+
+def _may_write(step: Step) -> bool:
+    if step.kind in _QUERIES:
+        return Trait.WRITES in step.effects.traits or step.word(1) in (b"password", b"default")
+    if step.kind == b"analyze":  # MariaDB's ANALYZE UPDATE runs the statement.
+        return Trait.WRITES in step.effects.traits
+    return step.kind not in _NEVER_WRITING and step.word(1) not in (b"temporary", b"prepare")
+
+
+def describe_write(review: Review, syntax: lexer.Syntax, database: bytes) -> str:
+    """Name the table if the request is a single statement that begins by naming one."""
+    text = review.payload[1:] if review.statement is None else review.statement.text or b""
+    head = text[:HEAD_BYTES].decode(errors="replace")
+    code = [each for each in lexer.tokens(head, syntax) if not each.is_blank]
+    code = [each for each in code if each.keyword not in ("IGNORE", "LOW_PRIORITY")]
+    for index, token in enumerate(code[:-1] if len(review.request.steps) == 1 else ()):
+        is_name = code[index + 1].kind in ("word", "quoted") and code[index + 1].keyword != "TABLE"
+        if token.keyword in ("ON", "SELECT", "GRANT", "REVOKE", "TRIGGER") or token.text == "(":
+            break
+        if token.keyword in _BEFORE_TABLE and is_name:
+            table = leading_name(code[index + 1 :]).within(database.decode(errors="replace"))
+            return f"{table} was written with sql_log_bin = 0"
+    return "a session wrote with sql_log_bin = 0"
