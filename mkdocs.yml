@@ -71,6 +71,9 @@ nav:
       - reference/compatibility.md
       - reference/sessions.md
       - reference/locks.md
+      - reference/elections.md
+      - reference/operations.md
+      - reference/mariadb.md
       - reference/hosts.md
       - reference/security.md
       - reference/shard-administration.md

@@ -48,7 +48,7 @@ def restore_in_place(reader):
     assert rows_of_file(reader, "discarded.db", tables) == rows(reader, tables) == []
 
 
-@prepares("topics/sharding.md#backing-up-and-restoring-a-sharded-database")
+@prepares("topics/sharding.md#backups")
 def sharded_backups(reader):
     use_single_nodes(reader)
     reader.replace(

@@ -52,14 +52,14 @@ def sharded_sql(reader):
     reader.sh('primacy sql -c "CREATE TABLE plans (id int PRIMARY KEY)"')
 
 
-@prepares("reference/sharded-sql.md#functions-triggers-and-policies-on-shards")
+@prepares("reference/sharded-sql.md#functions-triggers-and-policies")
 def sharded_routines(reader):
     use_single_nodes(reader)
     reader.finish()
     assert rows(reader, "SELECT id, balance FROM accounts ORDER BY id") == [(1, 100), (2, 105)]
 
 
-@prepares("topics/sharded-queries.md#connections-and-transactions-across-shards")
+@prepares("topics/sharded-queries.md#transactions")
 def sharded_transactions(reader):
     reader.sh("""
         primacy up --shards 2 --nodes 1
@@ -79,7 +79,7 @@ def gateway(reader):
     reader.sh("grep Grace dump.sql")
 
 
-@prepares("topics/gateway.md#the-gateway-in-detail")
+@prepares("topics/gateway.md#running-it-without-systemd")
 def shard_gateway(reader):
     reader.sh("""
         primacy up --shards 2 --nodes 1 --engine postgresql --json >up.json

@@ -95,7 +95,7 @@ def conflicts(reader):
     assert users == [("ann", "Rome"), ("ann2", "Oslo")]
 
 
-@prepares("topics/sites.md#multi-primary-replication-on-mariadb")
+@prepares("topics/sites.md#mariadb-sites")
 def mariadb_sites(reader):
     servers.directory("mariadb")
     assert "running" in reader.run_through("link status")
