@@ -5,6 +5,18 @@ the objects of earlier primaries count, so anything that a deposed primary adds 
 
 A restore in place begins a new history in the same archive, in which sequences start again. A
 catalog describes one history, and never compares its sequences with those of another.
+
+The other terms of the archive are these:
+
+- A *base* is a base backup. Its *manifest* describes it and is written last, and its data is in
+  numbered *parts*.
+- The name of a *log object* has its *writer*, which is the epoch of the primary that uploaded it,
+  and its range of positions. A listing therefore shows gaps without reading any log.
+- An object is *marked* once a check has found it damaged or missing.
+
+Base backups pass three tests. `bases` are those that the archived log has reached, so no failover
+can discard their contents. `whole_bases` also have all their parts, and the log that makes them
+consistent. `sound_bases` have neither failed a verification nor come from a damaged node.
 """
 
 import math
@@ -509,6 +521,10 @@ def successor(catalog: Catalog, new: Head) -> Head:
     """Continue after the last object that is part of the new primary's history.
 
     If that history contains the end in the old head, the catalog needs only the log after it.
+
+    The result is the new primary's head. After a restore in place, or if no archived position is in
+    its history, that is `new` without anything to continue. Otherwise its `limits` cut each earlier
+    primary's objects off at the point from which archiving goes on.
     """
     old = catalog.head
     if new.first_epoch > old.first_epoch:

@@ -2,6 +2,10 @@
 
 A step backwards shows in the log's own times. A step forwards looks like an outage there, so the
 archiver compares each time with its monotonic clock, and records the step in the head.
+
+Commit times come from the primary's clock, so after a failover they are also compared with the
+previous primary's. A step forwards is deliberately underestimated, so that a late report is not
+taken for one. The error is the archiver's lag, plus about three seconds after a failover.
 """
 
 from bisect import bisect_left

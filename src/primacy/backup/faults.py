@@ -2,6 +2,12 @@
 
 A faithful backup has the faults of its source. Another backup would have them too, so they are
 reported as findings about the database, and the backup counts.
+
+To tell the two apart, the object is checked in the live database too, on the proving node. On
+PostgreSQL that check runs on the primary, in a transaction that is rolled back, and installs no
+extension there. A lost TOAST value is looked for by reading the table. For an InnoDB index with the
+wrong number of entries, the live check counts them, because `CHECK TABLE` would disable the index.
+The findings of the last verification are kept in the archive.
 """
 
 from collections.abc import Callable, Sequence

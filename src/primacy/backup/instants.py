@@ -2,6 +2,10 @@
 
 The log passes a time wherever a commit at or before it is followed by one after it. If the clock
 was set, that can happen more than once, or only because the clock jumped over that time.
+
+The passages at which the clock jumped are ignored. If exactly one remains, the restore stops there.
+Otherwise it is refused, and the error offers the positions. For a skipped time, the second position
+is early by the error with which `clock_steps.py` has measured the jump.
 """
 
 from collections.abc import Iterator

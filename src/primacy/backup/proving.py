@@ -1,7 +1,12 @@
 """Proves a base backup: restores it to the position of a sample, and compares. All calls block.
 
-The sample is a set of fingerprints that a replica has taken of its own data. It is kept in the
-archive, beside the record of the verification.
+A *sample* is a set of fingerprints of live data. The replica that makes the proof takes these
+steps:
+
+1. It hashes random ranges of its own data for up to ten seconds, in one snapshot at a known
+   position.
+2. It stores the sample in the archive, and restores the newest backup to that position.
+3. It hashes the same ranges in the result, and runs the engine's checks.
 """
 
 from collections.abc import Callable

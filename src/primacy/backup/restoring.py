@@ -1,7 +1,21 @@
 """Plans and runs a restore from an archive alone. All calls block.
 
-A restore copies the log, unpacks the base backup and then replays the log. Each stage keeps its
-progress in a directory beside the output, from which the same restore continues later.
+A restore can take hours and be interrupted, yet its output must never look complete while it lacks
+data. It therefore works in a *workspace* beside the output, where each stage keeps its progress:
+
+1. Choose the newest base backup before the target. If one of its parts turns out to be lost, try an
+   earlier one.
+2. Copy the log, and unpack the base backup.
+3. Have the engine replay the log.
+4. Rename the *companion* file, which has the store's keys, and then the data into place.
+
+The same restore continues from there, even if only the output's volume has lost power. The unpacked
+files are synced before a replay that can be continued, and the replay itself is crash-safe.
+
+At its end, the engine checks the position that it reports against the data: SQLite's stored
+position, the end of PostgreSQL's recovery, or the GTID that MariaDB or MySQL has applied. If there
+is no binary log to apply, it checks MySQL's executed GTIDs, or the position that `mariadb-backup`
+has stored with the data.
 """
 
 import filecmp
@@ -90,6 +104,9 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
 
     A time must have been through `Locator.located`, unless the log's times are known to rise.
     With `base_id`, log that the replicas could not apply is tried all the same.
+
+    Raises `NotFound` if there is no such backup, `Rejected` if the target is before it or after the
+    end of the archive, and `Corrupt` if the log in between has a gap.
     """
     bases = [each for each in catalog.bases if base_id in (None, each.id)]
     if not bases:
@@ -340,6 +357,11 @@ def _replay(
 def _can_continue(
     archive: Archive, plan: Plan, engine: Restorer, workspace: Workspace, end: Position
 ) -> bool:
+    """Whether the data that an interrupted attempt has left can serve this plan.
+
+    It must come from the same base backup. A replay cannot be undone, so one that has begun also
+    needs the same history and a target that is not earlier.
+    """
     progress, started = workspace.progress, workspace.progress.replay
     if (progress.archive_id, progress.base_id) != (archive.label.id, plan.base.id):
         return False

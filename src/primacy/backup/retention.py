@@ -1,4 +1,19 @@
-"""Removes what no retained restore point needs, and merges small log objects."""
+"""Removes what no retained restore point needs, and merges small log objects.
+
+The *cutoff* is the start of the retention period. A restore to it needs the last base backup from
+before it, so pruning keeps that backup and everything after it. Only a backup that counts
+(`Catalog.sound_bases`) can have this role.
+
+1. `period` measures the cutoff by the log's own running time, so that neither a wrong clock nor an
+   outage makes backups expire.
+2. `expired` names what is older, along with leftovers such as log objects that were merged.
+3. Before older backups go, `prune` checks the checksums of the one that takes their place. If it is
+   damaged, an earlier one is kept.
+4. Manifests are deleted before their data, so an interruption leaves no backup that is listed but
+   incomplete. Blocks that backups can share are left to `pins.collect`.
+
+`catalog.py` explains the kinds of objects.
+"""
 
 import re
 from collections.abc import Container, Iterator, Sequence

@@ -1,7 +1,26 @@
 """Writes and reads a base backup that shares its unchanged blocks with a parent. All calls block.
 
-The backup's first object is its index, which lists each segment with all its layers. A restore
-therefore needs no other backup's manifest or index.
+Every base backup reads the whole database. Its stream is cut into *segments* of up to 8 MiB, each
+with a *key* that names its place in the files, and those into *blocks*. A *layer* is an object with
+the blocks of a segment that were new in one backup.
+
+1. Choose the *parent*: the last backup of the same node since the last full backup, or else the
+   last one of any node. Another node's backup shares much on PostgreSQL and SQLite, but little on
+   MariaDB and MySQL, whose pages differ between the nodes.
+2. Take a *pin*, which keeps pruning from deleting the parent's objects meanwhile.
+3. List those objects, compare their sizes, and read any that were written to since the parent was
+   complete. If one is lost, share nothing, because the damage would pass to every later backup.
+4. An unchanged segment needs no request. A changed one needs two: one reads the parent's hashes,
+   and one uploads the blocks that it lacks.
+
+A backup is full if `backup.full_every_s` has passed, or if an object of its possible parents is
+known to be lost or damaged. If `full_every_s` is less than the retention period, the archive also
+keeps two independent copies. When all backups that count descend from one full backup, another full
+one is therefore due as soon as that one is older than half of `every_s`.
+
+The backup's first object is its index, which lists each segment with all its layers, at most six. A
+restore therefore needs no other backup's manifest or index. It makes one request for each layer,
+and compares every block with its hash.
 """
 
 import io

@@ -1,4 +1,9 @@
-"""The directories in which restores and base backups work, and the progress that one keeps."""
+"""The directories in which restores and base backups work, and the progress that one keeps.
+
+While an engine unpacks a base backup, it reports each file that it has `changed`, and each *mark*
+that it has `reached`, which is a place in the backup from which it could go on. A mark is stored
+only after the files before it have been synced, so the progress never claims more than is on disk.
+"""
 
 import os
 import shutil

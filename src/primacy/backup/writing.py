@@ -1,4 +1,20 @@
-"""Writes the log to an archive. All calls block."""
+"""Writes the log to an archive. All calls block.
+
+The archive must hold one history, although primaries change and a deposed one may still be
+uploading. A *chunk* is a stretch of the engine's log, and a primary's *head* is the object that
+says which log counts (`catalog.py`).
+
+1. A new primary reads the newest head, and writes its own, which limits the earlier primaries'
+   objects to its history. It raises `Conflict` if another primary has taken the archive over.
+2. It uploads chunks from that limit on, under names that have its epoch. Only acknowledged log is
+   archived.
+3. From time to time it records the log's end in its head, so that a loss of the last objects shows.
+
+No primary overwrites another's objects, so late uploads do no harm. Every data node retains the log
+that is not archived yet, so a new primary normally continues without a gap. If it lacks some,
+because it was recently cloned or rewound, a replica supplies it (`adopt`). If none offers it within
+a minute, the archive has a gap (`skip_to`).
+"""
 
 import dataclasses
 import struct

@@ -1,8 +1,20 @@
 """Epoch fencing for all engines (docs/contributors/protocols/failover.md, rules 4 and 5).
 
-Before a node seals for, follows or begins an epoch, it durably records that it refuses all earlier
-epochs. It never publishes a log position below one that it published before, unless its log was
-deliberately truncated since.
+An election picks the node with the most log. That is safe only if no replica goes on acknowledging
+the former primary's commits after it has reported its position. A *seal* is a node's promise to
+refuse all earlier epochs.
+
+1. Record the seal durably. Following or beginning an epoch does the same.
+2. Stop receiving the log, which is the engine's part.
+3. Record the log's end as the *published* position, and report it.
+
+Each record precedes its action, so a crash cannot make a node forget a promise. A node never seals
+below its published position, because that would mean that it has lost log on which the cluster
+relies. There are two exceptions: a truncation has removed part of an epoch that the node itself
+led, or the primary's history does not contain that position.
+
+A log is *cut* if it may have been truncated. The data is *torn* while it may not match the log, as
+during a rewind.
 """
 
 from collections.abc import Callable

@@ -1,9 +1,18 @@
 """The promotion rule: which acknowledgements count and which node may be promoted. No I/O.
 
-If every write needs k acknowledgements from a sync set of n nodes, the most advanced of any n - k +
-1 sealed members has every acknowledged write. This requires that acknowledgements and seals are
-durable, and that the claim compares every revision used here. See rules 5 and 6 in
-docs/contributors/protocols/failover.md.
+The *durability record* in the store names the *sync set*, the replicas whose acknowledgements
+count, and how many each commit needs. A member is a node with an *incarnation*, which changes
+whenever its data is replaced. A *seal* is a node's durable promise to refuse older epochs,
+published with the end of its log.
+
+If every write needs k acknowledgements from n members, it can be missing on at most n - k. Any n -
+k + 1 sealed members therefore include one that has it. All their logs come from the same primary,
+so the most advanced of them has every acknowledged write. The members that are not sealed are too
+few to acknowledge another. With one acknowledgement from {b, c}, for example, both must be sealed.
+
+This requires that acknowledgements and seals are durable, and that the *claim*, the store
+transaction that makes a node the primary, compares every revision used here. The rules' numbers are
+those of docs/contributors/protocols/failover.md.
 """
 
 from collections.abc import Collection, Mapping
@@ -71,6 +80,12 @@ def judge_sealed(
     """Apply rule 5(b) to the node that wrote `own`, under a record with acks >= 1.
 
     `accepted_loss` names members that an operator has excluded (rule 7). They need not be sealed.
+
+    1. If all members are excluded and none is sealed, `judge_lossy` decides.
+    2. A node outside the sync set is refused.
+    3. With too few seals, it is refused.
+    4. The member that ranks highest is allowed.
+    5. A member that has received as much is allowed as a tie, and any other is refused.
     """
     counted = counting_seals(record, seals, own.epoch)
     names = tuple(sorted(each.node for each in counted))

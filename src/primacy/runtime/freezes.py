@@ -6,6 +6,11 @@ is reset when it reads a byte that was already waiting at the end of a freeze. O
 
 A freeze is a late timer together with proof that the kernel has stopped the process. A timer alone
 is late on a busy host or behind a stalled disk too. This needs Linux.
+
+Two threads give that proof. One wakes up four times a second. The other sleeps for ever, so the
+kernel wakes it only to stop the whole process. It is a freeze if the first has not run for a second
+and the second was woken meanwhile. The first then notes how many bytes each connection has
+received, and reads wait until it has done so.
 """
 
 import asyncio

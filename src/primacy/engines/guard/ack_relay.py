@@ -1,12 +1,31 @@
 """Holds a MariaDB or MySQL replica's acknowledgements back until its relay log is on disk.
 
-The replica connects to its upstream through this process. The server writes an event before it
-acknowledges it, so a sync that begins after some bytes were read from the replica covers whatever
-they acknowledge. Nothing is parsed, and all commits that arrive during one sync share the next.
+A replica must not acknowledge a commit that a power cut could take from it. The server's own
+remedy, `sync_relay_log = 1`, costs five syncs for a transaction of one row, and commits never share
+a sync. Replicas therefore run with 0, and connect to their upstream through this process:
 
-The guard forks this process beside the server, and kills the server if it exits, because nobody
-would repeat an acknowledgement that it held. It uses only the standard library, and imports nothing
-after the fork, since the server's user may be unable to read Python's files.
+1. Bytes from the upstream are passed on at once.
+2. Bytes from the replica are read and held.
+3. The relay log is synced, and the held bytes are passed on.
+
+The server writes an event before it acknowledges it, so a sync that begins after step 2 covers
+whatever those bytes acknowledge. All commits that arrive during one sync share the next. Nothing is
+parsed, so TLS stays between the two servers. The applier does not wait for the sync, but
+`EARLY_SYNC_MS` is normally less than it needs for a schema change.
+
+The guard forks this process beside the server. Failures are handled as follows:
+
+- If the relay exits, the guard kills the server, because nobody would repeat a held
+  acknowledgement.
+- If a sync by the relay or the agent fails, or the receiver cannot write, the server is killed too.
+  The kernel reports a write error only once, so a second sync could succeed without the data.
+- If the relay hangs, the replica counts as hung, and its agent restarts both
+  (`mariadb/relay_watch`).
+- If an administrator points the receiver elsewhere, the agent sets `sync_relay_log = 1` at its next
+  check, within 0.2 s (`mariadb/drift`).
+
+The process uses only the standard library, and imports nothing after the fork, since the server's
+user may be unable to read Python's files.
 """
 
 import os

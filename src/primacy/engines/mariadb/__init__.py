@@ -19,4 +19,7 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
 - Copies: clone, imported_tablespaces*, seed, outbound, in_place, variables, backup/.
 - Upgrades: upgrader, upgrade_step*.
 - Linked sites: sites/*.
+
+What these modules say of the server's behaviour was observed on MariaDB 10.11.19. The manual's page
+on a node's files lists the state that the agent stores.
 """

@@ -8,6 +8,9 @@ If that fails as well, the server counts as hung, and its next start restores th
 
 Each server repairs its own accounts without logging it. It first waits for the damage to settle,
 so that a dump or a script which drops and recreates them does not run into the repair.
+
+A client's statement that finds such an account on the primary and misses it on a replica, or the
+reverse, stops that replica's applier, and the replica is cloned.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Generates MariaDB's option file, part of which MySQL shares."""
+"""Generates MariaDB's option file, part of which MySQL shares.
+
+Each node has its own `tmpdir`, because a starting server deletes all `#sql*` files there, which
+would crash another server that shares it.
+"""
 
 import re
 from collections.abc import Mapping

@@ -1,9 +1,23 @@
 """Finds and saves the transactions of a stopped server that the cluster's history lacks.
 
-The log diverges at the first later epoch whose row it does not contain, or where a replica wrote a
-transaction of its own. It is read from the last epoch row known to be shared. Nothing is removed:
-the transactions are saved durably as SQL, as readable text and as raw log files. A repeated call
-uses the same folder.
+Before such a node can rejoin, a truncation, a rewind or a clone removes these transactions. This
+module runs first, so that an operator can still read and replay them. It removes nothing itself.
+
+A *branch* is the sequence at which an epoch begins in the cluster's history, with the *epoch row*
+that its primary wrote there. A branch is *shared* if this node has that row. An *errant write* is a
+transaction that was made directly on a replica. The *tail* is the log from the point of divergence
+to its end.
+
+1. Find the shared branches. Rows are read only from the first epoch that is not already known to be
+   shared. Of older files, only the list of GTIDs at their start is read.
+2. Look for a later branch that the log reaches without having its row. If epoch 5 began at sequence
+   100, and a former primary's log goes to 103 without that row, then 100 to 103 have diverged.
+3. Look for errant writes in the newest shared epoch.
+4. Save the tail from the earlier of these two points, durably: as SQL, as readable text and as raw
+   log files. A repeated call uses the same folder.
+
+Each epoch has only one primary, so a transaction can differ from the cluster's only if that primary
+wrote on after it was replaced (step 2), or if another node wrote it (step 3).
 """
 
 import os
@@ -73,63 +87,91 @@ async def log_end(settings: MariaDbSettings) -> Reading:
 async def save_diverged(
     settings: MariaDbSettings, branches: Sequence[Branch], known: Remembered
 ) -> Diverged:
-    """Find and save the diverged transactions, given the known starts of the cluster's epochs."""
-    end = await log_end(settings)
-    within = [each for each in branches if each.first_sequence <= end.last_sequence]
-    if not within:
+    """Find and save the diverged transactions, given the known starts of the cluster's epochs.
+
+    The outcomes are tested in this order:
+
+    1. The log ends before every branch. The result is empty.
+    2. No transaction lies at or after a point of divergence. The result is empty, and it is certain
+       only if the log could be read to its end.
+    3. The log has errant writes, but lacks no epoch row. Its whole tail is saved, but only this
+       node's writes are counted, because the others came from the primary and are not lost.
+    4. The log lacks an epoch row. Its whole tail is saved and counted.
+    """
+    last_file = await log_end(settings)
+    end = last_file.last_sequence
+    reached_branches = [each for each in branches if each.first_sequence <= end]
+    if not reached_branches:
         return Diverged()
-    held = [each for each in within if known.holds(each)]
-    shared_epoch = max((each.epoch for each in held), default=Epoch(0))
-    unknown = [each.first_sequence for each in within if each.epoch > shared_epoch]
-    reading = await read_from(settings, min(unknown)) if unknown else end
-    held += [branch_of(row) for row in reading.epochs]
-    shared = [each for each in within if each in held]
-    newest = max(shared, key=lambda each: each.epoch, default=None)
-    own = None if newest is None else await _errant(settings, newest, end, known)
-    found = [each for each in (own, parting(within, held, end.last_sequence)) if each is not None]
-    is_whole = reading.is_whole and end.is_whole
-    parts_at = min(found, key=lambda each: each.first_sequence, default=None)
-    if parts_at is None:
-        return Diverged(is_certain=is_whole)
-    if own is not None:
-        reading = await read_from(settings, parts_at.first_sequence)
-    lost = [each for each in reading.changes if each.gtid.sequence >= parts_at.first_sequence]
-    if not lost:
-        return Diverged(is_certain=is_whole)
-    counted = lost
-    if found == [own]:  # Leave out the primary's transactions that were applied concurrently.
-        author = Author(settings.node, settings.server_id)
-        counted = [each for each in lost if author.wrote(each.gtid)]
-    saved = await _save(settings, parts_at, lost, reading, counted=counted)
-    return replace(saved, is_errant=own is not None)
+
+    shared_branches, reading = await _find_shared(settings, reached_branches, last_file, known)
+    missed_branch = parting(reached_branches, shared_branches, end)
+    errant_start = await _find_errant_start(settings, shared_branches, last_file, known)
+    nothing_diverged = Diverged(is_certain=reading.is_whole and last_file.is_whole)
+    candidates = [each for each in (errant_start, missed_branch) if each is not None]
+    if not candidates:
+        return nothing_diverged
+
+    divergence = min(candidates, key=lambda each: each.first_sequence)
+    if errant_start is not None:  # The rows that were read so far may begin after it.
+        reading = await read_from(settings, divergence.first_sequence)
+    tail = [each for each in reading.changes if each.gtid.sequence >= divergence.first_sequence]
+    if not tail:
+        return nothing_diverged
+
+    lost_writes = tail
+    if missed_branch is None:
+        this_node = Author(settings.node, settings.server_id)
+        lost_writes = [each for each in tail if this_node.wrote(each.gtid)]
+    report = await _save(settings, divergence, tail, reading, lost_writes=lost_writes)
+    return replace(report, is_errant=errant_start is not None)
 
 
-async def _errant(
-    settings: MariaDbSettings, newest: Branch, end: Reading, known: Remembered
+async def _find_shared(
+    settings: MariaDbSettings, branches: Sequence[Branch], last_file: Reading, known: Remembered
+) -> tuple[list[Branch], Reading]:
+    """Return the branches whose epoch rows this node has, and the log that was read for that."""
+    epoch_rows = [each for each in branches if known.holds(each)]
+    last_known_epoch = max((each.epoch for each in epoch_rows), default=Epoch(0))
+    later_starts = [each.first_sequence for each in branches if each.epoch > last_known_epoch]
+    reading = await read_from(settings, min(later_starts)) if later_starts else last_file
+    epoch_rows += [branch_of(row) for row in reading.epochs]
+    return [each for each in branches if each in epoch_rows], reading
+
+
+async def _find_errant_start(
+    settings: MariaDbSettings,
+    shared_branches: Sequence[Branch],
+    last_file: Reading,
+    known: Remembered,
 ) -> Branch | None:
-    """Return where errant transactions made the log diverge within `newest`, or None.
+    """Return where errant writes made the log diverge within its newest shared epoch, or None.
 
-    That point follows the last shared transaction. The first errant one can have a higher sequence
-    if another was being applied at the time. Errant transactions are normally at the end of the
+    That point follows the last shared transaction. The first errant write can have a higher
+    sequence if another was being applied at the time. Errant writes are normally at the end of the
     log, because none from the primary can follow them. If `gtid_strict_mode` was switched off they
     may not be, and the whole epoch is read.
     """
-    author = Author(settings.node, settings.server_id)
-
-    def own(transactions: Sequence[Gtid]) -> list[Gtid]:
-        return errant(transactions, author, newest.node, newest.first_sequence)
-
-    if not own(end.transactions) and not known.is_written_on:
+    if not shared_branches:
         return None
-    reading = end
-    if own(end.transactions[:1]) or not own(end.transactions[-1:]):
-        reading = await read_from(settings, newest.first_sequence, has_rows=False)
-    found = own(reading.transactions)
-    if not found:
+    branch = max(shared_branches, key=lambda each: each.epoch)
+    this_node = Author(settings.node, settings.server_id)
+
+    def errant_among(gtids: Sequence[Gtid]) -> list[Gtid]:
+        return errant(gtids, this_node, branch.node, branch.first_sequence)
+
+    gtids = last_file.transactions
+    if not errant_among(gtids) and not known.is_written_on:
         return None
-    first = found[0].sequence
-    before_own = [each.sequence for each in reading.transactions if each.sequence < first]
-    return replace(newest, first_sequence=max(before_own, default=first - 1) + 1)
+    may_begin_in_earlier_file = errant_among(gtids[:1]) or not errant_among(gtids[-1:])
+    if may_begin_in_earlier_file:
+        gtids = (await read_from(settings, branch.first_sequence, has_rows=False)).transactions
+    errant_writes = errant_among(gtids)
+    if not errant_writes:
+        return None
+    first_errant = errant_writes[0].sequence
+    shared_sequences = [each.sequence for each in gtids if each.sequence < first_errant]
+    return replace(branch, first_sequence=max(shared_sequences, default=first_errant - 1) + 1)
 
 
 async def read_from(
@@ -147,40 +189,40 @@ async def read_from(
 
 async def _save(
     settings: MariaDbSettings,
-    branch: Branch,
-    lost: list[Change],
+    divergence: Branch,
+    tail: list[Change],
     reading: Reading,
     *,
-    counted: list[Change],
+    lost_writes: list[Change],
 ) -> Diverged:
-    """Save `lost`, all of which must be removed. Count only `counted`, which no other node has."""
+    """Save the whole `tail`, and count only the `lost_writes`, which no other node has."""
     node = settings.node
-    last = lost[-1].gtid
-    ident = f"{node}-{branch.epoch}-{last.sequence}"
+    last = tail[-1].gtid
+    ident = f"{node}-{divergence.epoch}-{last.sequence}"
     folder = settings.layout.diverged / ident
     await to_its_end(make_private, folder)
     files = binary_logs(settings.layout.data)
-    is_from_start = reading.changes[0].gtid.sequence > branch.first_sequence
-    saved = await save_logs(
+    log_begins_later = reading.changes[0].gtid.sequence > divergence.first_sequence
+    saved_log = await save_logs(
         settings.installed.binlog,
-        await files_from(settings.installed.binlog, files, branch.first_sequence),
-        start="" if is_from_start else before(branch.first_sequence),
+        await files_from(settings.installed.binlog, files, divergence.first_sequence),
+        start="" if log_begins_later else before(divergence.first_sequence),
         replayable=folder / SQL_NAME,
         readable=folder / READABLE_NAME,
     )
-    await to_its_end(keep_files, folder, files, f"{saved.error_output}\n")
+    await to_its_end(keep_files, folder, files, f"{saved_log.error_output}\n")
     return Diverged(
         ident=ident,
-        epoch=branch.epoch,
-        count=len(counted),
-        own_count=sum(1 for each in counted if each.is_own),
-        first=str(lost[0].gtid),
+        epoch=divergence.epoch,
+        count=len(lost_writes),
+        own_count=sum(1 for each in lost_writes if each.is_own),
+        first=str(tail[0].gtid),
         last=str(last),
-        tables=tuple(sorted({table for each in lost if not each.is_own for table in each.tables})),
+        tables=tuple(sorted({table for each in tail if not each.is_own for table in each.tables})),
         path=str(folder / SQL_NAME),
-        is_certain=saved.is_whole,
-        parts_at=branch.first_sequence,
-        obstacle=obstacle(lost, saved),
+        is_certain=saved_log.is_whole,
+        parts_at=divergence.first_sequence,
+        obstacle=obstacle(tail, saved_log),
     )
 
 

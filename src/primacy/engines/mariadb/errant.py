@@ -4,6 +4,10 @@
 They carry the replica's own node number during another node's epoch. They use sequence numbers that
 the primary gives to other transactions, so they must not count towards the replica's position.
 Writes with `sql_log_bin = 0` or in another GTID domain are not detected.
+
+`gtid_strict_mode` stops the applier at the primary's next transaction (error 1950), but the
+receiver keeps acknowledging. The relay log can then hold the only other copy of a commit, so it is
+kept for as long as the durability record names the node.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,22 @@
 """Attaches a replica to its upstream, after checking that its log is a prefix of the primary's.
 
-Each epoch has one writer, whose first write is its epoch row, so comparing these rows shows exactly
-where two logs diverge. A diverged node is not attached: the call raises `Conflict` and `observe`
-reports the divergence.
+Sequences alone cannot show this, because two servers may have written equally many different
+transactions. But each epoch has one writer, whose first write is its *epoch row*. Two logs
+therefore diverge exactly where their epoch rows differ, or where one continues past the start of
+the other's next epoch.
+
+1. Check that this server accepts no writes, has no waiting commit and has no errant transaction.
+2. Stop the receiver and apply the relay log, which step 5 discards.
+3. Compare the epoch rows with the primary's. A diverged node is not attached: the call raises
+   `Conflict`, and `observe` reports the divergence.
+4. Try a login through the acknowledgement relay. If only that fails, the replica connects directly
+   and syncs each event itself, until `relay_watch` finds that the relay works. A server that an
+   earlier release has started has no relay until it restarts.
+5. Point the server to its upstream, and start both threads.
+
+The primary's server hangs if a replica reconnects while its old connection is still open and
+silent, until any acknowledging connection receives something or closes. Its error log then ends
+with `Stop semi-sync binlog_dump`.
 """
 
 import asyncio
@@ -155,7 +169,12 @@ class Follower:
     async def attach(
         self, primary: NodeId, epoch: Epoch, *, acknowledge: bool, via: NodeId | None = None
     ) -> Attached:
-        """Follow `primary`, directly or through the replica `via`, with both threads started."""
+        """Follow `primary`, directly or through the replica `via`, with both threads started.
+
+        If the node already follows that upstream, only its acknowledgements are switched. Raises
+        `Conflict` if the server is still a primary or has diverged, and `Unavailable` if the
+        upstream does not answer or is not ready for this node yet.
+        """
         self.refusal = None
         self.unserved_by = None
         self.primary = primary

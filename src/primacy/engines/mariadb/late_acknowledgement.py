@@ -1,8 +1,9 @@
 """Acknowledges the commits that a replica received before it began to acknowledge.
 
-The server's receiver never does that. If no other replica acknowledges them, they wait forever, and
-nothing more is sent behind them. A primary takes a request for its log from a file and offset as
-the acknowledgement of everything before that place, so the agent makes such a request.
+The receivers of MariaDB and MySQL never do that. If no other replica acknowledges them, they wait
+forever, and at most one more group of commits is sent behind them. A primary takes a request for
+its log from a file and offset as the acknowledgement of everything before that place. The agent
+therefore makes such a request for the end of the synced relay log.
 """
 
 import struct

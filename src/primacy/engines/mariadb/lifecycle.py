@@ -4,6 +4,9 @@
 and `MASTER` keeps them. Only a former primary that is to become a replica starts as SLAVE, and only
 if `recovery/truncation.py` allows it. A replica starts as MASTER, because everything in its log
 came from a primary.
+
+`recovery/__init__.py` lists what is corrected before a launch. Three failures lead to a second
+attempt: a refused truncation, prepared transactions in a new copy, and missing grant tables.
 """
 
 import asyncio

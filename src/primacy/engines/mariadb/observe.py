@@ -1,8 +1,15 @@
 """Reads the status of a running server and converts it into an `Observation`.
 
-`read_status` blocks and runs in a session's thread; the conversion is pure. A position never
-overstates what the server has: the sequence is read before the epoch rows, and a replica's own
-transactions do not count.
+A *position* is an epoch and the GTID sequence in domain 0. The epoch is that of the newest row of
+`primacy.epochs` at or below the sequence. The `applied` position is in the data, while `received`
+also includes the relay log.
+
+Elections compare these positions, so they must never overstate what the server has. The sequence is
+therefore read before the epoch rows, and a replica's own transactions do not count. The agent also
+syncs the relay log itself before it reports a position that is not applied yet.
+
+Health checks never wait for a lock, since any administrator could otherwise cause a failover.
+`read_status` blocks and runs in a session's thread; the conversion is pure.
 """
 
 from collections.abc import Callable, Mapping
@@ -475,6 +482,13 @@ def observation(status: Status, known: Known) -> Observation:
 
 
 def _replication(status: Status, known: Known) -> Replication:
+    """Describe the replica's connection to its upstream, for the planner.
+
+    - `is_purged`: the upstream cannot supply the log that this node needs.
+    - `is_diverged`: this node has transactions that the upstream lacks.
+    - `error`: any lasting failure. An unreachable upstream is none.
+    - No `upstream`: the node only needs to be attached again.
+    """
     upstream = status.upstream
     is_refused = upstream is not None and upstream.io_error_code in LOG_REFUSED
     if known.is_cascaded and (known.is_unserved or is_refused) and not status.errant:

@@ -1,9 +1,20 @@
 """Stops a replica's receiver and applies what it has received.
 
-An acknowledged write may exist only in the relay log. The server discards that log when it is
-pointed elsewhere, or when a thread starts while both are stopped. So the receiver is stopped while
-the applier runs, and nothing is reconfigured before the log is applied. If both threads are down,
-`salvage` has a second applier work on a copy of the log.
+The *receiver* is the server's IO thread, which writes the relay log and acknowledges commits. The
+*applier* is its SQL thread. An acknowledged write may exist only in the relay log, yet the server
+discards that log at `CHANGE MASTER`, at `RESET SLAVE`, and when a thread starts while both are
+stopped. `settle` therefore comes before any of these:
+
+1. Stop the receiver while the applier runs. With a frozen primary it would wait for
+   `slave_net_timeout`, so its thread is killed. If it has been acknowledging, it then opens a
+   second connection and waits there for at least a second, even if semi-sync is off by now. The
+   agent shuts that socket down through `pidfd_getfd`.
+2. Wait until the server confirms that the thread has ended. Only then does the position cover every
+   acknowledgement that was sent, as a seal requires.
+3. Let the applier finish. If both threads are down, as after a restart, `salvage` has a second
+   applier work on a copy of the log.
+
+A thread that finds the disk full sleeps for a minute, even if space is freed sooner.
 """
 
 import asyncio
@@ -244,7 +255,13 @@ class Receiver:
             await self._undo(creation)
 
     async def _apply(self, first: Transaction, end_text: str) -> None:
-        """A crash may have interrupted the applier within `first`."""
+        """Salvage the relay log. A crash may have interrupted the applier within `first`.
+
+        An added or dropped partition, a dropped view or a change of an event can be in the data
+        without being in the log. If the applier reports that the change is already there, the
+        primary's transaction is appended to the binary log, and the salvage begins again. If the
+        applier has logged a failure for it, that entry is replaced.
+        """
         creation = creation_in(first)
         if creation and not creation.replaces and not self._salvage.has_begun:
             await self._undo(creation)  # Otherwise the applier would have to replace it.

@@ -1,7 +1,8 @@
 """Decides whether diverged transactions can be reversed, and computes table checksums.
 
-A rewind needs full row images, InnoDB tables and no cascading foreign keys, and is limited in size.
-Only the tables that the transactions changed are compared afterwards.
+A rewind needs uncompressed row events with full images and InnoDB tables, and is limited in size.
+The changes that foreign keys make are not logged, so a table from which they cascade is not
+rewound. Only the tables that the transactions changed are compared afterwards.
 """
 
 from collections.abc import Collection, Sequence

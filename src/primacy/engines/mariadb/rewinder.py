@@ -1,8 +1,16 @@
 """Reverses diverged transactions row by row, which avoids copying the whole database.
 
-The transactions are undone latest first, and the log is restarted at the last shared one. The node
-then follows the primary to a fixed position and compares the changed tables with it. A node whose
-rewind did not finish stays marked as torn, and is cloned.
+1. `prepare` checks that the log has all that is needed (`rewind_checks`), and changes nothing.
+2. `reverse` undoes the transactions, latest first, and restarts the log at the last shared one.
+3. `compare` has the primary run `CHECKSUM TABLE` in a consistent snapshot, whose position
+   `BINLOG_GTID_POS` gives. The node replicates to exactly there with `START SLAVE UNTIL`, and
+   computes the same checksums. Writes on the primary go on meanwhile.
+
+The node is marked as *torn* from step 2 until the checksums have matched. A torn node can neither
+seal nor follow, so an interrupted or wrong rewind ends in a clone.
+
+Only this module and `recovery/xa_recovery` change data with the output of `mariadb-binlog`. On
+MySQL, the output of `mysqlbinlog` is only read and saved.
 """
 
 from dataclasses import dataclass

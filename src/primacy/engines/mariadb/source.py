@@ -1,6 +1,21 @@
 """The primary's operations: epoch rows, acknowledgements, enabling writes, markers and heartbeats.
 
-docs/engines/mariadb-internals.md explains what ends a waiting commit and when `read_only` blocks.
+A commit *waits* from when it is in the binary log until a replica acknowledges it. Nearly
+everything that ends this wait also commits the transaction: a hard `KILL`, SIGTERM, and switching
+semi-sync off. Its client could then be told of a write that a failover loses. `KILL SOFT` does not
+commit it, and only SIGKILL followed by a truncation removes it (`recovery/truncation`). Hence these
+rules:
+
+- Semi-sync is not switched off while commits wait, unless the caller asks to release them.
+  Otherwise the call raises `Conflict`, and the server must be killed.
+- Writes are enabled only once a replica acknowledges. If an acknowledgement is lost, for example
+  with a broken connection, the primary is killed. Nothing is lost, since the replica has the
+  commit.
+- `read_only = 1` waits for long statements and for waiting commits, and blocks all writes
+  meanwhile. After `LOCK_TIMEOUT_S` the clients are disconnected, unless commits are waiting.
+
+The server accepts an acknowledgement from any replica. A node whose acknowledgements must not count
+is therefore *excluded*, by locking its account on this server only.
 """
 
 from collections.abc import Collection
@@ -260,6 +275,11 @@ class Source:
         return not status.waiting_commits
 
     async def demote(self) -> None:
+        """Stop waiting for replicas, so that the server can become one without a restart.
+
+        Raises `Conflict` if writes are enabled, if a commit waits, if the log has grown since
+        writes were disabled, or if an XA transaction is prepared.
+        """
         status = await self._server.status()
         if self._closed_at is None or not status.is_read_only:
             raise Conflict("writes are still enabled", hint="Disable writes before demoting.")
@@ -339,9 +359,14 @@ class Source:
         self._server.excluded -= {node}
 
     async def disconnect_unknown_replicas(self, accounts: Collection[str]) -> frozenset[str]:
-        """Do as `Engine` describes. primacy's own accounts are disconnected but not locked.
+        """Lock out the unknown accounts that acknowledge commits, and return their names.
 
-        A client that has their passwords controls the cluster anyway.
+        The server counts acknowledging connections, also while it does not wait, but does not name
+        them. The accounts are therefore locked and disconnected one at a time. Those that did not
+        lower the count only read the log and are unlocked again, unless none has lowered it.
+
+        primacy's own accounts are disconnected but not locked. A client that has their passwords
+        controls the cluster anyway.
         """
         loud: set[str] = set()
         quiet: set[str] = set()

@@ -29,7 +29,14 @@ NO_REWIND = "MySQL cannot reverse transactions"
 async def save_diverged(
     settings: MariaDbSettings, branches: Sequence[Branch], known: Remembered, *, has_led: bool
 ) -> Diverged:
-    """`has_led` says that the node was a primary and has not followed another one since."""
+    """Save the diverged transactions and describe them. The result counts none if there are none.
+
+    The log is read only if the node has errant GTIDs, or reaches an epoch whose row it is not known
+    to have. A transaction's sequence is found by counting the cluster's transactions before it.
+
+    `has_led` says that the node was a primary and has not followed another one since, so that its
+    own transactions are not errant.
+    """
     logged = await logged_set(settings)
     errant = GtidSet() if has_led else GtidNotes.load(settings.layout).unshared(logged)
     end = sequence_of(logged - errant)

@@ -3,6 +3,8 @@
 MySQL numbers transactions separately for each server UUID. A cluster's history is linear, so the
 number of transactions in a set serves as its sequence. Only UUIDs that primacy generated count:
 a dump can add foreign GTIDs to one server without adding any transaction to the log.
+
+Those UUIDs begin with `UUID_PREFIX`, and each clone gets a new one.
 """
 
 import re

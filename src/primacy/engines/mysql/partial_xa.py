@@ -3,6 +3,9 @@
 A receiver that reconnects within a transaction gets all of it again, in a new relay log file. At
 that file's format description, the applier undoes the first part with a plain ROLLBACK, which an
 XA transaction refuses (MySQL bug 87385). It fails there again after every start.
+
+The agent stops the receiver, lets the earlier transactions finish, moves the applier to the next
+file, which has the whole transaction, and attaches the replica again (`replica.py`).
 """
 
 import re

@@ -1,4 +1,8 @@
-"""The settings of one MySQL server, and the option file generated from them."""
+"""The settings of one MySQL server, and the option file generated from them.
+
+Replicas ignore changes to the server's own replication tables. A dump of all databases drops
+`mysql.slave_worker_info`, for example, which would stop the applier that is using it.
+"""
 
 from dataclasses import dataclass
 

@@ -1,7 +1,24 @@
 """The `Engine` implementation for SQLite, which controls a server process over a Unix socket.
 
-After a start, unapplied log records wait until this node is elected or its upstream has confirmed
-that the logs agree. `observe` returns within the health deadline even if the server hangs.
+A position is an epoch and a record's index. `received` is the log's durable end, and `applied` is
+the position that the database stores. The calls have these effects on the server:
+
+- `start`: it serves reads, but neither receives nor applies records, since its log may have
+  diverged. After `save_diverged`, an unapplied tail is first truncated.
+- `seal`: it stops receiving and reports the log's durable end. A server that is primary or hung is
+  killed, and the agent reads its files.
+- `follow`: it compares its log with the upstream's, and then receives and applies. A cascading
+  replica cannot acknowledge.
+- `drain`: it applies the rest of the log. `begin_epoch` also writes the epoch's record, and leaves
+  writes disabled.
+- `set_acks` and `set_ack_on`: commits wait until so many replicas have received or applied them.
+- `disable_writes`: it gives the open transaction 0.5 s to finish, and waits for commits in flight.
+- `demote`: it disconnects its clients and becomes idle, if the log has not grown since writes were
+  disabled.
+
+A server counts as hung if it or its disk does not respond within `health_s`, or if the outcome of
+its last writes is in doubt. `observe` returns within that time in any case. `cluster/idleness.py`
+has the longer intervals at which an idle cluster is observed.
 
 Call one command at a time; `observe`, `beat`, `write_marker` and `kill` may be called at any time.
 """

@@ -2,6 +2,12 @@
 
 To add a tab, write a function that returns `Table`s and list it in `PANELS`. The dashboard
 provides the route, authorization, caching and rendering; no JavaScript is needed.
+
+    async def nodes(context: ControlContext) -> list[Table]:
+        rows = [[name] for name in context.roster.members]
+        return [Table(title="Nodes", columns=["Name"], rows=rows, empty="There are no nodes.")]
+
+A `Cell` is never read as HTML.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,6 +1,10 @@
 """Measures when MariaDB commits transactions, by watching its binary log grow.
 
 The log itself has only the second in which a statement began, which a client can also set.
+
+Every node measures, since any may have to archive its log later. A commit that its own primary did
+not archive counts as made when the replica applied it. It counts as made at the end of its second
+if that is earlier, or if the agent has restarted since.
 """
 
 import math

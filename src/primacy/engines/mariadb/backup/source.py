@@ -1,4 +1,8 @@
-"""Takes base backups of the local MariaDB server, and reads and retains its binary log."""
+"""Takes base backups of the local MariaDB server, and reads and retains its binary log.
+
+A base backup is a stream from `mariadb-backup`. Of the log, only acknowledged transactions are
+archived, and they are found by their GTIDs, because file names differ between the nodes.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress

@@ -1,7 +1,17 @@
 """Keeps a record of a primary's catalog that is known to be in its log, and uses it after a crash.
 
-A copy whose data may differ from its log is reported as damaged. Its log is still right, so it can
-serve the other nodes until it is replaced. `unlogged_changes.py` has the rules.
+`unlogged_changes.py` explains which statements make this necessary, and judges the result.
+
+1. The primary reads its catalog twice a second, or less often if that takes more than 25 ms. It
+   records the catalog with the log's position, unless one of those statements is running.
+2. After a crash, `examine` compares the recovered data with that record, before any write.
+3. A copy whose data may differ from its log is reported as damaged. Its log is still right, so it
+   can serve the other nodes until it is replaced. A cluster with one node only gets the advice to
+   take a full backup.
+
+The comparison of copies after a crash cannot replace this check. It needs another running node and
+`verify.every_s`, comes after the node may have been promoted, and does not read the rows that a
+`TRUNCATE` has removed.
 """
 
 import asyncio

@@ -1,6 +1,16 @@
 """Records a crash before the server is launched, and checks the data once it has recovered.
 
-Nothing may write until the checks have finished, so any agent can repeat them from the beginning.
+MariaDB's recovery can leave data that differs from its binary log, and it destroys the signs of the
+crash. A node could then be promoted for a position whose rows it lacks.
+
+1. If the stopped server has left its binary log open, `before_launch` records the crash durably.
+2. Once the server has recovered, `run` goes through the checks. Each repairs what it finds, reports
+   it, or marks the copy as damaged or torn, so that it is replaced.
+3. The record is removed, or kept until the store has the mark of damage.
+
+Sealing, salvaging, following, rewinding, beginning an epoch and enabling writes all wait for step
+2. Since nothing writes until then, a restarted agent can repeat the checks from the beginning, and
+skips none.
 """
 
 import asyncio
@@ -116,7 +126,8 @@ class CrashChecks:
     async def _check_last_applied(self) -> None:
         """An applier logs a change of accounts or routines, commits it, and then records its GTID.
 
-        Without that record, recovery may have rolled back a change that the log has.
+        If `gtid_slave_pos` lacks that GTID, recovery may have rolled back a change that the log
+        has. The same applies to `ALTER SEQUENCE`.
         """
         status = await self._server.status()
         if self._seals.notes.led_epoch or status.errant or not status.may_end_falsely:

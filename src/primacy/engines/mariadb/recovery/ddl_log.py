@@ -4,6 +4,8 @@ MariaDB's recovery undoes each statement that is still open in `ddl_recovery.log
 the statement's ID in the binary log. It looks only at query events, but this statement has its ID
 in the commit event. The entry stays open for as long as the commit waits for a replica, so the
 server would keep the GTID and lose the table. All functions block.
+
+The agent therefore closes the statement's entries itself, before it starts the server.
 """
 
 import os

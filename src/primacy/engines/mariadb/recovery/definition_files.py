@@ -3,6 +3,9 @@
 These are a partitioned table's `.par` file and a database's `db.opt`. A power failure can leave
 them empty although their statement is in the log, so that nothing repeats it. The table is then
 unreadable, and the database silently takes the server's default collation.
+
+On primaries and replicas alike, each such file is synced as soon as inotify reports it. An empty
+one marks the node as damaged when its agent or server starts.
 """
 
 import asyncio

@@ -1,18 +1,21 @@
 """Removes the false entries that MariaDB can leave in its binary log after an interruption.
 
+The server reads its position from that log, so a false entry makes it skip or repeat a transaction.
+There are three kinds:
+
 - A replica's crash recovery may complete a schema change, or a part of a `DROP`. It logs that under
-  its own ID, and under the sequence that belongs to the primary's transaction.
+  its own server ID and thread 0, with the sequence that belongs to the primary's transaction.
 - An applier that is stopped within `CREATE OR REPLACE TABLE ... SELECT` rolls the rows back, but
   logs the primary's GTID with the empty table.
 - A former primary that truncates its log across files can begin the next file at too low a
   position, and would then apply committed transactions again.
 
-Nothing can be applied after such entries, so they end the log. They are cut off while the server
-is stopped. The primary's transaction takes their place if recovery has completed it, and is
-otherwise applied again.
+Nothing can be applied after such entries, so they end the log and can be cut off. That is done only
+while the server is stopped, which costs one more start. The primary's transaction takes their place
+if recovery has completed it, and is otherwise applied again.
 
 A torn transaction or event at the end is cut off too. What a primary's recovery logs is true, but
-lacks a flag. All functions block.
+lacks the flag for DDL, which the agent sets between the two starts. All functions block.
 """
 
 import os
@@ -184,7 +187,12 @@ def _is_from_recovery(transaction: Transaction) -> bool:
 
 
 def _after_recovery(path: Path) -> Correction | None:
-    """Recovery writes to a new file. Entries that the relay log cannot explain remain errant."""
+    """Correct a file in which a replica's recovery has logged all entries, or return None.
+
+    - If recovery has completed the primary's next statement, that transaction replaces the entries.
+    - If it has logged only parts of a `DROP`, they are removed, and the statement is applied again.
+    - Entries that the relay log cannot explain remain, and count as errant.
+    """
     first, texts = None, []
     for each in transactions([path]):
         if not (each.statement and each.gtid.domain == DOMAIN and _is_from_recovery(each)):

@@ -5,6 +5,9 @@ A parallel applier prepares a transaction and then waits for its turn to commit,
 and will be applied again, so it must be rolled back. Since a backup has no binary log, the server
 refuses to start until it is told so. That leaves clients' XA transactions prepared. Some versions
 then exit with an error, and others go on running.
+
+Both restores and clones need this. The copy of a linked site has no such transactions, because
+links do not apply in parallel.
 """
 
 import re

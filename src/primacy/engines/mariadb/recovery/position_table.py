@@ -6,6 +6,14 @@ prevent that, because an applier with any filter on tables also skips each `ALTE
 A running server has its position in memory, but a starting one believes the row with the highest
 `sub_id`. The table's `.frm` file has a unique ID, which shows whether the table has been replaced
 since the last start.
+
+- If it has, the starting server forgets that position, and continues from the end of its own binary
+  log.
+- An applier stops if a write comes between the dump's `DROP` and its `CREATE`, or if it needs a key
+  that the dump has taken. Its threads can also deadlock on the table, in which case the agent stops
+  it. The agent then creates or empties the table, salvages the relay log without the changes of
+  that table, and attaches the replica again.
+- A restore also creates or empties the table, and goes on.
 """
 
 from pathlib import Path

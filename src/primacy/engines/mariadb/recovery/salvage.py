@@ -1,9 +1,18 @@
 """Has the server's own applier apply a relay log that it would otherwise discard.
 
-The complete, unapplied transactions are copied into the relay log of a second replication
-connection, which has no receiver and does not use GTIDs to find its place. That applier never sees
-a torn event or a part of a transaction. The original files stay as they are, so an interrupted
-salvage can always begin again.
+After a restart, the relay log can hold acknowledged commits that no other surviving node has, and
+starting a replication thread would delete it. `mariadb-binlog` cannot apply it either, because it
+silently drops the rows of a statement that spans two files.
+
+1. The agent reads the event headers to find the complete, unapplied transactions. A log that lacks
+   the next transaction is not applied.
+2. It copies them into the relay log of a second replication connection, `CHANNEL`, which has no
+   receiver and does not use GTIDs to find its place. The copy needs as much free space as those
+   transactions, and shrinks as they are applied.
+3. It starts that connection's applier, waits for the last GTID, and removes the connection.
+
+That applier never sees a torn event or a part of a transaction. The original files stay until the
+node follows a primary, so an interrupted salvage begins again at the applied position.
 """
 
 import os

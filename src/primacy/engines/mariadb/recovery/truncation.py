@@ -1,11 +1,24 @@
 """Decides whether a crashed primary may truncate its binary log. All functions block.
 
-The server cuts its log at the first of the last commits that InnoDB has only prepared, and rolls
-those back. It cannot undo anything else, such as a schema change. It refuses to start if such a
-statement follows in the same file, but in a later file it cuts the statement and keeps its effect.
+A former primary's log can end with commits that no replica has acknowledged. If it starts with
+`--init-rpl-role=SLAVE`, the server cuts its log at the first of the last commits that InnoDB has
+only prepared, and rolls those back. The node can then rejoin without a new copy. The cut can also
+remove an asynchronous primary's last transaction, so `diverged` saves the log's tail first.
 
-Only InnoDB knows where the cut will be. So a log that ends with such a statement is never
-truncated, and in any other log the agent notes a transaction that the cut must not reach.
+The server cannot undo a *lasting* statement: a schema change, an `XA PREPARE`, or a write to a
+sequence or to another storage engine. It refuses to start if a schema change follows the cut in the
+same file. In a later file, it cuts the statement from the log and keeps its effect. Only InnoDB
+knows where the cut will be, so the agent checks both before and afterwards:
+
+1. `plan_truncation` reads the last groups of commits. It either forbids the cut, or names a
+   *limit*, which is a transaction that the cut must not reach. `Lifecycle` also forbids it if a
+   `CREATE TABLE ... SELECT` has not finished.
+2. If the cut is forbidden or the server refuses it, the server starts without one, so that its data
+   matches its whole log. If the new primary lacks the lasting statement, the node is cloned.
+3. If the limit is gone after the start, the node can neither seal nor lead, and is cloned.
+
+Every transaction after the limit can be rolled back, so a cut that spares the limit leaves the data
+and the log in step.
 """
 
 from collections import deque
@@ -47,6 +60,15 @@ class Truncation:
 
 
 def plan_truncation(data: Path) -> Truncation:
+    """Decide by the newest lasting statement in the last `GROUPS_MAX` groups of commits.
+
+    1. It is in the last group, as in `INSERT; ALTER`. Any cut would reach that group, so none is
+       allowed.
+    2. It is in an earlier group, as in `ALTER; INSERT`. A cut is allowed, and `ALTER` is the limit.
+    3. There is none, and the whole log was read. A cut is allowed without a limit.
+    4. There is none, but older groups may have one. The oldest transaction that was read is the
+       limit.
+    """
     groups = list(islice(_groups_newest_first(data), GROUPS_MAX))
     for group in groups:
         if lasting := [each for each in group if not _can_be_rolled_back(each)]:

@@ -3,6 +3,10 @@
 MariaDB's applier creates the table as soon as that event arrives, and a rollback removes only the
 rows. The empty table is therefore dropped. With `OR REPLACE` the old table is gone too, which only
 the complete transaction or a new copy can make good. A file records that loss until then.
+
+The drop is not logged, and comes before the node seals or discards its relay log. An old table
+without rows cannot be told from the new one. If the primary lacks the transaction that would
+replace a lost table, the node is cloned.
 """
 
 import msgspec

@@ -1,11 +1,29 @@
 """Decides whether a crash has left a primary's data out of step with its own log. No I/O.
 
-MariaDB commits a `TRUNCATE`, a change of partitions, of a database or of an event before it logs
-the statement, and its recovery does not know of them. It commits a change of accounts or routines
-only after the acknowledgement. Both gaps last for as long as commits wait for a replica.
+MariaDB's recovery does not cover the statements below. Each has a gap between its effect and its
+log entry, which on a primary lasts for as long as commits wait for a replica. After a crash in that
+gap, the node has other data than its replicas at the same position.
 
 The data after the recovery is compared with a `Catalog` that is known to have been in the log, and
-with what was logged since. Where that leaves a doubt, the answer is that the two may differ.
+with the `LogTail` that was logged since. A *doubt* is any sign that data and log may differ.
+
+These statements take effect before they are logged:
+
+- `TRUNCATE`. There is a doubt if a table with a new InnoDB ID is empty, and the log does not show
+  why.
+- A change of partitions. There is a doubt if their names or IDs have changed.
+- A change of a database or an event. There is a doubt if the databases and their collations are not
+  evidently those that the log leads to, or if any event has changed.
+
+These are logged before they are durable. There is a doubt if one is in the last two groups of
+commits, and the catalog's checksum does not show that it took effect:
+
+- A change of accounts or routines, which Aria rolls back.
+- `ALTER SEQUENCE`, which InnoDB syncs only with the next commit, or after a second. The checksum
+  does not cover sequences.
+
+Any doubt marks the copy as damaged, so a crash just after a complete statement can cost a needless
+clone.
 """
 
 from collections.abc import Iterable, Iterator
@@ -88,6 +106,11 @@ class LogTail:
 
 
 def read_tail(log: Iterable[Transaction]) -> LogTail:
+    """Summarise the transactions that were logged since the catalog was read.
+
+    To set `may_be_waiting`, it counts the groups of commits from the last change of accounts or
+    routines to the end of that run of the server.
+    """
     tail = LogTail()
     author, groups = 0, set[int]()
     for each in log:

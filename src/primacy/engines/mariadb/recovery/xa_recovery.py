@@ -3,6 +3,15 @@
 MariaDB writes XA PREPARE, XA COMMIT and XA ROLLBACK to the binary log before InnoDB performs them,
 and its own recovery does not compare the two. The node would then claim a GTID whose effect it
 lacks.
+
+1. Before the launch, note whether the last two log files mention XA.
+2. After the recovery, compare each transaction's last logged statement with `XA RECOVER`. It must
+   be listed exactly if that statement is `XA PREPARE`.
+3. Run a missing commit or rollback. Replay a missing `XA PREPARE` with `mariadb-binlog` if it has
+   only row events, of at most `REPLAY_BYTES_MAX`. Otherwise mark the copy as damaged.
+
+The repairs are not logged, and a repaired transaction passes step 2, so all of this can be
+repeated.
 """
 
 import re

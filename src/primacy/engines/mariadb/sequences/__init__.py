@@ -2,9 +2,11 @@
 
 The server logs a reservation of values only when the statement that made it ends, although other
 sessions use those values at once. It never logs one that a trigger or a function makes through a
-column's default. A replica's sequence can therefore be behind its own rows.
+column's default, or that belongs to a failed `CREATE TABLE ... SELECT`. A replica's sequence can
+therefore be behind its own rows.
 
 - `catalog` finds the sequences, and the columns that have one as their default.
-- `record` lets the primary's heartbeat write each reservation to a replicated table.
+- `record` lets the primary's heartbeat write each reservation to a replicated table. A linked site
+  keeps no record.
 - `advance` moves each sequence past both its record and its columns, before writes begin.
 """

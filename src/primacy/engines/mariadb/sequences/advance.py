@@ -1,5 +1,20 @@
 """Moves each sequence past the values that committed rows can hold, on a server without clients.
 
+A new primary does this before it writes its epoch row. The former primary's *record* of its
+reservations is up to a heartbeat old, so there are two steps:
+
+1. Pass the recorded reservation and a *margin*. That is four times the most values that the
+   sequence has ever reserved between two heartbeats, or four caches if that is more. It takes at
+   most a hundredth of the values that the sequence and its columns have left. A sequence without a
+   cache gets no margin unless it is behind its record, or at least 100 if a default has it in an
+   expression.
+2. Search the columns whose default is the sequence, beginning with indexed ones, and pass their
+   values. A sequence that has completed a `CYCLE` is not searched.
+
+A primary that disables writes ends its log with a final record. If nothing follows it, the record
+is *exact*, and neither the margin nor the search is needed. A restore takes both steps, without a
+limit on their time.
+
 The changes are not logged. The next reservation is, and any other successor makes them for itself.
 """
 

@@ -4,6 +4,9 @@ Clients write in the site's own domain. Epoch rows and heartbeats stay in domain
 that the agent and backups count. Links leave that domain out by asking for it from a position
 that is never reached; `IGNORE_DOMAIN_IDS` would instead record the peer's position as this site's.
 The server moves its own counter to that position too, so writes in domain 0 must name their number.
+
+The `auto_increment_offset` of a removed site is reused only under the same name. Each link reads
+the logs of both sites a second time to check for conflicts, so a site keeps its log files small.
 """
 
 import secrets

@@ -1,9 +1,26 @@
 """Takes records from an open SQLite transaction to an acknowledged commit.
 
-    append -> sync, while replicas receive -> acknowledgements -> deadline page -> COMMIT
+No client may see a write that a failover could lose. The transactions of several clients run in one
+SQLite transaction, the *group*, whose COMMIT therefore comes last:
 
-It runs on the event loop, and gives all large work to the writer's thread. Syncs go there too,
-unless only one client is active.
+1. Append the group's records to the log, send them to the replicas, and sync the log once.
+2. Wait for the required acknowledgements.
+3. Check the *deadline page*, the shared memory that says until when this node holds the lease.
+4. Store the log's position in the database, and run COMMIT. The page is checked again before each
+   response.
+
+Readers see nothing before step 4. The file uses WAL mode with `synchronous = NORMAL`, so a power
+failure leaves a prefix of its commits. Replaying the log from the stored position restores the
+rest.
+
+- If the epoch or the lease ends after step 1, the group is rolled back but stays in the log. The
+  next primary's history decides, and clients get `OutcomeUnknown`.
+- If the sync or COMMIT fails, the process exits with 1, and clients get `OutcomeUnknown` too.
+- While free space is below `reserve_mb`, writes are refused, and the node is not promoted.
+
+This runs on the event loop, and gives large work and syncs to the writer's thread, so that other
+clients are served meanwhile. A small write is synced on the loop if only one connection has been
+active for 0.1 s, as it is on a replica without clients. `LoopWrites` ends that if the disk is slow.
 """
 
 import threading

@@ -5,6 +5,9 @@ lasts only while it promptly sends small writes that succeed and return no rows 
 they insert. Otherwise it steps aside: it is undone, the group commits, and its statements run
 again. It keeps the writer meanwhile, so they give the same results. Thus it never reads
 unacknowledged rows, and a slow client cannot delay the commits before it.
+
+Only its row counts and rowids can depend on unacknowledged transactions, and it cannot commit
+without them.
 """
 
 from functools import partial

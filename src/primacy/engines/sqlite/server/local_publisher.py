@@ -1,4 +1,12 @@
-"""Keeps the status file for local readers up to date (see `sqlwire/local_status.py`)."""
+"""Keeps the status file for local readers up to date (see `sqlwire/local_status.py`).
+
+A *local reader* is a driver that opens this node's database file itself. It checks the status's
+generation before and after each query, and reopens the database when that changes.
+
+A replica normally applies records in batches. A reader whose token is ahead of the status therefore
+touches `data/read-waiting`, at most five times a second. For the next second, the replica then
+receives and applies each record at once.
+"""
 
 import asyncio
 import math

@@ -6,6 +6,10 @@ ends in doubt. If the disk fails or the file is damaged it ends broken, and the 
 
 It is one task on the event loop. Small writes run there, and all others in the writer's thread,
 where they can be interrupted.
+
+A *job* is a client's request, and an `Own` is the server's own, such as a heartbeat. A transaction
+that fails is undone alone. If SQLite rolls back the whole group, the request that caused it fails,
+and the others run again. `spec.Limits` bounds the group and the queue.
 """
 
 import asyncio
@@ -153,6 +157,11 @@ class Pipeline:
         self.committer.outside.ended(state, reason)
 
     async def _serve(self) -> None:
+        """Do the most urgent work until the pipeline is closed.
+
+        In this order, it refuses the requests of transactions that have expired, commits a group
+        that should not wait for more, writes the server's own records, and starts waiting jobs.
+        """
         inbox, group = self.inbox, self._group
         while not inbox.is_closed:
             if inbox.held:
@@ -199,6 +208,11 @@ class Pipeline:
             own.answer(self.committer.end_index)
 
     async def _start(self, jobs: list[Job]) -> None:
+        """Run the jobs in the open group, or in a new one. Each is run, refused or put back.
+
+        Only quick jobs may join an open group. If the first job begins an interactive transaction,
+        the call returns when that transaction has ended.
+        """
         committer = self.committer
         group = self._group
         first = jobs[0]

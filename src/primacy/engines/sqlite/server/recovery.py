@@ -3,6 +3,10 @@
 The file's position must lie within the log and on the same history. A new primary applies the
 records after it. A replica waits until a primary has confirmed them. Purging keeps every record
 that the file could lose in a power failure.
+
+If the file and the log do not match, the server exits with 2 at its start. Log files beyond
+`log_keep_bytes` are purged once they are applied and no replica needs them. If less than that is
+free, the replicas' needs no longer count.
 """
 
 from collections.abc import Iterable

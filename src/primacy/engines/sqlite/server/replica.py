@@ -4,6 +4,10 @@ A record is applied only once it is durable and an upstream of the current epoch
 the logs agree. A record that does not fit the database stops replication (`must_clone`). A
 temporary failure, such as a full disk, is retried. In both cases the node stops acknowledging. A
 failed write to the log ends the process through `on_broken`.
+
+A mismatch does not show which node is wrong, so the replica stays stopped until the majority has
+decided. Under load, records are applied every `APPLY_EVERY_S`, unless a commit with `ack_on =
+"applied"` or a read is waiting for them.
 """
 
 import asyncio

@@ -7,6 +7,9 @@ data was wrong, are applied as far as they fit.
 
 Triggers and foreign keys are off for row changes, since their effects are in the log. Virtual
 tables are written through their shadow tables and must not be queried on this connection.
+
+CHECK constraints are off too. A promotion opens a new connection for the writer, because this one
+has stale caches of virtual tables.
 """
 
 from collections.abc import Iterator, Sequence

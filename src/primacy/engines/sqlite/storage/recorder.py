@@ -1,4 +1,19 @@
-"""Collects the changes of the open transaction, with marks for rolling back to savepoints."""
+"""Collects the changes of the open transaction, with marks for rolling back to savepoints.
+
+A replica gets only what is recorded here, so a change that is missed makes the copies differ. The
+log record has:
+
+- Images of changed rows, by rowid or by the key of a WITHOUT ROWID table. This includes the effects
+  of triggers, cascades and REPLACE. An incremental blob write logs the whole value.
+- For FTS and R-tree tables, the rows of their shadow tables, flushed after each statement.
+- For a table with a VIRTUAL generated column, the statement. Its rows are called *opaque*.
+- The old and new counters of `sqlite_sequence`.
+- For DDL, ANALYZE, REINDEX, `user_version` and `application_id`, the statement and the resulting
+  schema hash. CREATE TABLE ... AS becomes CREATE TABLE and its rows, and the child rows that a DROP
+  TABLE changes precede the DROP.
+
+Work that was rolled back is not logged, and neither is an update from 0.0 to -0.0.
+"""
 
 from typing import Protocol
 
