@@ -29,6 +29,7 @@ SERVERS = [
 ]
 ROWS = "SELECT id FROM t"
 GUIDE = Path(__file__).parents[3] / "docs/topics/replicas.md"
+COPYING_BACK = GUIDE.read_text().partition("### Copying a table back")[2]
 
 
 def rows_if_any(url):
@@ -130,7 +131,7 @@ def follow_recipe(cluster, engine):
         password = unquote(parts.password or "")
         return url if engine == "postgresql" else f"{options} --password={password}"
 
-    recipes = re.findall(r"(?s)```sh\n(.*?)```", GUIDE.read_text().partition("### Copying")[2])
+    recipes = re.findall(r"(?s)```sh\n(.*?)```", COPYING_BACK)
     recipe = recipes[["sqlite", "postgresql", "mariadb", "mysql"].index(engine)]
     folders = [Path(sys.executable).parent]
     if engine == "mysql":
@@ -147,7 +148,7 @@ def follow_recipe(cluster, engine):
 
 
 def move_aside(cluster, engine):
-    [statements] = re.findall(rf"(?im)^\|[\w ]* {engine} [\w ]*\| `(.*?)`", GUIDE.read_text())
+    [statements] = re.findall(rf"(?im)^\|[\w ]* {engine} [\w ]*\| `(.*?)`", COPYING_BACK)
     for statement in statements.split("; "):
         query(cluster.url, statement)
     if engine == "sqlite":
