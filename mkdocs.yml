@@ -65,17 +65,19 @@ nav:
       - reference/api.md
       - reference/metrics.md
       - reference/events.md
-      - reference/interventions.md
       - reference/notifications.md
-      - reference/backups.md
-      - reference/compatibility.md
-      - reference/sessions.md
-      - reference/locks.md
-      - reference/elections.md
+      - reference/interventions.md
       - reference/operations.md
-      - reference/mariadb.md
       - reference/hosts.md
       - reference/security.md
+      - reference/sessions.md
+      - reference/backups.md
+      - reference/comparisons.md
+      - reference/compatibility.md
+      - reference/importing.md
+      - reference/mariadb.md
+      - reference/locks.md
+      - reference/elections.md
       - reference/shard-administration.md
       - reference/sharded-sql.md
       - reference/performance.md
@@ -85,5 +87,6 @@ nav:
       - contributors/index.md
       - contributors/decisions.md
       - contributors/verification.md
+      - contributors/suites.md
       - contributors/simulator.md
       - contributors/spec.md

@@ -4,7 +4,7 @@
     python scripts/compatibility.py sqlite3 DIRECTORY
 
 DIRECTORY is CPython's `Lib/test` for the running version of Python. The results are described in
-docs/internals/suites.md.
+docs/contributors/suites.md.
 """
 
 import fnmatch

@@ -1,5 +1,7 @@
 """Writes the references of commands, keys, Python names and interventions from the code.
 
+It also writes the manual's table of the values in a new cluster.
+
 With `--check`, writes nothing and exits with status 1 if a page is out of date.
 """
 
@@ -16,6 +18,7 @@ from pathlib import Path
 from typing import Any, get_args, get_origin
 
 import typer
+from new_cluster_values import ENGINE_TITLES, differences
 from pydantic import BaseModel
 
 import primacy
@@ -26,6 +29,11 @@ from primacy.interventions import SECTIONS, Row
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
+END_NOTICE = "<!-- End of the generated part. -->"
+CONFIGURATION_GUIDE = REFERENCE.parent / "manual/configuration-file.md"
+DEFAULTS = """
+A default applies when the file lacks the key. For some keys, `primacy init` writes
+[another value](../manual/configuration-file.md#values-in-a-new-cluster)."""
 PARAMETERS_HEADER = "\n| Parameter | Default | Description |\n| --- | --- | --- |"
 COMMON_OPTION_USES_MIN = 10
 """An option that this many commands share is described only once."""
@@ -242,20 +250,44 @@ def intervention_lines() -> Iterator[str]:
         yield from (row(*(cells[name] for name in columns)) for cells in entries)
 
 
+def value_cell(value: object) -> str:
+    return "Not set" if value in (None, "") else f"`{json.dumps(value).removesuffix('.0')}`"
+
+
+def new_cluster_lines() -> Iterator[str]:
+    engines: dict[tuple[str, ...], list[str]] = {}
+    for engine, title in ENGINE_TITLES.items():
+        for each in differences(engine):
+            written = f"{value_cell(each.written)} {each.condition}"
+            cells = (f"`{each.key}`", written, value_cell(each.default))
+            engines.setdefault(cells, []).append(title)
+    yield "| Key | `primacy init` writes | Default | Engines |\n| --- | --- | --- | --- |"
+    for cells, titles in sorted(engines.items()):
+        yield row(*cells, "All" if len(titles) == len(ENGINE_TITLES) else ", ".join(titles))
+
+
+def write_or_check(path: Path, text: str) -> None:
+    if "--check" not in sys.argv:
+        path.write_text(text)
+    elif path.read_text() != text:
+        sys.exit(f"{path} is out of date. Run `make docs`.")
+
+
 def main() -> None:
     pages = {
         "commands": ("Commands", command_lines(typer.main.get_command(application()), "primacy")),
-        "configuration": ("Configuration keys", section_lines(Config)),
+        "configuration": ("Configuration keys", [DEFAULTS, *section_lines(Config)]),
         "python": ("Python API", python_lines()),
         "interventions": ("What primacy does by itself", intervention_lines()),
     }
     for name, (title, lines) in pages.items():
         path = REFERENCE / f"{name}.md"
         text = re.sub(r"\n{3,}", "\n\n", "\n".join([f"# {title}\n", NOTICE, *lines])).strip() + "\n"
-        if "--check" not in sys.argv:
-            path.write_text(text)
-        elif path.read_text() != text:
-            sys.exit(f"{path} is out of date. Run `make docs`.")
+        write_or_check(path, text)
+    before, rest = CONFIGURATION_GUIDE.read_text().split(NOTICE)
+    _, after = rest.split(END_NOTICE)
+    table = "\n".join(new_cluster_lines())
+    write_or_check(CONFIGURATION_GUIDE, f"{before}{NOTICE}\n\n{table}\n\n{END_NOTICE}{after}")
 
 
 if __name__ == "__main__":

@@ -16,10 +16,6 @@ IN_LINE = re.compile(r"`(primacy [a-z][^`]*)`")
 MADE = re.compile(r"(?:`|^)make ([a-z][a-z-]*)(?=[ `\n])", re.MULTILINE)
 SUBSTITUTED = re.compile(r"\$\((primacy [a-z][^|)]*)[^)]*\)")
 AT_START = re.compile(r"^\s*(primacy [a-z][^\n]*)", re.MULTILINE)
-FUNCTION = re.compile(r"^(?:async )?def (\w+)\(", re.MULTILINE)
-
-GUARANTEES = ROOT / "docs/manual/guarantees.md"
-GUARANTEES_WORDS_MAX = 2000
 
 
 def test_documented_command_lines_are_valid() -> None:
@@ -92,21 +88,3 @@ def test_pages_and_headings_that_the_code_names_exist() -> None:
     for page, anchor in named:
         text = (ROOT / page).read_text()
         assert not anchor or f"# {anchor.replace('-', ' ')}\n" in text.lower(), (page, anchor)
-
-
-def test_every_test_in_the_table_of_losses_exists() -> None:
-    defined = {
-        name
-        for path in (ROOT / "tests").rglob("*.py")
-        for name in FUNCTION.findall(path.read_text())
-    }
-    table = GUARANTEES.read_text().partition("| --- |\n")[2].partition("\n\n")[0]
-    cases = [row for row in table.splitlines() if not row.startswith("| | **")]
-    named = {row.split("|")[-2].strip(" `") for row in cases}
-    assert len(named) > 30
-    assert named - defined == set()
-
-
-def test_overview_of_the_guarantees_stays_short() -> None:
-    """Details belong on the pages in `docs/guarantees/`."""
-    assert len(GUARANTEES.read_text().split()) <= GUARANTEES_WORDS_MAX

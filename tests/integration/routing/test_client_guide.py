@@ -26,10 +26,10 @@ from primacy.runtime import systemd_watchdog
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-GUIDE = (ROOT / "docs/manual/clients.md").read_text().partition("\n## Keeping sessions")[0]
-LIBPQ, PDO, JDBC_POSTGRESQL, JDBC_MARIADB, ASYNCPG, NODE, MYSQL, PYMYSQL, KEEPALIVED = (
-    each["text"].strip() for each in FENCED.finditer(GUIDE)
-)
+GUIDE = (ROOT / "docs/manual/clients.md").read_text()
+BLOCKS = [each["text"].strip() for each in FENCED.finditer(GUIDE)]
+LIBPQ, PDO, JDBC_POSTGRESQL, JDBC_MARIADB, ASYNCPG, NODE, MYSQL, PYMYSQL = BLOCKS[:8]
+(KEEPALIVED,) = (block for block in BLOCKS if "vrrp_instance" in block)
 SQLITE = re.search('"(primacy://.*)"', (ROOT / "docs/topics/frameworks.md").read_text())[1]
 """A unit test checks that this URL, `LIBPQ` and `MYSQL` are those that `deploy` prints."""
 INSERT = '"INSERT INTO t VALUES (1)"'

@@ -40,7 +40,7 @@ INTERRUPTED = (
     "interrupted. A host finishes the step that it has begun. Run the same command to continue."
 )
 NOTHING_TO_UNDO = "No node runs this installation of primacy, so there is nothing to undo."
-NO_NOTIFICATIONS = 'off, so nobody is told of a problem; see "Notifications" in the manual.'
+NO_NOTIFICATIONS = 'off, so nobody is told of a problem; see "Monitoring" in the manual.'
 NO_BACKUPS = "off. To turn them on, set url in a section [backup], and deploy again."
 
 ResetPasswordOption = Annotated[

@@ -40,7 +40,7 @@ TIMEOUT_S = 3600.0
 SHUT_OUT = (
     "the old host's disk holds the cluster's secrets and a certificate that stays valid. Erase it."
     " If you cannot, block the host in the firewall, run `primacy certs rotate --ca`, give clients"
-    " the new CA file, and run `primacy certs retire`; see docs/manual/maintaining-hosts.md."
+    " the new CA file, and run `primacy certs retire`; see docs/manual/security.md."
 )
 SHUT_OUT_WITHOUT_TLS = (
     "the old host's disk holds the cluster's secrets. Erase it, and block the host in the firewall."

@@ -26,14 +26,14 @@ def backups(reader):
     reader.run_through("--from before.db")
     assert rows(reader, ORDERS, "--config restored/primacy.toml") == [(1,), (2,)]
     reader.sh("primacy down --dir restored")
-    reader.run_through("--isolate")
-    reader.sh("primacy down --dir staging")
     reader.run_through("--key-file")
     assert rows_of_file(reader, "latest.db", "PRAGMA integrity_check") == [("ok",)]
     reader.sh("""
         primacy down --dir encrypted
         if primacy restore ./encrypted-archive --output without-key.db; then false; fi
     """)
+    reader.run_through("--isolate")
+    reader.sh("primacy down --dir staging")
 
 
 @prepares("topics/restore-in-place.md")

@@ -41,8 +41,15 @@ def api(reader):
     assert "prometheus" not in reader.sh("primacy token list")
 
 
-@prepares("manual/monitoring.md#recovery-objectives-and-presets")
-def objectives(reader):
+@prepares("manual/durability.md")
+def durability(reader):
+    reader.sh("primacy up")
+    assert "degrade" in reader.run_through("durability show")
+    assert "degrade" not in reader.sh("primacy durability show")
+
+
+@prepares("manual/durability.md#presets")
+def presets(reader):
     reader.finish()
     reader.sh("primacy config check primacy.toml")
     reader.sh("grep '^rpo_s = 5' primacy.toml; grep '^on_timeout = .degrade' primacy.toml")
@@ -59,8 +66,6 @@ def operations(reader):
     reader.sh("""printf '[backup]\\nurl = "/tmp/archive"\\n' | cat primacy.toml - >new.toml""")
     reader.run_through("config apply")
     reader.sh("for file in primacy.toml hosts/*/primacy.toml; do grep /tmp/archive $file; done")
-    assert "degrade" in reader.run_through("durability show")
-    assert "degrade" not in reader.sh("primacy durability show")
     assert has_order(reader)
 
 

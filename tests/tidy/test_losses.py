@@ -1,0 +1,54 @@
+"""Every way to lose a write that the manual lists has a test, which Verification names."""
+
+import re
+from collections.abc import Iterator
+
+from tests.tidy.command_lines import DOCUMENTS, ROOT
+
+LOSSES = "When a write can be lost"
+PAGES = [page for page in DOCUMENTS if f"# {LOSSES}\n" in page.read_text()]
+VERIFICATION = ROOT / "docs/contributors/verification.md"
+GUARANTEES = ROOT / "docs/manual/guarantees.md"
+GUARANTEES_WORDS_MAX = 1000
+FUNCTION = re.compile(r"^(?:async )?def (\w+)\(", re.MULTILINE)
+LINK = re.compile(r"\[([^\]]*)\]\([^)]*\)")
+
+
+def rows_under(heading: str, text: str) -> Iterator[list[str]]:
+    """Yield the cells of a section's table rows, without links, headers and titles of groups."""
+    section = text.partition(f"# {heading}\n")[2].partition("\n## ")[0]
+    for body in re.findall(r"^\| Cause \|.*\n.*\n((?:\|.*\n)+)", section, re.MULTILINE):
+        for line in LINK.sub(r"\1", body).splitlines():
+            cells = [cell.strip() for cell in line.split("|")[1:-1]]
+            if any(cells[1:]):
+                yield cells
+
+
+def names_by_cause() -> dict[str, list[str]]:
+    rows = rows_under("Causes of loss", VERIFICATION.read_text())
+    return {cause: re.findall(r"`(\w+)`", names) for cause, names in rows}
+
+
+def test_verification_has_exactly_the_causes_of_the_manual() -> None:
+    causes = {cells[0] for page in PAGES for cells in rows_under(LOSSES, page.read_text())}
+    assert len(causes) > 30
+    assert causes == names_by_cause().keys()
+
+
+def test_every_cause_names_tests_that_exist() -> None:
+    sources = (path.read_text() for path in (ROOT / "tests").rglob("*.py"))
+    defined = {name for source in sources for name in FUNCTION.findall(source)}
+    for cause, names in names_by_cause().items():
+        assert names, cause
+        assert set(names) - defined == set(), cause
+
+
+def test_guarantees_link_to_every_other_table_of_losses() -> None:
+    for page in set(PAGES) - {GUARANTEES}:
+        assert f"/{page.name}#when-a-write-can-be-lost)" in GUARANTEES.read_text()
+        assert list(rows_under(LOSSES, page.read_text())), page
+
+
+def test_guarantees_stay_short() -> None:
+    """Details belong in `durability.md`, or on the page of an engine."""
+    assert len(GUARANTEES.read_text().split()) <= GUARANTEES_WORDS_MAX
