@@ -2,6 +2,12 @@
 
 The restore runs in a process of its own, at low priority (`proof_process.py`). A leased key keeps
 two replicas from doing it at once.
+
+A proof goes to a current replica that is not suspected, preferably not the one from which the
+backup was taken. A mismatch does not show whether the backup or the replica is wrong, so the next
+base backup avoids both nodes if it can. An attempt that fails for lack of space or access says
+nothing about the backup, and is repeated after `RETRY_S`. No pause is longer than
+`backup.prove_every_s`.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Declares how a table is distributed, before or after it is created."""
+"""Declares how a table is distributed, before or after it is created.
+
+A *declaration* is the table's entry in the shard map: its scheme, its key, and its *keyspace*, the
+ranges that it shares with co-located tables. An undeclared table has its rows on the first shard.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -85,6 +89,14 @@ def _declare(
 def _change_map(
     control: Control, catalog: Catalog, request: TableRequest, report: Report
 ) -> tuple[str, Declaration | None]:
+    """Return the table's name, and the move that the declaration needs, if any.
+
+    1. If the map already says so, nothing happens.
+    2. If no rows have to move, the map changes at once. That is checked again while the shards are
+       closed, since a client may have inserted a row meanwhile.
+    3. A table that has rows and another declaration is refused.
+    4. Otherwise the returned move distributes the rows and changes the map.
+    """
     control.publish(lambda old: with_schema(old, catalog.map_tables()))
     before = control.map
     old = find_table(before, catalog, request.name)

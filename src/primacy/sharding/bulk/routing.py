@@ -1,4 +1,13 @@
-"""Finds the shard of each row of COPY from the text of its key."""
+"""Finds the shard of each row of COPY from the text of its key.
+
+The shard depends on the value that the column will store, which can differ from its text. There are
+three ways to find it, from the fastest to the slowest:
+
+1. Plain integers are placed in bulk, from their digits.
+2. Other keys are decoded one by one.
+3. A key that the client cannot interpret is cast by a server. If that fails, the list is halved
+   until the error can name the line.
+"""
 
 import re
 from bisect import bisect_right

@@ -1,4 +1,17 @@
-"""Runs queries over several shards on one snapshot, for `reads=consistent` and `db.snapshot()`."""
+"""Runs queries over several shards on one snapshot, for `reads=consistent` and `db.snapshot()`.
+
+`transactions/snapshots.py` has the protocols and their terms. This module chooses one:
+
+- A query for one shard needs none, and neither does one in a transaction whose snapshots already
+  agree, which is called *aligned*.
+- A query outside a transaction gets snapshots of its own, which stay open while its rows arrive. A
+  `db.snapshot()` block keeps them for all its queries.
+- A transaction on SQLite needs none, because it holds the lock of each shard that it has used.
+- A transaction at REPEATABLE READ or above is aligned at its first statement. At the default level
+  of MariaDB and MySQL, that waits until it reads a second shard.
+- At READ COMMITTED, the query holds the commit barrier. If the transaction has done nothing yet,
+  the query gets snapshots of its own instead, which holds up no commits while it runs.
+"""
 
 import re
 import weakref
@@ -66,7 +79,9 @@ class ConsistentExecutor(Executor):
         self._is_consistent = options.reads == "consistent"
         # A transaction that locks each shard that it reads cannot see half of another one.
         self._locks_shards = DIALECTS[options.url.engine].locks_whole_shard
-        self._has_lone_reads = self._is_consistent and not self.snapshots.gate.writes_take_snapshot
+        self._tracks_early_snapshots = (
+            self._is_consistent and not self.snapshots.gate.writes_take_snapshot
+        )
 
     def run(self, work: Callable[[], T]) -> T:
         transaction = self.transaction
@@ -90,7 +105,7 @@ class ConsistentExecutor(Executor):
 
     def _before_first_request(self, shard: str) -> None:
         """The first statement of a repeatable transaction fixes its snapshot, wherever it runs."""
-        self.snapshots.lone.clear()
+        self.snapshots.early_snapshots.clear()
         if not self._is_planning:
             self._note_level(shard)
         if not self._is_consistent or self._locks_shards or self._is_planning:
@@ -114,8 +129,10 @@ class ConsistentExecutor(Executor):
 
     def _before_second_shard(self, shard: str, sql: str) -> None:
         """Two queries for one shard each must agree, as the parts of one query do."""
-        lone = self.snapshots.lone
-        is_second = lone and shard not in lone and not self.transaction.is_aligned
+        early_snapshots = self.snapshots.early_snapshots
+        is_second = (
+            early_snapshots and shard not in early_snapshots and not self.transaction.is_aligned
+        )
         if (
             is_second
             and self.transaction.is_open
@@ -129,12 +146,12 @@ class ConsistentExecutor(Executor):
     def _before_read(self, shard: str) -> None:
         """At MySQL's default level, a shard takes its snapshot when it is first read."""
         transaction = self.transaction
-        if transaction.is_aligned or shard in self.snapshots.lone:
+        if transaction.is_aligned or shard in self.snapshots.early_snapshots:
             return
         if self._is_planning and shard not in transaction.participants:
             return
         if transaction.is_open and len(self.sessions.map.shards) > 1:
-            self.snapshots.before_lone_read(transaction, shard)
+            self.snapshots.before_early_snapshot(transaction, shard)
 
     def run_plan(self, plan: Statement, parameters: Parameters) -> Result:
         query = partial(super().run_plan, plan, parameters)
@@ -172,6 +189,18 @@ class ConsistentExecutor(Executor):
     def on_one_version(
         self, reads: api.SideReads, statement: Callable[[], api.Result], /
     ) -> api.Result:
+        """Run a statement that writes or locks rows, with one version of the tables that it reads.
+
+        It runs on its shards in turn, and each may read reference tables and co-located tables for
+        it, in a join, a subquery or a function.
+
+        - On SQLite, the statement holds the lock of each shard that it has used.
+        - On PostgreSQL at REPEATABLE READ and above, the transaction has one snapshot of all
+          shards.
+        - On MariaDB and MySQL at those levels, a write locks the rows that it reads. A locking
+          query or a function uses the transaction's snapshots, which are aligned first.
+        - At READ COMMITTED, `OneVersion` checks afterwards whether the tables may have changed.
+        """
         transaction = self.transaction
         is_ensured = self._locks_shards or transaction.is_aligned or self._is_on_one_version
         if is_ensured or not self._is_consistent or len(self.sessions.map.shards) == 1:
@@ -203,9 +232,9 @@ class ConsistentExecutor(Executor):
                 return query()
             if transaction.participants or transaction.steps:
                 if transaction.steps or not transaction.has_only_table_locks:
-                    return self.snapshots.holding(transaction, query)
+                    return self.snapshots.run_holding_barrier(transaction, query)
                 with suppress(TooSlow):
-                    return self.snapshots.holding(transaction, query, overruns_max=1)
+                    return self.snapshots.run_holding_barrier(transaction, query, overruns_max=1)
                 transaction.restart()
         transaction.is_open = False  # It has done nothing that the query could depend on.
         try:
@@ -255,7 +284,7 @@ class ConsistentExecutor(Executor):
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:
         if requests and self.transaction.is_open and not self.transaction.participants:
             self._before_first_request(requests[0].shard)
-        if self._has_lone_reads:
+        if self._tracks_early_snapshots:
             plain = [each for each in requests if not self._needs_no_snapshot(each.sql)]
             for each in plain:
                 self._before_second_shard(each.shard, each.sql)
@@ -385,7 +414,7 @@ class ConsistentExecutor(Executor):
         if self.transaction.needs_tickets and self.transaction.is_open and not self._is_planning:
             self._note_rows_used(shard, sql)
         only_locks = _ONLY_LOCKS.match if write else self._needs_no_snapshot
-        if self._has_lone_reads and not only_locks(sql):
+        if self._tracks_early_snapshots and not only_locks(sql):
             if not write:
                 self._before_second_shard(shard, sql)
             self._before_read(shard)

@@ -1,4 +1,16 @@
-"""Runs the statements that concern a whole connection: transaction control and settings."""
+"""Runs the statements that concern a whole connection: transaction control and settings.
+
+The application sees one session, but there is one for each shard, and most are idle. These
+statements are therefore recorded, and a shard gets them before its next statement:
+
+- BEGIN, savepoints and settings that last for one transaction go to the `Coordinator`.
+- A setting of the session is tried on one shard, so that errors appear at once, and is then
+  remembered in the session's state.
+- MySQL's SET with an expression is evaluated once, and the other shards get its value.
+
+The patterns are matched against `text`, which has the statement's tokens in upper case with one
+space between them, so that `@@x` reads `@ @ X`. `sql` is always the original.
+"""
 
 import re
 from collections.abc import Iterator

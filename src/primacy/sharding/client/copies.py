@@ -1,4 +1,8 @@
-"""Compares and repairs the copies of reference tables, for `shard status` and `shard repair`."""
+"""Compares and repairs the copies of reference tables, for `shard status` and `shard repair`.
+
+A reference table has a full copy on every shard, and that on the first shard is the *original*. A
+comparison uses a checksum for each primary key.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

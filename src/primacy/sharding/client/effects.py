@@ -1,4 +1,14 @@
-"""Runs a statement that affects its session, its transaction or a source of ids."""
+"""Runs a statement that affects its session, its transaction or a source of ids.
+
+The planner's `Effects` say what a statement does besides reading and writing rows. On its own, that
+would reach only the shard that runs it, so each kind needs a further step:
+
+- A changed setting or variable is read back and passed to the other shards' sessions.
+- A notification is held back until the commit, because PostgreSQL cannot prepare it.
+- A new password of the connection's own user is kept for later logins.
+- `setval()` runs on the first shard, which has the sequences.
+- The id counters of a table start again if the statement has left it empty.
+"""
 
 from contextlib import nullcontext, suppress
 from functools import partial

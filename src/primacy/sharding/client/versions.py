@@ -4,6 +4,10 @@ At READ COMMITTED, each shard takes a snapshot when its turn comes, so a transac
 in between would be seen by only some of them. The statement may wait for row locks, and therefore
 first runs without the commit barrier. If such a transaction may have committed, the statement is
 undone and runs once more while it holds the barrier.
+
+If all those tables are reference tables, only a write to one of them counts as a change. Otherwise
+any commit across shards does. A statement that runs twice also draws sequence values twice. It
+fails with `Conflict` if the servers release the barrier and another transaction commits.
 """
 
 from collections.abc import Callable, Sequence
@@ -49,10 +53,12 @@ class OneVersion:
                     raise VersionsDiffer(self._tables)
             return result
         with executor.atomic():
-            return self._snapshots.holding(executor.transaction, partial(self._repeat, statement))
+            return self._snapshots.run_holding_barrier(
+                executor.transaction, partial(self._repeat, statement)
+            )
 
     def _repeat(self, statement: Callable[[], Result]) -> Result:
-        """`holding` calls it again if the barrier was lost, when its writes are still in place."""
+        """It is called again if the barrier was lost, when its writes are still in place."""
         if self._is_repeated:
             raise VersionsDiffer(self._tables)
         self._is_repeated = True

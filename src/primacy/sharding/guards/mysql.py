@@ -3,6 +3,10 @@
 These servers cannot make a table unreadable while it can still be altered, truncated and dumped. A
 trigger therefore refuses inserts, and each routine that names the table gets a SIGNAL in front of
 its body. Routers never send a shard a statement that names the table itself.
+
+They also hide triggers from a user without the `TRIGGER` privilege, although the planner needs
+them. Each schema change therefore copies their code, and that of the routines and views that they
+use, into the table `_primacy_shard_trigger_code`.
 """
 
 import re

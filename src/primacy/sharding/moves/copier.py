@@ -1,7 +1,18 @@
 """Makes the moving rows on the targets equal to those on the source.
 
-Copying, following changes and repairing are one operation: delete some identities on the target and
-insert what the source has for them now. It can be repeated at any time before the cutover.
+A row's *identity* is its primary key, or its shard key if it has none. Clients change rows during
+the copy, and the source's *log* records the identities that they touch.
+
+Copying, following changes and repairing are one operation:
+
+1. Read what the source has for some identities now.
+2. In one transaction on the target, add their keys to the list that hides them, delete those
+   identities, and insert what was read.
+3. Only then remove their entries from the log.
+
+A change that step 1 misses leaves a later entry, so the copies are equal once the source is closed
+and its log has been applied. The order of changes does not matter, and the operation can be
+repeated at any time before the cutover.
 """
 
 import math

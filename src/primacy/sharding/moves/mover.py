@@ -1,7 +1,24 @@
 """The steps of one move. Each can be repeated, by this process or by another.
 
-The swap of the map is the only commit point. Before it, the map hides the copies on the targets;
-after it, the originals on the source. Finishing and cancelling both delete what the map hides.
+A *move* takes rows from a *source* shard to its *targets* while clients go on writing. For most of
+that time the rows exist twice. Each shard has a *key list* of those that it does not own, and the
+map *hides* them by telling queries to skip these keys. On PostgreSQL, a policy shows a user only
+the keys of rows that it may read in the table itself.
+
+1. `check` enters the job in the map, which keeps schema changes out.
+2. `prepare` starts to record the source's changes, before any row is read.
+3. `copy`, `follow` and `verify` make the copies equal to the originals (`copier.py`).
+4. `cut_over` closes the source, applies the last changes and swaps the map.
+5. `clean_up` deletes what the map hides.
+
+The swap is the only commit point. Before it, the map hides the copies on the targets, and after it
+the originals on the source. Step 5 therefore both finishes and cancels a move.
+
+The source is closed by raising its *fence*, the lowest map version that it serves, to the next
+version, which does not exist yet. It can reopen only when a map of that version is stored. If that
+map is not the mover's, the mover's compare-and-swap fails, however long it was paused. The mover's
+writes to the shards carry the job's fencing token, so a former mover cannot overwrite the work of
+its successor.
 """
 
 from collections.abc import Iterator
@@ -112,6 +129,12 @@ class Mover:
             copier.checkpoint()
 
     def cut_over(self) -> None:
+        """Give the rows to their targets, unless an earlier attempt has done so.
+
+        To keep the pause short, it first applies changes until their number stops falling. It
+        raises `Unavailable` if the last ones take longer than the budget, and the source then keeps
+        the rows.
+        """
         control = self._control
         source = self._move.source
         budget_s: float = self._run.job.params["max_pause_s"]

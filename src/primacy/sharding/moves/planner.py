@@ -1,4 +1,13 @@
-"""Chooses the ranges to move for a split, move, merge, rebalance or isolation. Does no I/O."""
+"""Chooses the ranges to move for a split, move, merge, rebalance or isolation. Does no I/O.
+
+A *keyspace* is shared by the tables that are sharded alike. It orders their keys by *position*,
+which is a key's hash or, for range and time tables, its value. A `Span` is a range of positions on
+one shard. A shard's *load* is its number of rows, estimated from a sample of keys.
+
+Every operation ends in `_give`, which records that a span changes its shard. It also updates the
+planner's own copy of the keyspace, so that later choices see the earlier ones. The result has one
+move for each shard that loses rows.
+"""
 
 from collections.abc import Callable, Collection, Iterable
 from functools import cache

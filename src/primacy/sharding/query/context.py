@@ -1,4 +1,10 @@
-"""The state that plans share, and the state of one execution."""
+"""The state that plans share, and the state of one execution.
+
+A `Context` has one version of the schema and of the shard map. A `Plan` is made once for a
+statement's text, in which *markers* stand for the parameters. A `Run` has their values for one
+execution. It first asks the plan whether one shard can run the statement unchanged, which is the
+common case, and only otherwise lets the plan execute.
+"""
 
 from abc import ABC, abstractmethod
 from collections import OrderedDict

@@ -1,4 +1,15 @@
-"""Chooses the kind of plan for a statement."""
+"""Chooses the kind of plan for a statement.
+
+It looks no deeper into a statement than it must:
+
+1. The first keywords identify unsupported commands, maintenance, schema changes and EXPLAIN.
+2. For a statement that reads or writes rows, the routines that it can reach are checked.
+3. An INSERT is taken apart from its tokens. A query, UPDATE or DELETE is parsed, with its views
+   expanded, and gets the plan for its kind.
+
+A statement that cannot be parsed goes to the first shard if it can use only unsharded tables, which
+are all there. Otherwise it is refused, because one shard's answer would lack rows.
+"""
 
 import re
 from dataclasses import dataclass
@@ -161,6 +172,7 @@ def _check_not_blocked(context: Context, text: str) -> None:
 
 
 def _check_single(found: list[Token]) -> None:
+    """Refuse a second statement. Semicolons are allowed within CREATE ... BEGIN ... END."""
     ends = [index for index, each in enumerate(found) if each.text == ";"]
     if ends and not (
         found[0].keyword == "CREATE"
@@ -200,6 +212,7 @@ def _plan_postgresql_command(context: Context, text: str, found: list[Token]) ->
 
 
 def _plan_data_access(context: Context, text: str, found: list[Token], verb: str) -> Plan:
+    """Plan a query or a write, and note what its routines and views require when it runs."""
     catalog = context.catalog
     uses = scan(catalog, text)
     if used := uses.calls & _SESSION_FUNCTIONS:
@@ -232,6 +245,7 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
 def _route(
     context: Context, text: str, found: list[Token], verb: str, uses: Uses
 ) -> tuple[Plan, Names | None]:
+    """Return the plan, and the parsed statement if there is one. This is step 3."""
     is_query = verb in ("SELECT", "VALUES")
     try:
         if verb in ("INSERT", "REPLACE"):

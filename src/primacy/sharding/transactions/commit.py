@@ -3,6 +3,14 @@
 All writing shards but the decider prepare. The decider then commits its own changes together with
 the commit row, which is the point of no return, and the others follow.
 See docs/contributors/protocols/two-phase-commit.md.
+
+The *decider* is one of the transaction's own shards. The *commit row* is a row of its table of
+decisions, with the transaction's id as its key. Whoever doubts the outcome inserts an *abort row*
+with the same key and obeys the row that then exists. Only one of the two can ever be stored, so the
+client and the resolver cannot disagree, however long either is paused.
+
+This holds across failovers only if prepared transactions and decisions survive them, which is why
+`check_durability` refuses asynchronous shards.
 """
 
 from collections.abc import Collection
@@ -105,6 +113,14 @@ class Committer:
             raise _rolled_back(name) from error
 
     def _decide(self, branch: Branch, *, has_row: bool) -> None:
+        """Commit on the decider, and return only if the transaction has committed.
+
+        - `TransactionConflict`: the resolver's abort row came first.
+        - `StatementRefused`: the commit row could not be inserted, for example without the
+          privilege.
+        - After any other error, the decision is looked up. The call returns if it is a commit, and
+          raises `InDoubt` if it cannot be read. Otherwise the transaction is rolled back for good.
+        """
         decider = self._sessions[branch.decider]
         sent_s = _clock.wall_s()
         try:

@@ -2,6 +2,17 @@
 
 The election only saves work. Any number of resolvers and clients can act on a transaction at once,
 because each of them obeys the one decision row.
+
+A client can die between the two phases of a commit, and its prepared transactions then keep their
+locks. In each round, the resolver does the following:
+
+1. It lists the prepared transactions of all shards.
+2. For each that it has seen for `GRACE_S`, it tries to insert an abort row on the deciding shard,
+   and commits or rolls back according to the row that is there.
+
+Deleting a commit row too early would turn a commit into a rollback in step 2. The old rows are
+therefore read first, and are deleted only if all shards answer afterwards and none has the
+transaction prepared.
 """
 
 import asyncio

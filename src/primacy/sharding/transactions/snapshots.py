@@ -1,11 +1,36 @@
-"""Gives a connection snapshots that agree on all shards, by taking them under the barrier."""
+"""Gives a connection snapshots that agree on all shards.
+
+A transaction that writes to several shards commits on one after another. A reader that took each
+shard's snapshot whenever it got there could see a transfer's debit without its credit.
+
+Such a transaction is *decided* when its first shard commits. Each shard has a *gate*, a lock that
+holds decisions back. The *barrier* (`barrier.py`) locks all gates, and is *settled* once every
+decided transaction has committed everywhere. From then until the gates open, each transaction is
+visible on all of its shards or on none, so snapshots that are taken in that interval agree.
+
+There are three protocols, between which `client/consistent.py` chooses:
+
+1. A query outside a transaction, or a read-only block, gets snapshots of its own. `open` begins a
+   transaction on every shard under the barrier. The queries run after the gates have opened again,
+   and `close` ends the snapshots.
+2. A transaction at REPEATABLE READ or above keeps its first snapshot on each shard. `align` makes
+   it take them all under one barrier, after which it is *aligned*. On MariaDB and MySQL that level
+   is the default, and most transactions need only one shard. There, a transaction may take an
+   *early snapshot* on one shard without the barrier. If it needs another shard later, `align_late`
+   takes the rest, and checks that nothing was decided in between.
+3. At READ COMMITTED, every statement gets a new snapshot, and must also see its transaction's
+   writes. `run_holding_barrier` therefore keeps the gates locked for the whole query.
+
+A server opens its gate if the holder is silent for too long, and a failover opens it too. The
+barrier notices that when it unlocks, discards the result, and makes another *attempt*.
+"""
 
 import math
 import re
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Conflict, Error, StatementRefused, Unavailable
@@ -31,7 +56,8 @@ OVERRUNS_MAX = 3
 """How often a query may keep the gates locked for as long as the servers allow."""
 ALIGN_EARLY_S = 60.0
 """For how long a process remembers that one of its transactions took its snapshots too late."""
-_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
+_REPEATABLE_LEVELS = ("REPEATABLE READ", "SERIALIZABLE")
+_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", *_REPEATABLE_LEVELS)
 
 
 class TableRewritten(Conflict, Unavailable):
@@ -58,12 +84,14 @@ class Snapshots:
         self.gate = gate_of(sessions.url.engine)
         self.interrupted = threading.Event()
         self.pool: BarrierPool | None = None
-        self.lone: dict[str, float] = {}
+        self.early_snapshots: dict[str, float] = {}
         """The shards on which the transaction may have taken a snapshot by itself. Each has the
         time up to which that snapshot lacks no commit."""
         self._sessions = sessions
         self._deadlock_timeout_s = deadlock_timeout_s
-        self._default_level: tuple[object, str] = (None, "")
+        self._default_level = ""
+        self._settings_of_default_level: object = None
+        """The connection's settings when `_default_level` was read, since they can change it."""
 
     def _under_barrier(self, work: Callable[[Barrier], T]) -> T:
         sessions = self._sessions
@@ -89,7 +117,11 @@ class Snapshots:
         return (self.pool or pool_for(sessions.url)).barrier(sessions.map, sessions.timeout_s)
 
     def is_unchanged(self, stamps: Stamps) -> bool:
-        """Whether no transaction has been decided since the barrier that had these stamps."""
+        """Whether no transaction has been decided since the barrier that had these stamps.
+
+        A *stamp* is a gate's counter, which changes with each decision and can be read without the
+        lock.
+        """
         sessions = self._sessions
         pool = self.pool or pool_for(sessions.url)
         with suppress(BarrierLost), pool.barrier(sessions.map, sessions.timeout_s) as barrier:
@@ -112,12 +144,12 @@ class Snapshots:
         names = [name for name in sessions.map.shards if not sessions[name].is_configured]
         sessions.in_parallel(connect, names)
 
-    # Snapshots that are transactions of their own.
+    # Protocol 1: snapshots that are transactions of their own.
 
     def open(self, *, is_block: bool) -> None:
         """Begin a transaction on every shard's session, for one statement or a block of them."""
         sessions = self._sessions
-        last = max(sessions.map.shards)
+        last_shard = max(sessions.map.shards)
         pin = is_block and bool(sessions.map.hidden)  # It keeps the move's lists of keys in place.
 
         def attempt(barrier: Barrier) -> None:
@@ -126,7 +158,7 @@ class Snapshots:
                 with suppress(Error):  # After ROLLBACK, psycopg would forget prepared statements.
                     session.commit()
                 # As in a transaction, a wait for a table's lock could be part of a deadlock.
-                session.limit_lock_waits(self._deadlock_timeout_s if name < last else 0.0)
+                session.limit_lock_waits(self._deadlock_timeout_s if name < last_shard else 0.0)
                 try:
                     return self.gate.open_snapshot(session, is_block=is_block, pin=pin)
                 except Error as error:
@@ -154,25 +186,25 @@ class Snapshots:
         for session in self._sessions.values():
             session.rollback()
 
-    # Queries of a transaction that may write.
+    # Protocol 2: transactions that keep their first snapshot.
 
     def is_repeatable(self, transaction: Coordinator, shard: str) -> bool:
         """Whether the transaction keeps its first snapshot on a shard. `shard` may be asked."""
-        return self.level(transaction, shard) in _LEVELS[2:]
+        return self.level(transaction, shard) in _REPEATABLE_LEVELS
 
     def level(self, transaction: Coordinator, shard: str) -> str:
         """The transaction's isolation level. `shard` may be asked."""
         sessions = self._sessions
-        if not (level := _named_level(transaction)):
-            if self._default_level[0] != sessions.settings:
-                try:
-                    level = self.gate.default_isolation(sessions[shard])
-                except Error as error:
-                    name_shard(error, shard)
-                    raise
-                self._default_level = list(sessions.settings), level
-            level = self._default_level[1]
-        return level
+        if level := _named_level(transaction):
+            return level
+        if self._settings_of_default_level != sessions.settings:
+            try:
+                self._default_level = self.gate.default_isolation(sessions[shard])
+            except Error as error:
+                name_shard(error, shard)
+                raise
+            self._settings_of_default_level = list(sessions.settings)
+        return self._default_level
 
     def starts_with_snapshot(self, transaction: Coordinator, shard: str) -> bool:
         """Whether the application has chosen a repeatable level.
@@ -186,110 +218,168 @@ class Snapshots:
         )
         return bool(may_be_chosen) and self.is_repeatable(transaction, shard)
 
-    def before_lone_read(self, transaction: Coordinator, shard: str) -> None:
-        """Call it before a read that can give an unaligned transaction its snapshot on `shard`."""
+    def before_early_snapshot(self, transaction: Coordinator, shard: str) -> None:
+        """Call it before a read that can give an unaligned transaction its snapshot on `shard`.
+
+        1. If the transaction does not keep its snapshots, nothing is recorded.
+        2. If `align_late` has recently failed in this process, the transaction is aligned at once.
+        3. If the shard has no prepared transaction, the snapshot is recorded as complete up to now.
+        4. Otherwise it may lack a decided transaction, and is recorded so that `align_late` fails.
+           The same applies if the shard cannot be asked: a transaction's first statement there has
+           to pass the *fence*, which checks the version of the shard map.
+        """
         session = self._sessions[shard]
-        since_s = -math.inf
+        complete_until_s = -math.inf
         if session.has_begun or not session.in_transaction:  # Otherwise it would skip the fence.
             if not self.is_repeatable(transaction, shard):
                 return
             self.pool = self.pool or pool_for(self._sessions.url)
             now_s = monotonic_s()
-            if now_s < self.pool.aligns_early_until_s and not self.lone:
+            if now_s < self.pool.aligns_early_until_s and not self.early_snapshots:
                 self.align(transaction)
                 return
             try:
                 with suppress(Rejected):  # The user may not list them.
-                    since_s = since_s if session.prepared() else now_s
+                    if not session.prepared():
+                        complete_until_s = now_s
             except Error as error:
                 name_shard(error, shard)
                 raise
-        self.lone[shard] = since_s
+        self.early_snapshots[shard] = complete_until_s
 
     def align_late(self, transaction: Coordinator) -> None:
-        """Align a repeatable transaction that may have run statements, or raise `Conflict`."""
+        """Align a repeatable transaction that may have run statements.
+
+        This succeeds if it has no early snapshot, or if no other transaction has been decided since
+        the oldest one. Otherwise it raises `Conflict`, and for `ALIGN_EARLY_S` this process aligns
+        its transactions at their first read, so that a retry succeeds. It also fails if that
+        snapshot is so old that the records of later decisions may have been deleted.
+        """
         if not transaction.participants:  # Those of an earlier transaction.
-            self.lone.clear()
-        if not (self.lone or any(each.has_written for each in transaction.participants.values())):
+            self.early_snapshots.clear()
+        has_written = any(each.has_written for each in transaction.participants.values())
+        if not self.early_snapshots and not has_written:
             transaction.restart()  # Its snapshots so far could not agree with new ones.
         self.align(transaction)
-        if not self.lone:
+        if not self.early_snapshots:
             return
         sessions = self._sessions
-        since_s = min(self.lone.values())
+        complete_until_s = min(self.early_snapshots.values())
         pool = self.pool or pool_for(sessions.url)
-        if monotonic_s() - since_s < COMMIT_ROWS_KEPT_S / 2:
+        if monotonic_s() - complete_until_s < COMMIT_ROWS_KEPT_S / 2:
             with pool.barrier(sessions.map, sessions.timeout_s) as barrier:
-                if not barrier.has_decided_since(since_s, transaction.name):
+                if not barrier.has_decided_since(complete_until_s, transaction.name):
                     return
         pool.aligns_early_until_s = monotonic_s() + ALIGN_EARLY_S
+        shard = min(self.early_snapshots)
         raise TransactionConflict(
-            f"the transaction was rolled back: its snapshot of shard {min(self.lone)} is older than"
+            f"the transaction was rolled back: its snapshot of shard {shard} is older than"
             " those of the other shards, which ISOLATION LEVEL REPEATABLE READ prevents"
         )
 
     def align(self, transaction: Coordinator) -> None:
         """Make every shard join a repeatable transaction and take its snapshot now."""
-        sessions = self._sessions
-        can_restart = not any(each.session.has_begun for each in transaction.participants.values())
-        is_started = False
-
-        def take(name: str) -> None:
-            with transaction.using(name, write=False) as session:
-                sql = self.gate.fence_query
-                session.execute(sql, version=sessions.map.version, write=False)
-
-        def attempt(barrier: Barrier) -> None:
-            nonlocal is_started
-            if is_started and not can_restart:
-                raise TransactionConflict(
-                    "the transaction could not get one snapshot of all shards"
-                )
-            if is_started:
-                transaction.restart()
-            barrier.settle()
-            is_started = transaction.is_aligned = True
-            for name in sessions.map.shards:
-                transaction.enlist(name)
-            sessions.in_parallel(take, list(sessions.map.shards))
-
+        alignment = _Alignment(self._sessions, transaction, self.gate.fence_query)
         self._connect()
         try:
-            self._under_barrier(attempt)
+            self._under_barrier(alignment.attempt)
         except BaseException:
-            if is_started:
-                (transaction.restart if can_restart else transaction.abort)()
+            alignment.undo()
             raise
 
-    def holding(
+    # Protocol 3: transactions in which each statement gets a new snapshot.
+
+    def run_holding_barrier(
         self, transaction: Coordinator, query: Callable[[], T], overruns_max: int = OVERRUNS_MAX
     ) -> T:
         """Run a query whose every step takes a new snapshot. The gates stay locked meanwhile.
 
         If the servers open them first, the result still holds if nothing was decided since.
+        Otherwise the query runs again. Raises `TooSlow` once that has happened `overruns_max`
+        times.
         """
-        results: list[T] = []
-        overruns = 0
-
-        def attempt(barrier: Barrier) -> None:
-            nonlocal overruns
-            if overruns == overruns_max:
-                raise TooSlow
-            barrier.settle()
-            results[:] = [query()]
-            if monotonic_s() - barrier.locked_s > GATE_HOLD_S:
-                overruns += 1
-                barrier.abandon()
-                if barrier.has_decided_since(barrier.locked_s, transaction.name):
-                    raise BarrierLost(self._sessions.map.first_shard, "the query took too long")
-
+        held_query = _QueryUnderBarrier(self._sessions, transaction, query, overruns_max)
         self._connect()
-        self._under_barrier(attempt)
-        return results[0]
+        return self._under_barrier(held_query.attempt)
+
+
+class _Alignment:
+    """The attempts to give one transaction its snapshots on all shards.
+
+    Only a rollback discards a snapshot. A failed attempt can therefore be repeated only if the
+    transaction had not run anything before.
+    """
+
+    def __init__(self, sessions: SessionGroup, transaction: Coordinator, first_query: str) -> None:
+        self._sessions = sessions
+        self._transaction = transaction
+        self._first_query = first_query
+        participants = transaction.participants.values()
+        self._can_restart = not any(each.session.has_begun for each in participants)
+        self._has_taken_snapshots = False
+
+    def attempt(self, barrier: Barrier) -> None:
+        if self._has_taken_snapshots:
+            if not self._can_restart:
+                raise TransactionConflict(
+                    "the transaction could not get one snapshot of all shards"
+                )
+            self._transaction.restart()
+        barrier.settle()
+        self._has_taken_snapshots = True
+        self._transaction.is_aligned = True
+        shards = list(self._sessions.map.shards)
+        for shard in shards:
+            self._transaction.enlist(shard)
+        self._sessions.in_parallel(self._take_snapshot, shards)
+
+    def _take_snapshot(self, shard: str) -> None:
+        with self._transaction.using(shard, write=False) as session:
+            session.execute(self._first_query, version=self._sessions.map.version, write=False)
+
+    def undo(self) -> None:
+        if not self._has_taken_snapshots:
+            return
+        if self._can_restart:
+            self._transaction.restart()
+        else:
+            self._transaction.abort()
+
+
+class _QueryUnderBarrier(Generic[T]):
+    """The attempts to run one query. An *overrun* is one that outlasts the locks on the gates."""
+
+    def __init__(
+        self,
+        sessions: SessionGroup,
+        transaction: Coordinator,
+        query: Callable[[], T],
+        overruns_max: int,
+    ) -> None:
+        self._sessions = sessions
+        self._transaction = transaction
+        self._query = query
+        self._overruns_left = overruns_max
+
+    def attempt(self, barrier: Barrier) -> T:
+        if self._overruns_left == 0:
+            raise TooSlow
+        barrier.settle()
+        result = self._query()
+        if monotonic_s() - barrier.locked_s > GATE_HOLD_S:
+            self._overruns_left -= 1
+            barrier.abandon()
+            if barrier.has_decided_since(barrier.locked_s, self._transaction.name):
+                raise BarrierLost(self._sessions.map.first_shard, "the query took too long")
+        return result
 
 
 def _named_level(transaction: Coordinator) -> str:
     """The isolation level that BEGIN or a local setting has given the transaction, if any."""
-    local = [f"{step.sql} {step.parameters}".upper() for step in transaction.steps]
-    texts = [each for each in reversed(local) if re.search(r"\bTRANSACTION_ISOLATION", each)]
-    return next((e for text in (*texts, transaction.modes) for e in _LEVELS if e in text), "")
+    statements = [f"{step.sql} {step.parameters}".upper() for step in transaction.steps]
+    settings = [each for each in statements if re.search(r"\bTRANSACTION_ISOLATION", each)]
+    for text in (*reversed(settings), transaction.modes):
+        for level in _LEVELS:
+            if level in text:
+                return level
+    return ""

@@ -5,6 +5,11 @@ transaction that spans shards therefore updates one row, the ticket, on each of 
 overlap, the second fails with a serialization error, so all servers agree on their order. One that
 only has to be ordered relative to those reads the ticket instead. This is the ticket method of
 Georgakopoulos, Rusinkiewicz and Sheth.
+
+The tickets are taken just before the commit, and only by a transaction that has written. One that
+only reads several shards, or reads reference tables away from its own shard, reads them. That
+orders it correctly only with `reads=consistent`, and only relative to the transactions that take
+tickets. MariaDB, MySQL and SQLite need no tickets, because they lock what they read.
 """
 
 from collections.abc import Collection

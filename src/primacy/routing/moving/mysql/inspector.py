@@ -1,4 +1,9 @@
-"""Reads from this node's server what a client's own account may not see."""
+"""Reads from this node's server what a client's own account may not see.
+
+The router beside the database logs in as `primacy_admin`, and answers for all routers. It reads
+stored code, MySQL's user variables, temporary tables and locks, a transaction's isolation level,
+and whether any account needs a certificate.
+"""
 
 import hashlib
 import re

@@ -3,6 +3,10 @@
 Asking an idle session's server would change `ROW_COUNT()` and the like, and release its locks. So
 the router keeps the SET and USE statements with constant values, and gives up at any statement that
 is not known to leave the session as it was. `stored_code.py` covers the code that statements run.
+
+The journal begins at the last reading. After a crash, the stored code is read from the new primary,
+so code that was dropped before the crash is missed. A connection that a running server has closed
+stays closed.
 """
 
 from collections.abc import Hashable

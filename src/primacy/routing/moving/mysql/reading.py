@@ -1,8 +1,24 @@
 """Asks a server for the state of a session that is about to leave it.
 
-The server's statement counters say what the session has done. Whatever the router has not seen in
-the session's own requests is examined further, or ends the session. Reading changes the session and
-releases its locks, so it cannot be repeated.
+Any query changes `ROW_COUNT()`, and only `RELEASE_ALL_LOCKS()` counts a session's locks. A reading
+therefore cannot be repeated, and is made only when the session leaves. Before that, the router
+sends no query to learn its state, except `SHOW CREATE USER` at a user's first login. A session
+leaves ahead of a switchover's pause only if the reading cannot find an obstacle.
+
+The server's `Com_` counters say what the session has done. A counter is *unexplained* if it is
+higher than what the router has seen in the session's requests. The router then asks further:
+
+- After more `SET` statements, it asks which variables differ from the global ones. If a `SET
+  TRANSACTION` is possible, it also asks which mode a new transaction gets.
+- After any table was created, it asks whether the server lists a temporary one. MariaDB before 11.2
+  cannot, so each name in the session's statements and stored code is tried. A computed name ends
+  the session there.
+- After more `PREPARE` statements, it looks for a statement under each name in the stored code.
+- Without more `CALL` statements, procedures that the session has not named cannot have run.
+- After an unseen `FLUSH`, `LOCK TABLES` or `HANDLER`, nothing can be asked, so the session ends.
+
+With MySQL's performance schema off, the names of user variables come from the statements' text, and
+computed SQL ends a session.
 """
 
 from collections import Counter

@@ -1,5 +1,13 @@
 """Gives a new server connection a session's state, and compares the result.
 
+1. The router asks which character sets the login has given, at most once a second for each user and
+   collation.
+2. It prepares the statements whose *context*, the database and settings, has changed since the
+   client prepared them. One that was prepared under a computed setting which has changed since ends
+   the session when it is used.
+3. It sends the state and the queries that check it in one batch.
+4. It prepares the named statements. A statement of the protocol normally waits for its next use.
+
 Raises `ServerError` if the server refuses a part, and `Unmovable` if the result differs.
 """
 

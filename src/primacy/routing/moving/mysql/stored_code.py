@@ -1,4 +1,10 @@
-"""Finds the stored code that a session may have run, and what that can do to it. No I/O."""
+"""Finds the stored code that a session may have run, and what that can do to it. No I/O.
+
+The router keeps the names that a session has used, and follows them through routines, views and the
+triggers of tables that were written. The `Inventory` is a server's stored code, and the `Reach` is
+the part to which those names lead. Computed SQL can reach any stored code. Below feature level 5,
+routers exchange only a summary of the inventory, and therefore end more sessions.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

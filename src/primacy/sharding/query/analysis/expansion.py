@@ -1,4 +1,12 @@
-"""Rewrites views and CTEs as derived tables, so that the planner sees the tables behind them."""
+"""Rewrites views and CTEs as derived tables, so that the planner sees the tables behind them.
+
+`SELECT * FROM v` becomes `SELECT * FROM (the view's query) AS v`. Each round replaces one level and
+parses the text again, until nothing is left to replace.
+
+A *loss* is a way in which the new text behaves differently, for example by locking other rows. Such
+a text still shows which shards are needed. If that is only one, it gets the original statement, and
+otherwise the statement is refused.
+"""
 
 from sqlglot import exp
 

@@ -1,4 +1,18 @@
-"""Resolves the table and column names of a parsed statement."""
+"""Resolves the table and column names of a parsed statement.
+
+To route `WHERE id = 7`, the planner must know whose `id` that is, exactly as the server would
+decide. Each SELECT, UPDATE or DELETE is a `Scope`, whose `Source`s are the items of its FROM
+clause. A `Reference` is a source with one of its columns. `Names.resolve` takes these steps:
+
+1. If the engine would take the name for an alias of the select list, it is no column.
+2. Otherwise the scopes are searched from the innermost outwards. A derived table or a CTE does not
+   see the sources of the query that contains it.
+3. The first scope with a candidate decides. Several candidates count as one only if USING or
+   NATURAL has merged them.
+
+Where the answer is ambiguous or unknown, the methods return None instead of guessing. In sqlglot's
+tree, `this` is a node's main child, and a join's `method` is NATURAL.
+"""
 
 from dataclasses import dataclass, field
 
@@ -144,6 +158,7 @@ class Names:
         self._add_joins(scope, node)
 
     def _source(self, node: Node, join: exp.Join | None) -> Source:
+        """Describe a FROM item, which is a CTE, a stored table, a subquery or a function."""
         alias = node.args.get("alias")
         source = Source(node, self.name(alias), join)
         renamed = clauses(alias, "columns") if alias else []
@@ -212,6 +227,7 @@ class Names:
         return found
 
     def _expand(self, scope: Scope, qualifier: str) -> list[Reference] | None:
+        """Return the columns of `*` or `qualifier.*` in the engine's order, or None if in doubt."""
         found: list[Reference] = []
         for source in scope.sources:
             if qualifier and not self.same(qualifier, source.alias):
@@ -322,6 +338,11 @@ class Names:
         return None
 
     def _prefers_alias(self, select: Node, clause: Node, column: exp.Column) -> bool:
+        """Whether a name that matches an alias of the select list means that alias in `clause`.
+
+        A whole term of ORDER BY does. So does a name in MySQL's HAVING that is neither grouped nor
+        aggregated. Only SQLite sees aliases in WHERE and joins. Elsewhere a column comes first.
+        """
         term: Node = column
         wrappers = (exp.Paren, exp.Collate) if self.engine == "sqlite" else (exp.Paren,)
         while isinstance(term.parent, wrappers):

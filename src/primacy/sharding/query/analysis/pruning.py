@@ -1,4 +1,12 @@
-"""Turns conditions on a shard key into the set of shards on which they can be true."""
+"""Turns conditions on a shard key into the set of shards on which they can be true.
+
+A plan is reused with other parameters, so this has two stages. `KeyConditions` turns the WHERE
+clause into *restrictions* once: `id = ? OR id < 10` becomes `AnyOf` an `Equal` and a `Between`. At
+each execution, `matching` evaluates them with the parameters' values.
+
+A condition that is not understood gives no restriction, and neither does an OR that contains one as
+an alternative. The result can therefore have too many shards, but never too few.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,4 +1,9 @@
-"""Tells how the rest of a statement uses the result of a subquery."""
+"""Tells how the rest of a statement uses the result of a subquery.
+
+That decides how much of it must be fetched from the shards. Under EXISTS, one row from each is
+enough, and under IN, duplicates can be left out. Other uses forbid a rewrite that would otherwise
+be harmless. The functions look at the subquery's ancestors in sqlglot's tree.
+"""
 
 from sqlglot import exp
 

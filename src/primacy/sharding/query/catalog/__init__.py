@@ -1,4 +1,9 @@
-"""Reads the schema of one shard."""
+"""Reads the schema of one shard.
+
+On SQLite and PostgreSQL, a process remembers the tables that it has read, and reads only the
+definitions of those that have changed. To find them, the server still scans its list of all tables.
+MariaDB and MySQL keep no version of a definition, so there all definitions are read.
+"""
 
 import re
 from pkgutil import resolve_name

@@ -1,4 +1,9 @@
-"""Records the schema change in progress, so that any client can finish it."""
+"""Records the schema change in progress, so that any client can finish it.
+
+The store has two keys for this. The owner's key is the schema lock, and ends with its lease. The
+`Pending` record has no lease, so it outlasts a client that dies. Every write of the record compares
+the owner's key, which stops a client that has lost the lock before it starts on another shard.
+"""
 
 import asyncio
 import weakref
@@ -66,7 +71,14 @@ class Pending(msgspec.Struct, frozen=True):
         return self.sql == TRANSACTION
 
     def progress(self, catalogs: Mapping[str, Catalog], engine: str) -> dict[str, Progress]:
-        """An unchanged schema tells something only if the statement is known to change it."""
+        """Say for each shard whether it has the change.
+
+        - "applied": it has confirmed the change, or it has started and its schema has changed.
+        - "unknown": it has started, but the statement is not known to change the schema, so an
+          unchanged one proves nothing.
+        - "lacking": it has not started, has refused the statement, or would show the change if it
+          had it.
+        """
         changed = {n for n, each in catalogs.items() if fingerprint(each) != self.before.get(n)}
         started = (catalogs.keys() if self.started is None else self.started) - self.rejecting
         is_visible = bool(changed & started) or shows_in_schema(self.sql, engine)

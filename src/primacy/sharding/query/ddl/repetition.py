@@ -1,4 +1,9 @@
-"""What the text of a schema change says about repeating it, or finishing it late. No I/O."""
+"""What the text of a schema change says about repeating it, or finishing it late. No I/O.
+
+`change.py` asks this when it resumes an interrupted change. `ADD COLUMN` shows in the schema, so it
+is clear which shards have it. `TRUNCATE` does not, and running it an hour late would also delete
+the rows of that hour. An *action* is one of the comma-separated parts of an `ALTER TABLE`.
+"""
 
 from primacy.sharding.query.ddl import forms
 from primacy.sharding.query.sql.lexer import find, identifier, qualified_name, split_list, top_level

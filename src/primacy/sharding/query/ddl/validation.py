@@ -1,4 +1,17 @@
-"""Refuses schema changes that would break routing or make the shards disagree."""
+"""Refuses schema changes that would break routing or make the shards disagree.
+
+For example, a shard key cannot change its type, a constraint must be one that each shard can
+enforce alone, and a new column must not get its own counter on each shard. A *declared* table is
+one that the map has as sharded or as a reference table. There are two checks:
+
+- `check_result` reads the catalog after the change has run on one shard, while it can be undone.
+  The server has then done the parsing.
+- `check_text` looks at the tokens beforehand, for what a catalog does not show, and for changes
+  that cannot be rolled back, as on MariaDB and MySQL.
+
+`find` returns the index of a keyword, so `find(...) < len(...)` means that it occurs, and
+`find(...) == 0` that it comes first.
+"""
 
 from primacy.errors import Rejected
 from primacy.sharding.map.encoding import check_room
@@ -156,6 +169,11 @@ def _check_exchange(context: Context, table: Table | None, found: list[Token]) -
 def _check_action(
     context: Context, table: Table | None, action: str, *, is_transactional: bool
 ) -> None:
+    """Check one of the comma-separated actions of ALTER TABLE. `table` is None unless declared.
+
+    It must not call a routine that needs other shards, change the shard key, fill existing rows
+    with values that depend on the shard, or add a constraint that spans shards.
+    """
     found = forms.significant(action, context.engine)
     if len(found) < 2 or _check_exchange(context, table, found):
         return

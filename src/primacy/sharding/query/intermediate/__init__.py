@@ -1,4 +1,9 @@
-"""Carries rows from the shards into another statement without changing types or collations."""
+"""Carries rows from the shards into another statement without changing types or collations.
+
+On SQLite, the rest of a query runs over the gathered rows in a SQLite that is embedded in the
+client. On PostgreSQL, MariaDB and MySQL, the client sends them to one of the shards as parameters
+of a read-only query, because no embedded engine has the same decimals, collations and functions.
+"""
 
 from functools import cache
 from pkgutil import resolve_name

@@ -1,4 +1,12 @@
-"""Intermediate results on MariaDB and MySQL. Rows travel as one document for JSON_TABLE."""
+"""Intermediate results on MariaDB and MySQL. Rows travel as one document for JSON_TABLE.
+
+One shard finishes a query over the rows of all, which must behave there as the originals did:
+
+1. `probe` learns each column's type and collation. It joins one row to the query's empty result, so
+   that `COLLATION()` has something to describe.
+2. `exported` makes the shards return the values without loss.
+3. `inline` returns SQL that reads them from a JSON parameter, with those types.
+"""
 
 import json
 from collections.abc import Sequence

@@ -1,4 +1,12 @@
-"""Intermediate results on PostgreSQL. Values travel as text and are cast back to their types."""
+"""Intermediate results on PostgreSQL. Values travel as text and are cast back to their types.
+
+One shard finishes a query over the rows of all, which must behave there as the originals did:
+
+1. `probe` learns each column's type and collation, and whether Python can sort it. It joins one row
+   to the query's empty result, so that `pg_typeof` has something to describe.
+2. `exported` makes the shards return text, and refuses settings under which that loses information.
+3. `inline` returns SQL that reads the rows from one array parameter for each column.
+"""
 
 from collections.abc import Callable, Sequence
 from datetime import UTC

@@ -1,4 +1,12 @@
-"""Intermediate results on SQLite. They are combined by an embedded SQLite in the client."""
+"""Intermediate results on SQLite. They are combined by an embedded SQLite in the client.
+
+`combine` loads the shards' rows into tables there, and runs the rest of the query. For a statement
+that has to run on the shards, `inline` writes the rows as a VALUES list instead.
+
+In both cases, a column needs its original affinity and collation. `probe` finds them by experiment,
+in an empty copy of the schema: a table that is created from the query shows the affinity, and the
+number of `_SAMPLES` that a UNION keeps apart shows the collation.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager

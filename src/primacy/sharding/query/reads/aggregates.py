@@ -1,4 +1,14 @@
-"""Splits a grouped SELECT into partial aggregates on the shards and their combination."""
+"""Splits a grouped SELECT into partial aggregates on the shards and their combination.
+
+For `SELECT city, avg(age) FROM people GROUP BY city`, each shard returns `city, sum(age),
+count(age)`, and the result is the sum of the sums divided by the sum of the counts. Counts are
+added, and the functions in `_SELF_COMBINING` are applied to their own results. For `count(DISTINCT
+x)`, the shards also group by `x` and return it, since one value can occur on several of them.
+
+`merge` combines the partial results in Python as they arrive, if each result column is a group or a
+plain aggregate. Otherwise the inherited `gather` writes SQL that combines them. Anything else
+raises `CannotSplit`, and the planner tries a more general strategy.
+"""
 
 from dataclasses import dataclass, replace
 from decimal import Decimal
@@ -81,6 +91,7 @@ class AggregateSplit(ProjectionSplit):
         )
 
     def _split(self, node: Node) -> _Call:
+        """Add an aggregate's partial results to the shards' select list, and say where they are."""
         select = self.select
         function = function_name(node)
         call = node.this if isinstance(node, exp.Filter) else node

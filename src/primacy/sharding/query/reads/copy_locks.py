@@ -1,6 +1,10 @@
 """Takes an exclusive lock on a row of a reference table on every copy.
 
 A shared lock, such as that of a foreign key, then needs only the copy at hand.
+
+Every shard has a *copy* of a reference table. The query also selects the primary keys of the rows
+that it locks, and those rows are then locked on every shard in name order. If it joins a sharded
+table, it first runs without its locks to learn the keys, so that two such queries cannot deadlock.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,10 @@
-"""The part of a query that is sent to the shards."""
+"""The part of a query that is sent to the shards.
+
+An `Input` is a query whose rows from all shards are *gathered* in the client. The rest of the
+statement has its `placeholder` where those rows belong, as in `SELECT ... FROM (placeholder) AS t`.
+The placeholder contains a *marker*, which is a named parameter. At execution, the engine's
+*transport* gives it the SQL that yields the gathered rows.
+"""
 
 import re
 from dataclasses import dataclass, field

@@ -1,4 +1,11 @@
-"""Merges the sorted results of the shards, holding only a batch of rows from each."""
+"""Merges the sorted results of the shards, holding only a batch of rows from each.
+
+Every shard runs the same query with the same ORDER BY. After the merge, equal rows are adjacent, so
+DISTINCT keeps the first of them, and GROUP BY reduces them to one. OFFSET and LIMIT come last.
+
+This is right only if Python orders the values exactly as the servers do. A column whose type or
+collation has no such `sort_key` raises `CannotSort`, and a database then does the sorting.
+"""
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -59,6 +66,10 @@ class _Reversed:
 
 
 def _term_key(term: SortTerm, kind: ColumnType, *, is_reversed: bool) -> Callable[[Row], Any]:
+    """Return the sort key for one term. Values get rank 1, and NULL gets rank 0 or 2.
+
+    The merge runs in the direction of the first term, and a term with the other one `is_reversed`.
+    """
     if (convert := kind.sort_key) is None:
         raise CannotSort
     column = term.column

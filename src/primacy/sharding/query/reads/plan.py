@@ -108,6 +108,14 @@ class ReadPlan(Plan):
         return self._strategies.get(key) or self._strategies.put(key, self._choose(run), 10_000)
 
     def _choose(self, run: Run) -> Strategy:
+        """Return the cheapest strategy that gives the result of a single server.
+
+        1. Concatenate the shards' results.
+        2. Merge their sorted rows.
+        3. Merge their partial aggregates.
+        4. Compute the subqueries that give one row, and plan the rest again.
+        5. Gather the rows. This is refused for a query that locks them.
+        """
         placement = prepared(run, self._placement)
         names = placement.names
         tree = placement.names.tree

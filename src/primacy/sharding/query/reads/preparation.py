@@ -1,4 +1,12 @@
-"""Checks and adjustments that a statement needs before it runs on several shards."""
+"""Checks and adjustments that a statement needs before it runs on several shards.
+
+Some expressions have a meaning only on one server, such as `ctid` or `nextval()`, and are refused.
+
+Others depend on what the server knows about a stored table. Rows that were *gathered* from the
+shards are plain values: they have no primary key, an ENUM is only text, and MariaDB no longer knows
+what is JSON. Each rewrite here spells one such fact out in the statement, so that it gives the same
+result over gathered rows. The text is parsed again after each rewrite.
+"""
 
 from contextlib import suppress
 
@@ -204,6 +212,7 @@ def _mark_json_arguments(names: Names, editor: Editor) -> None:
 
 
 def _is_json(names: Names, value: Node | Reference | None) -> bool:
+    """Whether a value is JSON, after following it through subqueries to a column or a function."""
     if isinstance(value, Node):
         node = unwrapped(value)
         if not isinstance(node, exp.Subquery):

@@ -1,4 +1,14 @@
-"""Splits a SELECT after FROM and WHERE: the shards join and filter, and return plain columns."""
+"""Splits a SELECT after FROM and WHERE: the shards join and filter, and return plain columns.
+
+This is the most general split, and serves for window functions and for aggregates that have no
+partial form. `SELECT rank() OVER (ORDER BY n) FROM t WHERE n > 0` becomes two queries:
+
+    on the shards:    SELECT t.n FROM t WHERE n > 0
+    over their rows:  SELECT rank() OVER (ORDER BY _input._c0) FROM (...) AS _input
+
+`redirect` finds each column that the later clauses use, adds it to the first query, and puts its
+new name into the second.
+"""
 
 from collections.abc import Callable, Hashable
 

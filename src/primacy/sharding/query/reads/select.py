@@ -1,4 +1,10 @@
-"""The pieces of one SELECT, from which the statements for the shards are assembled."""
+"""The pieces of one SELECT, from which the statements for the shards are assembled.
+
+A *split* divides a SELECT into a query for the shards and a last step over their rows. `rows.py`,
+`aggregates.py` and `projection.py` each make one kind, and share these helpers. The pieces are cut
+from the statement's own text, with the replacements that an `Editor` holds. A helper raises
+`CannotSplit` if a piece would mean something else outside its place.
+"""
 
 from collections.abc import Hashable
 from dataclasses import replace

@@ -2,6 +2,10 @@
 
 In `orders o JOIN items i ON i.id = o.item WHERE o.customer = 7`, the orders are gathered first, and
 the shards then get `i.id IN (...)`. The last step sees no other orders, so it needs no other items.
+
+Filtered tables and subqueries, including reference tables, are read first. The other table must be
+tied to them by `=` or `IN`, on integer, text, UUID or date columns of the same type, and there may
+be up to `KEYS_MAX` values.
 """
 
 from collections import deque

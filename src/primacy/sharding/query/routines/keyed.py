@@ -1,4 +1,10 @@
-"""Routes a statement that calls routines which are declared to concern one shard key."""
+"""Routes a statement that calls routines which are declared to concern one shard key.
+
+A routine sees only the rows of the shard on which it runs. Its declaration names an argument, and
+promises that it needs only the rows with that key. `SELECT balance(7)` therefore goes to the shard
+of key 7. `SELECT balance(id) FROM accounts` may run on all shards, because each call is then on the
+shard of its own row. Any use in which a call could run elsewhere is refused.
+"""
 
 from functools import cached_property
 

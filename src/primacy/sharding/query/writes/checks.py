@@ -1,4 +1,8 @@
-"""Refuses writes whose triggers, foreign keys or upserts would need rows on other shards."""
+"""Refuses writes whose triggers, foreign keys or upserts would need rows on other shards.
+
+A server runs these with only its own shard's rows, and would not notice that others are missing. An
+*unsharded* table has its rows on the first shard, and a *reference* table has a copy on each.
+"""
 
 from sqlglot import exp
 
@@ -16,6 +20,12 @@ from primacy.sharding.query.writes.sequences import (
 
 
 def check_writable(context: Context, relation: Relation) -> None:
+    """Refuse a write to the table in any of these cases:
+
+    - It is unsharded, and has a foreign key to a table with rows on other shards.
+    - It is a reference table, and one of its triggers uses a table that is not.
+    - The write can reach a trigger of a sharded table whose code is not safe on one shard.
+    """
     table = context.table_of(relation)
     for key in relation.foreign_keys if table.scheme == "unsharded" else ():
         parent = context.map.table(key.parent)

@@ -1,4 +1,12 @@
-"""Writes that lock rows in a subquery, as a job queue does, or that write in a WITH clause."""
+"""Writes that lock rows in a subquery, as a job queue does, or that write in a WITH clause.
+
+`UPDATE jobs ... WHERE id IN (SELECT id ... LIMIT 1 FOR UPDATE SKIP LOCKED)` would take one job on
+every shard if each ran it. `LockThenWrite` therefore runs the subquery as a query over all shards,
+and puts its result into the write. Both are in one transaction, so the rows stay locked in between.
+
+A write in a WITH clause cannot be taken apart in that way, and `OneShard` only checks that it can
+run as it is.
+"""
 
 from functools import cached_property
 

@@ -1,4 +1,9 @@
-"""Finds expressions that would have a different value on each shard, and evaluates them once."""
+"""Finds expressions that would have a different value on each shard, and evaluates them once.
+
+On one server, `UPDATE t SET seen = now()` gives all rows the same time. To keep that true, the call
+is *hoisted*: one shard evaluates it, and all get its value as a parameter. The search works on
+tokens, and a `Span` is a range of characters in the text.
+"""
 
 import re
 from collections.abc import Callable
@@ -34,7 +39,12 @@ def _calls(text: str, engine: str) -> list[tuple[Token, list[Token]]]:
 
 
 def clock_reads(text: str, engine: str) -> dict[Span, str]:
-    """The places that read the statement's time, each with an expression for its value."""
+    """The places that read the statement's time, each with an expression for its value.
+
+    These are keywords such as CURRENT_TIMESTAMP, calls such as `now()`, and date functions without
+    a time argument. On SQLite, that argument can also be 'now', or a parameter that may have this
+    value.
+    """
     found = {}
     for word, rest in _calls(text, engine):
         where = word.start, (rest[-1] if rest else word).end

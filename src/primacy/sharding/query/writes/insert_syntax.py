@@ -1,4 +1,12 @@
-"""Takes an INSERT or REPLACE apart. Long VALUES lists need no syntax tree, which is far faster."""
+"""Takes an INSERT or REPLACE apart. Long VALUES lists need no syntax tree, which is far faster.
+
+It works on the statement's top-level tokens, in which anything in parentheses is one token of the
+kind `group`. `find` returns the index of a keyword, or the number of tokens if it is absent. The
+fields of `Insert` are these pieces of the text:
+
+    WITH ...  INSERT INTO t  (a, b)   VALUES (1, 2)  ON CONFLICT ...  RETURNING ...
+    ctes      head           columns  rows or query  conflict         returning
+"""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -89,6 +97,7 @@ def _uses_cte(with_clause: list[Token], sql: str, engine: str) -> bool:
 
 
 def _read_body(insert: Insert, text: str, body: list[Token], engine: str) -> None:
+    """Fill in `rows` from DEFAULT VALUES, MySQL's SET or a VALUES list, and otherwise `query`."""
     keyword = body[0].keyword
     if (
         keyword in ("VALUES", "VALUE", "SET")

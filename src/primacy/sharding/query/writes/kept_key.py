@@ -4,6 +4,11 @@ Frameworks send every column of a row, so most such statements change no key. Th
 replaced by an expression that fails for the first row that might leave its shard. The statement
 thus has the locks and needs the privileges of any other UPDATE. If it fails in that way, it is
 undone and `key_change.py` takes over.
+
+A constant key fails on all shards but its own, and any other expression fails unless its text is
+that of the present key. PostgreSQL also logs this error, with the text of `_SIGNAL`. A key that is
+random, reads the clock or is `DEFAULT` counts as changed. In an upsert or a `WITH` clause, the
+value must be the key column itself, or a constant that belongs to the same shard.
 """
 
 from sqlglot import exp

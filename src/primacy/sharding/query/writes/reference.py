@@ -3,6 +3,9 @@
 Foreign keys from sharded tables act on each shard's own rows. A comparison cannot tell a changed
 key from a deletion and an insertion, so a statement for which that matters runs on every copy
 before they are compared. So does one whose triggers cannot be suspended.
+
+The writers of a table take turns by locking a row of the table of decisions that is neither a
+commit row nor an abort row. Readers do not wait.
 """
 
 import re

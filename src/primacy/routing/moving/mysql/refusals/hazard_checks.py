@@ -2,6 +2,10 @@
 
 The questions go to the session's own server connection, so they see its temporary tables and have
 its rights. If the server cannot answer, as for a table that does not exist, the request passes.
+
+The router holds the request meanwhile. A question is `SHOW COLUMNS`, `SHOW CREATE TABLE`, a
+`SELECT` of at most one row, or a variable's session and global values. Queries and writes are never
+held for this.
 """
 
 import re

@@ -1,4 +1,9 @@
-"""Remembers what a session has done that rules a hazard in or out. No I/O."""
+"""Remembers what a session has done that rules a hazard in or out. No I/O.
+
+A *hazard* is a condition under which a statement would have another effect on a replica. In an XA
+transaction, the router notes the first table of each write, and asks about its key at `XA END`. A
+table that has a key is asked about only once.
+"""
 
 from collections.abc import Iterator
 
