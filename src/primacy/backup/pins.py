@@ -1,7 +1,13 @@
 """Keeps the pruning of shared blocks from harming a backup that is being taken. All calls block.
 
-It needs no lock, and any process may stall or die between two requests.
-docs/contributors/formats/archive.md explains why the order of the requests matters.
+A new backup uses its parent's blocks long before its own manifest says so. A *pin* is an object
+that names them meanwhile. A *collection* deletes the blocks that no pin and no manifest needs.
+There is no lock, and any process may stall or die between two requests.
+
+A backup writes its pin, deletes the collection's *token*, and then checks that its parent still
+exists. A collection writes the token, reads the pins and then the manifests, and deletes only if
+its token is still there. So it either sees the pin, or gives up, or has finished reading before the
+backup checks for its parent. docs/contributors/formats/archive.md has the full argument.
 """
 
 import secrets

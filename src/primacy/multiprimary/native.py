@@ -1,4 +1,12 @@
-"""Runs and watches one link on MariaDB's own replication."""
+"""Runs and watches one link on MariaDB's own replication.
+
+A *link* brings another site's changes to this one. The server does that itself, through a named
+replication connection, the *channel*. Each round of this loop looks for conflicts that the server
+has applied without an error, creates the channel if it is missing, and reads its state. Removing
+the channel is also the way to retry, since the next round creates it again.
+
+An open conflict stops the link until an operator resolves it. A *standby* link has no channel.
+"""
 
 import re
 from functools import cache, partial
@@ -116,6 +124,12 @@ class NativeLink:
             self._follow_at_s = self._clock.now_s() + FOLLOW_EVERY_S
 
     def _watch(self, channel: Row) -> None:
+        """Act on the channel's state.
+
+        A table that an interrupted transaction has left is dropped. Any other lasting error of the
+        applier is a conflict, and an error of the receiver is raised. After a deadlock, a lock
+        timeout or a stop, the channel is removed for a retry.
+        """
         run = self._run
         seen = upstream_of(channel)
         is_in_the_way = seen.is_sql_stopped and seen.sql_error_code == ER.TABLE_EXISTS_ERROR

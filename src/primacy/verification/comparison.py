@@ -1,9 +1,20 @@
 """Compares ranges on all copies while writes continue, and reports only certain differences.
 
-Each range is first hashed on the primary and then on the replicas, once they have caught up. Equal
-digests settle it. Unequal ones are usually due to a write in between, so the range is examined in
-the way that the engine's `Certainty` names. `docs/contributors/protocols/verification.md` has the
-details.
+The copies are read at different moments, so unequal digests are usually due to a write in between.
+A false report could have an intact copy replaced.
+
+1. Hash each range on the primary, and then on the replicas once they have caught up. Equal digests
+   settle it.
+2. *Narrow* an unequal range: split it and hash its parts, down to small ones, the *leaves*.
+3. List the hashes of a leaf's rows, in a way that rules writes out.
+
+The engine's `Certainty` names that way. With `VERSIONS`, the rows are listed `READINGS` times, and
+only those that stay unchanged count. With `LOCK`, the primary locks the range while all copies open
+a snapshot. With `PAUSE`, the replicas stop applying until all have a snapshot at one position, and
+step 2 runs in those snapshots too.
+
+A range that cannot be examined is reported as *unchecked*, and never as equal or different.
+`docs/contributors/protocols/verification.md` has the details.
 """
 
 import secrets
@@ -201,6 +212,7 @@ class Comparison:
         self._findings.unchecked += [(leaf, each.error) for leaf, each in pending.items()]
 
     def _is_decided(self, leaf: Range, readings: _Readings, needed: int) -> bool:
+        """Return whether the leaf needs no further listing, and report any difference in it."""
         rows = self._counted(leaf, readings.rows)
         if len(rows) < 2 or not disputed_rows(rows):
             return True

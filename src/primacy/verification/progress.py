@@ -1,4 +1,14 @@
-"""The saved state of a comparison, and the results that follow from it. No I/O."""
+"""The saved state of a comparison, and the results that follow from it. No I/O.
+
+A comparison goes through each table in ranges of keys. A `Difference` divides the nodes into
+*groups* that agree on a range, and is *judged* by naming the nodes that are wrong, if that can be
+told. A node's result is the first of these that applies:
+
+- "wrong": a difference was judged against it.
+- "disputed": it has a part in a difference that could not be decided.
+- "incomplete": it missed some ranges, or a table could not be compared this time.
+- "equal".
+"""
 
 from collections.abc import Iterable, Mapping
 

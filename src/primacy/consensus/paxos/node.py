@@ -3,6 +3,11 @@
 A member that has lost contact with the leader probes its peers. If a majority has no leader
 either, it runs phase 1 (`candidate`) and then leads with phase 2 alone (`leader`). Timeouts
 affect only liveness. The set of voters is fixed. See `docs/contributors/protocols/paxos.md`.
+
+A *ballot* plays the part of Raft's term, and a *chosen* slot is a committed entry. Every member is
+an `Acceptor`, which keeps its promise and its votes, and may also have the role of a candidate or a
+leader. `step` handles one event without I/O, and returns the effects that the caller must carry
+out.
 """
 
 import math
@@ -94,6 +99,11 @@ class MultiPaxos:
         return self._finish_step()
 
     def _finish_step(self) -> list[machine.Effect[Message]]:
+        """Draw the consequences that any event can have, and return the collected effects.
+
+        A candidate that has won becomes the leader, a leader advances the chosen slots, and a
+        follower reports what has become durable.
+        """
         group, acceptor = self._group, self.acceptor
         if group.is_excluded:
             self._follow(None)

@@ -3,6 +3,15 @@
 A member votes once per term, and a vote is durable before it is sent or counted. A pre-vote changes
 no term. A member that has heard from its leader within the minimum election timeout grants no vote,
 unless that leader asked for the election.
+
+1. After its timeout, a follower asks in a *pre-vote* whether a quorum would elect it.
+2. If so, it raises its term, stores its own vote and asks for the others.
+3. A member votes only for a log that is at least as new as its own. Every quorum includes a member
+   that has all committed entries, so the winner has them too.
+
+Step 3 relies on members keeping their logs, so `Recollection` and `logs_owed` restrict the votes of
+one that may have lost entries or is new. The other helpers affect only availability: they move the
+leadership away from a member with bad links (`Bridging`) or a bad disk (`DiskLag`, `HungDisk`).
 """
 
 import math

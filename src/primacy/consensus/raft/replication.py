@@ -3,6 +3,15 @@
 An entry is committed when a quorum has durably stored it, or a later entry, from the leader's own
 term. The leader counts itself only after its own write. A follower commits only entries that it is
 known to share with the leader. Messages may be lost, repeated or reordered.
+
+The leader keeps a `Progress` for each follower, whose *pace* is one of three. In PROBE, it sends
+one append at a time until it finds where the logs match. In REPLICATE, it sends ahead without
+waiting for replies. In SNAPSHOT, the follower needs entries that were compacted, and gets a
+snapshot.
+
+A quorum is not enough for an entry of an earlier term, because a candidate whose log ends in a
+later term could still win and replace it. Once a quorum has an entry of the current term, every
+possible winner has that entry and all before it.
 """
 
 from primacy.consensus.machine import (

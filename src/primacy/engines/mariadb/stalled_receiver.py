@@ -1,8 +1,9 @@
 """Disconnects a receiver that is blocked while sending an acknowledgement.
 
-In a network partition the send buffer fills up. The receiver then waits for `net_write_timeout`,
-one minute, while it is still reported as running. A receiver that waits for its own disk is left
-alone, because it would not acknowledge the pending commit on a new connection.
+In a network partition, a direct connection's send buffer is full after about twenty
+acknowledgements. The receiver then waits for `net_write_timeout`, one minute, while it is still
+reported as running. A receiver that waits for its own disk is left alone, because it would not
+acknowledge the pending commit on a new connection.
 """
 
 import asyncio

@@ -1,4 +1,18 @@
-"""Saves the WAL that a node has beyond the cluster's history, and removes it with pg_rewind."""
+"""Saves the WAL that a node has beyond the cluster's history, and removes it with pg_rewind.
+
+A former primary can have WAL that its successor never received. The *fork* is the LSN at which its
+timeline leaves the successor's history. `save_diverged` keeps what follows for the operator, and
+`rewind` then takes these steps:
+
+1. Replay all local WAL, and make a checkpoint on both nodes, since pg_rewind goes by their control
+   files. Then stop the server.
+2. Mark the data as *torn*, and run pg_rewind.
+3. Recover with the primary's WAL until the data is consistent.
+4. Record the new position, and remove the mark.
+
+Between steps 2 and 4, the files are a mixture of both histories. A torn node can neither seal nor
+follow, so an interrupted rewind ends in a new copy.
+"""
 
 import asyncio
 import hashlib
@@ -69,7 +83,15 @@ class Tally:
 
 
 async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
-    """Compare a stopped node's WAL with the newest primary's history, and save what differs."""
+    """Compare a stopped node's WAL with the newest primary's history, and save what differs.
+
+    1. The result is empty if the node is already in the newest epoch.
+    2. It is uncertain if the local WAL cannot be read.
+    3. `Unavailable` is raised if that primary does not answer, or is in another epoch.
+    4. The result is empty if there is no fork, or if the node has another database system.
+    5. Otherwise it describes the saved WAL. It has an `obstacle` to a rewind if either node has
+       removed WAL that this would need.
+    """
     wal = server.wal
     newest = max(branches, key=lambda each: each.epoch, default=None)
     try:

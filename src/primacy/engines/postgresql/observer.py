@@ -1,4 +1,13 @@
-"""Turns samples of a PostgreSQL server into the observations that the planner reads."""
+"""Turns samples of a PostgreSQL server into the observations that the planner reads.
+
+A `Sample` is one reading of the running server. A stopped or hung one is described from the agent's
+files instead. Elections rely on two fields, which therefore err on the safe side:
+
+- `received` must be WAL that this node can replay. For a detached standby, it is the end of the
+  last complete record, and not the server's own figure. It never passes a skipped segment.
+- `acknowledges` is true if the configuration, the running receiver or the intended upstream says
+  so, because false is a promise that no commit relies on this node.
+"""
 
 import re
 from collections import Counter

@@ -2,6 +2,17 @@
 
 A standby attaches only after the upstream's history has been compared with its own WAL. Left to
 itself, PostgreSQL would retry forever after a fork, or silently skip WAL that it has not replayed.
+
+The *fork* is the LSN at which the upstream's timeline leaves this node's. A `Sample` is one reading
+of the server, whose *startup* process replays WAL. A server `lacks_sql` if it runs but refuses
+connections. To follow a new upstream:
+
+1. `detach` stops the receiver, and finds the end of the last complete record.
+2. `_attach` waits until the upstream is in the expected epoch, and `_compare` checks the histories.
+3. `_prepare_fork` has any part of a record beyond the fork erased (`wal_tail.py`).
+4. The upstream is written to the configuration.
+
+`follow` tries this for a short time, and `repair` goes on from step 2 until the standby streams.
 """
 
 import asyncio
@@ -319,6 +330,12 @@ class Standby:
         return not server.may_await_tail
 
     async def _compare(self, target: Target, state: UpstreamState) -> None:
+        """Record in `target` why this node cannot follow the upstream, if there is a reason.
+
+        It has diverged if it has another database system, or a complete record beyond the fork. It
+        is purged if the upstream has removed the WAL that it needs. Repeated refusals at one
+        position are an error too.
+        """
         server, name = self._server, target.upstream
         sample = await server.sample()
         end = max(server.wal_end, sample.replayed)

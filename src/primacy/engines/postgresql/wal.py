@@ -1,4 +1,12 @@
-"""Reads a data directory's WAL from its files, whether or not the server is running."""
+"""Reads a data directory's WAL from its files, whether or not the server is running.
+
+An election needs the exact end of a node's WAL. A stopped server cannot report it, and a standby's
+figure can lie within a record that has arrived only in part. `end` therefore reads the records.
+
+Each epoch has a timeline of its own, and a `History` (`timelines.py`) turns an LSN into a position.
+A *fork* is the LSN at which a timeline begins. This module also writes the history files that make
+a promotion choose the timeline of its epoch.
+"""
 
 import os
 import re

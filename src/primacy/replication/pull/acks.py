@@ -4,6 +4,11 @@ A commit is released once, in log order, when the primary and enough replicas ho
 only between `open` and `close`. Reports are trusted. The planner must keep nodes outside the
 durability record silent or excluded, raise the requirement before that record does, and lower it
 only afterwards.
+
+Each replica *reports* how far it has the log, and a report covers all earlier records. With k
+required acknowledgements, everything up to the k-th highest report is therefore on k replicas. If
+they report 7, 9 and 12, k is 2, and the primary has synced 10, then commits up to 9 are *released*,
+which means that their clients may be answered.
 """
 
 from collections import deque

@@ -6,6 +6,9 @@ takes it exclusively, and changing or locking rows on several shards takes it sh
 for one shard needs none, since the row no longer matches it.
 
 InnoDB's gap locks and SQLite's single writer have the same effect.
+
+Tables that have triggers or are referenced by a foreign key need no lock, because their keys cannot
+change across shards. In `pg_locks`, the first half of a lock's key is 1886546285.
 """
 
 import zlib

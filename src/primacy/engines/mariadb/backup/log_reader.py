@@ -1,4 +1,12 @@
-"""Copies a range of transactions from a server's binary log files."""
+"""Copies a range of transactions from a server's binary log files.
+
+The archiver asks for the transactions after a sequence, whichever files they are in. Each file
+begins with the GTIDs that precede it, which shows where to start and whether a file is missing. The
+reader remembers where it stopped, so the next call need not search.
+
+The output is one *frame* (`frames.py`) for each transaction, and one with sequence 0 for each
+file's format description. A *foreign* transaction is one outside the cluster's own GTID domain.
+"""
 
 import io
 from collections.abc import Iterator

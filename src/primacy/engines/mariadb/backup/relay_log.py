@@ -1,4 +1,10 @@
-"""Turns the archived transactions up to a target into the relay log of a temporary server."""
+"""Turns the archived transactions up to a target into the relay log of a temporary server.
+
+The archive's *chunks* consist of *frames*. A frame is a transaction, or, if its sequence is 0, the
+number and format description of the file from which the next ones came. That pair is their
+*origin*. The server is restarted wherever the primary's settings have changed, so the log is
+written in *periods* that end at those points.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -3,6 +3,8 @@
 The server does not sync the files of a channel, so they are removed before each start, and each
 link creates its channel again. The relay logs are set aside until the start has ended, because they
 show which of the statements that recovery logs belong to another site. All functions block.
+
+A site never truncates its binary log after a crash, because a link may have read the transactions.
 """
 
 import re

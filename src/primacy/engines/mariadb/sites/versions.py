@@ -1,4 +1,10 @@
-"""Identifies the rows that a transaction changed, and makes their versions readable."""
+"""Identifies the rows that a transaction changed, and makes their versions readable.
+
+Conflicts between sites are found and shown from the binary log's row events. An *image* is one
+version of a row, with each column in the log's binary form. Instead of imitating the server's types
+and collations, this module asks it: `WEIGHT_STRING` says which keys are the same, and an image is
+decoded or tested against unique indexes by writing it to a *scratch* copy of its table.
+"""
 
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,4 +1,10 @@
-"""Runs the statements of one request on the writer and builds the response."""
+"""Runs the statements of one request on the writer and builds the response.
+
+A `Run` is a client's request. It has statements, each with one row of parameters for every
+execution. A `Job` is a request together with its connection's state. If a request has an
+idempotency `key`, its answer is stored in the same transaction, and a retry gets that answer
+without running again.
+"""
 
 from msgspec.structs import replace
 

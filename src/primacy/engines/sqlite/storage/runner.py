@@ -1,4 +1,20 @@
-"""Runs one statement on the writer's connection, and logs it as rows or as a statement."""
+"""Runs one statement on the writer's connection, and logs it as rows or as a statement.
+
+Whatever a statement changes must reach the log in a form that gives replicas the same result.
+
+1. The statement is prepared once to get its `Plan`, which says what kind it is and what it uses.
+2. It runs with a fixed time and random seed, while SQLite's preupdate hook *captures* its rows.
+3. Normally those rows are logged. If the logging mode allows it and the statement is repeatable,
+   they are replaced by the statement with that time and seed, and with a digest of the rows by
+   which a replica checks its own result.
+
+The hook cannot give the rows of a table with a VIRTUAL generated column, which is called *opaque*.
+A write to one is always logged as a statement, and is refused if it is not repeatable. A schema
+change is logged as its SQL.
+
+All clients share this connection, so each one's `last_insert_rowid()` and `changes()` are put in
+place before its statement and saved afterwards.
+"""
 
 from itertools import islice
 from typing import NoReturn

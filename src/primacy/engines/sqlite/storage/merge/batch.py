@@ -1,4 +1,17 @@
-"""Applies a batch of messages in causal order, each once, together with their positions."""
+"""Applies a batch of messages in causal order, each once, together with their positions.
+
+A *message* has operations from one *origin*, which is a site's unbroken history of writes, and a
+*stamp*, its logical time. A site's *positions* are the latest stamp that it has from each origin.
+`Message.seen` has its writer's positions, and so shows which writes were concurrent with it.
+
+1. A message that the positions cover is a duplicate, and is skipped.
+2. The link stops if the writer had seen something that this site lacks, if it has forgotten its own
+   earlier messages, or if its clock is too far ahead.
+3. Otherwise the operations are merged, and the message is logged again for further sites.
+
+The rows and the positions change in one transaction, so a crash or a failover can neither lose a
+message nor apply it twice.
+"""
 
 from collections.abc import Mapping
 from itertools import chain, count

@@ -1,4 +1,15 @@
-"""Describes the application's tables for merging, and refuses schemas that cannot converge."""
+"""Describes the application's tables for merging, and refuses schemas that cannot converge.
+
+Linked sites identify a row by its primary key, and merge its other columns one by one. A
+`LinkedTable` splits rows in that way, and has the SQL to read and write them. A *folded* name is in
+lower case, and a column's *rule* says how concurrent values are merged.
+
+A schema is refused if sites could disagree on which rows are the same, as without a primary key, or
+if a write has effects that depend on the rows at one site, as a cascading foreign key does.
+
+In a row of `pragma_table_xinfo`, the fields 0, 1 and 2 are a column's position, name and type.
+Field 5 is its place in the primary key, and field 6 is set if it is hidden or generated.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, lru_cache

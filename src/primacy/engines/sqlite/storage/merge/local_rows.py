@@ -1,4 +1,13 @@
-"""Turns the rows that local clients wrote into operations, and records their versions."""
+"""Turns the rows that local clients wrote into operations, and records their versions.
+
+An *operation* is an insert, update or delete as other sites receive it, and its *stamp* is its
+unique logical time. The input is the tuples that SQLite's preupdate hook has captured
+(`images.py`).
+
+A column's merge *rule* can store something other than what the client wrote. Under the rule `max`,
+writing 3 over 5 leaves 5. SQLite has changed the row by then, so the right value is kept as a
+pending *correction*, which `correct` writes afterwards.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -71,6 +80,7 @@ class LocalRows:
         self.corrections = Corrections()
 
     def stamp(self, change: RowChange, stamp: int) -> RowOperation:
+        """Record the change in the row's versions, and return the operation for other sites."""
         table, key, old, written = change
         pending = self.corrections.pop(table.name, key)
         if written is None:

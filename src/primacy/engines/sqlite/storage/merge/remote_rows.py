@@ -1,4 +1,15 @@
-"""Merges the row operations of other sites into the tables, and keeps the versions that lose."""
+"""Merges the row operations of other sites into the tables, and keeps the versions that lose.
+
+For each operation, it loads the row's state (`rows.py`), applies the operation to it, computes the
+columns' values, and writes them to the table. A value that a concurrent write displaces is recorded
+as a conflict. Two things can get in the way:
+
+- The merged row may break a constraint, for example because another row has its unique value. It is
+  then *withheld*: taken out of the table and kept aside, where operations still reach it.
+  `visibility.py` decides which rows return. A *pinned* row stays out even if nothing is in its way.
+- A column may be merged by a user's callback, which does not run in the server. Its concurrent
+  values become a *question*, and the link sends the batch again with the answers.
+"""
 
 from functools import partial
 from hashlib import sha256
@@ -76,6 +87,11 @@ class RemoteRows:
         return RowState(self._metadata.take_instances(table.name, key), values)
 
     def _insert(self, table: LinkedTable, insert: InsertRow, message: Message) -> list[Instance]:
+        """Merge an insert, and return the row's instances afterwards.
+
+        A new key is inserted, or withheld if the row is pinned or does not fit. If the key exists,
+        two sites have inserted it concurrently, and the columns of both rows are merged.
+        """
         key = insert.key
         values = table.with_defaults(insert.values)
         instances = [new_instance(message.stamp, values, insert.rules)]

@@ -1,4 +1,12 @@
-"""Translates the names in a message for the renames and drops that its writer did not know of."""
+"""Translates the names in a message for the renames and drops that its writer did not know of.
+
+If this site renames `a` to `b` while another inserts into `a`, that row belongs in `b`. Each site
+therefore keeps its past renames in order, with a drop as a rename to None. A message says which
+changes its writer had seen, and the *unseen* renames are applied to its names one after another.
+
+The other site may also create a different `a` of its own. The rename is then *detached*: it gets
+that message's stamp too, and so counts as seen in all messages that follow from it.
+"""
 
 from collections.abc import Callable
 

@@ -1,4 +1,13 @@
-"""Carries out `CALL primacy_site(?)`, by which links and commands reach a site's writer."""
+"""Carries out `CALL primacy_site(?)`, by which links and commands reach a site's writer.
+
+The parameter is one encoded request of `messages.py`. It runs like any client's write, so its
+effects are logged and reach the site's replicas. The requests merge another site's changes, turn
+linking on or off, set a column's merge rule, or deal with recorded conflicts.
+
+A *withheld* row is one that a merge has kept out of its table because it breaks a constraint. The
+*baseline* identifies the contents with which linking began, and an *origin* is the number under
+which this site stamps its writes.
+"""
 
 import secrets
 from contextlib import closing

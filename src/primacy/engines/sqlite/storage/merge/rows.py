@@ -3,6 +3,14 @@
 Each insert creates an instance of the row, and a delete removes the instances that its writer had
 seen. In an instance, each column keeps the versions that no later write has seen. Concurrent
 operations commute on this state, and the row's values are a function of the state alone.
+
+A *stamp* is a write's unique logical time, and `seen` says which stamps its writer knew. If two
+sites set a column to 1 and to 2 without seeing each other, both end with both versions. The
+column's *rule* makes one value of them, by default that of the later stamp. A write that has seen
+both replaces both.
+
+Increments are not versions, but add to a register's `total`. An assignment stores the total that it
+has seen as its `offset`, so only the increments that it has not seen are added to its value.
 """
 
 from collections import Counter
