@@ -1,4 +1,7 @@
-"""An archive's objects in S3, Google Cloud Storage or Azure Blob Storage."""
+"""An archive's objects in S3, Google Cloud Storage or Azure Blob Storage.
+
+Multipart uploads are used only for log objects above `SINGLE_UPLOAD_BYTES_MAX`.
+"""
 
 import html
 import re

@@ -2,6 +2,11 @@
 
 Shard sessions block and the store does not. An operation therefore runs in a thread, and hands its
 store requests back to the event loop, which stays free to renew leases.
+
+A shard's *fence* is the lowest map version that it serves, and raising it waits for the
+transactions that have passed it. The order of the two steps matters. `publish` stores the map
+first, and suits a change under which both maps are right. `switch` raises the fences first, so that
+no client can write by the old map once the new one exists.
 """
 
 import asyncio

@@ -1,4 +1,10 @@
-"""Resets server variables that the guarantees depend on after a `SET GLOBAL` changed them."""
+"""Resets server variables that the guarantees depend on after a `SET GLOBAL` changed them.
+
+The required values are those of the option file with which the server was started. `server_id`
+differs at each start, so it only has to lie in this node's range. A linked site is recognised by an
+ID above `SERVER_ID_BASE`, from which its own GTID domain follows. Nothing is reset there while a
+link holds its lock.
+"""
 
 import re
 from collections.abc import Callable, Mapping

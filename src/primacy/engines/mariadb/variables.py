@@ -4,6 +4,8 @@ The server builds rows and indexes again as it replays, and runs the logged stat
 log carries only a few variables with each statement, so the archive records the others.
 `tests/integration/backup/testdata/` lists all remaining variables, with the reason why they do not
 count.
+
+A test fails if an installed server has a variable that is in neither list.
 """
 
 import re

@@ -1,4 +1,10 @@
-"""Reports and repairs the differences between the shards' catalogs."""
+"""Reports and repairs the differences between the shards' catalogs.
+
+The first shard is the original, and the others are changed to match it. `plan_repair` lists the
+statements for the user's approval. `repair_catalogs` plans again under the schema lock, and runs
+them only if they are still the same. While a job moves rows, only *rights* can be repaired: roles,
+owners and privileges.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 

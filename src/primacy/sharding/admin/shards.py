@@ -33,7 +33,12 @@ CONNECT_WITHIN_S = 15.0
 async def add_shard(
     store: DeclaredStore, url: ShardedUrl, shard: Shard, report: Report = lambda _: None
 ) -> ShardMap:
-    """Register a cluster. The first keeps its data; a later one must be empty. Safe to repeat."""
+    """Register a cluster. The first keeps its data; a later one must be empty. Safe to repeat.
+
+    An unfinished job for this name is resumed, and a shard that is already in the map gets its new
+    address or password. The first shard creates the map. A later one is added by a job that copies
+    the schema and the reference tables to it.
+    """
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,31}", shard.name):
         hint = "Use up to 32 letters, digits, hyphens and underscores."
         raise Rejected("the shard's name is not valid", hint=hint)

@@ -1,6 +1,14 @@
 """Runs a connection's statements on the shards, and again with a new map if a shard refuses them.
 
 It implements the `Shards` interface of the query layer.
+
+Each request carries the version of the map by which it was routed. A shard refuses it with
+`StaleMap` if its *fence*, the lowest version that it serves, is higher. `run` then decides:
+
+- If the transaction had done nothing before, it starts over with the new map. It does so after a
+  deadlock too.
+- A transaction that has begun goes on if its work so far is valid under the new map.
+- Otherwise it is rolled back, and the application gets the error.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence

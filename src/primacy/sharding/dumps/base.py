@@ -1,4 +1,9 @@
-"""A shard's catalog as a list of entries, and the statements that remove a difference."""
+"""A shard's catalog as a list of entries, and the statements that remove a difference.
+
+Each engine's `Dump` lists the entries of one shard. Those of the first shard are *wanted*, and are
+matched by label with the *actual* ones of another. A missing entry is created, an extra one is
+removed, and a different one is replaced. A difference that has no safe statement is only reported.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
@@ -44,6 +49,7 @@ class Entry:
 
     @property
     def is_right(self) -> bool:
+        """Whether it concerns access rights, as roles, owners and privileges do."""
         return self.phase != Phase.OBJECT
 
 

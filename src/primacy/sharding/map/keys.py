@@ -142,6 +142,11 @@ def encode_digits(numbers: Iterable[bytes]) -> list[bytes]:
 
 
 def _ordered(digits: bytes, exponent: int, *, is_negative: bool) -> bytes:
+    """Encode a number as its sign, its exponent and its digits, so that the bytes sort as it does.
+
+    For a negative number, each digit is replaced by its complement, which reverses the order. The
+    colon sorts after all digits, and so puts -1 after -1.5.
+    """
     if not (digits := digits.rstrip(b"0")):
         return _ZERO
     if abs(exponent) > _EXPONENT_MAX:

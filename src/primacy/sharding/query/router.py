@@ -1,4 +1,8 @@
-"""The entry point of the query layer: plans statements for one connection and caches the plans."""
+"""The entry point of the query layer: plans statements for one connection and caches the plans.
+
+The engine's own placeholders, `?` on SQLite and `%s` on the others, are slightly faster than the
+other styles.
+"""
 
 import re
 from collections.abc import Iterable

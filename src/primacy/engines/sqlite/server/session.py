@@ -3,6 +3,13 @@
 Queries go to a reader and everything else to the write pipeline. When the client disconnects, its
 transaction is rolled back and its queued request is withdrawn. A primary checks the deadline page
 before each response.
+
+`_is_in` says which kind of transaction is open. In a read transaction the session keeps a reader's
+snapshot, and in a write transaction it holds the server's only writer. A *deferred* transaction can
+change between the two (`deferred.py`). A request ends in `_answer`, which starts the next one.
+
+A *directive* is a pseudo-statement of a sharded client, such as `PRIMACY PREPARE`. Its *fence*
+refuses an outdated shard map, and its *gate* holds back commits across shards during a snapshot.
 """
 
 import asyncio

@@ -3,6 +3,10 @@
 The code may be a statement or the body of a routine, trigger or policy. A name counts as a table
 wherever the grammar allows one, so the result may have too many tables but never too few. Code
 whose statements are not in its text, such as dynamic SQL, is reported as unknown.
+
+`_Scanner` makes one pass over the tokens. A keyword such as FROM or UPDATE makes it expect a table,
+and says whether that is read or written. Each pair of parentheses has its own state, so that a list
+of tables goes on after a subquery. A name before a parenthesis counts as a call.
 """
 
 import re

@@ -4,6 +4,14 @@ A table *follows* another if its rows matter only where their keys are equal. It
 other's restrictions, and all rows that a row of the other needs are on that row's shard.
 
 A query is *partitioned* if its result is the concatenation of its results on all shards.
+
+A *restriction* is a condition that limits a table's shard key (`pruning.py`). In `customers c JOIN
+orders o ON o.customer = c.id WHERE c.id = 7`, `o` follows `c`, so both need only the shard of key
+7. The tables that one follows, directly or not, are its *leaders*. The relation has a direction,
+because the left side of a LEFT JOIN keeps its rows without a match.
+
+What cannot be proven is answered with False, or with more shards. That costs only time, whereas the
+opposite mistake would silently leave rows out.
 """
 
 from collections import defaultdict
@@ -255,7 +263,13 @@ class Placement:
         )
 
     def has_partitioned_rows(self, scope: Scope) -> bool:
-        """Whether each shard can evaluate FROM and WHERE alone."""
+        """Whether each shard can evaluate FROM and WHERE alone.
+
+        The sources whose rows are spread over the shards must all be tied together by equal keys.
+        An outer join must not keep the rows of a table that every shard has in full, since each
+        shard would report those that have no match there. Subqueries must need only the current
+        row's shard.
+        """
         self._link_within(scope.node)
         spread: list[Source] = []
         for index, source in enumerate(scope.sources):

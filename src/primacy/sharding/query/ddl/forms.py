@@ -51,7 +51,7 @@ def kind_of(sql: str, engine: str) -> tuple[str, str]:
         return found[0].keyword, ""
     raise refused(
         f"{' '.join(start.split()[:3])} is not supported on a sharded database",
-        "docs/internals/sharding.md#schema-changes lists the changes that are.",
+        "docs/reference/sharded-sql.md#schema-changes lists the changes that are.",
     )
 
 

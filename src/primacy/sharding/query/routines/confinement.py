@@ -2,6 +2,11 @@
 
 The row's key is replaced by a parameter. The code is confined if the planner would then send each
 of its statements to the shard of that parameter.
+
+For example, `UPDATE totals SET n = n + 1 WHERE tenant = NEW.tenant` is confined if `tenant` is the
+key of both tables. The proof fails if the code may assign to `NEW.tenant` or hide the column behind
+a variable, and for anything that cannot be parsed. The patterns that look for this are matched
+against the code's *outline* (see `_outline`).
 """
 
 import re

@@ -2,6 +2,11 @@
 
 The connection carries these effects to its other shards; see `client/state.py`. An effect that it
 could not carry is refused here.
+
+The application sees one session, so `SELECT set_config(...)` or `SELECT @n := 1` must also hold for
+a later statement on another shard. `effects_of` collects the statement's text and the code of the
+routines and views that it uses, and searches their tokens for settings, variables, advisory locks,
+sequences and notifications. Most statements fail a quick test first, and have no `Effects`.
 """
 
 import re
@@ -303,7 +308,11 @@ def _set_commands(found: list[Token]) -> Iterator[tuple[Constant, Constant]]:
 
 
 def assigned_variables(found: list[Token]) -> Iterator[str]:
-    """The MySQL variables that the code may assign, as `@name` or `@@name`."""
+    """The MySQL variables that the code may assign, as `@name` or `@@name`.
+
+    These are the targets of `:=`, INTO and SET, and the arguments of CALL. Strings and quoted names
+    are first written in hexadecimal, so that their contents cannot match a pattern.
+    """
     text = " ".join(
         f"`{identifier(each, 'mysql').encode().hex()}`"
         if each.kind in ("string", "quoted")

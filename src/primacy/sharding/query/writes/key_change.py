@@ -2,6 +2,17 @@
 
 On PostgreSQL, a row that keeps its shard is updated in place, so that a statement which waits for
 it finds its new version. `key_locks.py` protects those that leave.
+
+The constructor derives the statements for these steps, which run in one transaction:
+
+1. Lock the rows that the UPDATE matches.
+2. Select their new values.
+3. Delete the rows that are *leaving*, and run the UPDATE itself for any others.
+4. Insert the leaving rows, each on the shard of its new key.
+
+The WHERE clause is evaluated several times, and a row that appeared after step 2 would be deleted
+without being inserted. The steps' row counts are therefore compared, and a difference raises
+`Conflict`.
 """
 
 from collections.abc import Callable

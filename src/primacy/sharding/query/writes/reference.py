@@ -66,7 +66,15 @@ class Write:
 
 
 def write_reference(run: Run, write: Write) -> Result:
-    """Call it inside `atomic`."""
+    """Run the write and make all copies equal. Call it inside `atomic`.
+
+    1. Lock the table on the first shard, with the others that its triggers and cascades can change.
+    2. Note which keys the statement will affect, and run it there.
+    3. Lock the other shards, and copy the differences to each.
+
+    A write is *narrow* if its own rows are the only ones of the table that can change. Step 3 then
+    compares only those, if their keys are known, and otherwise the whole table.
+    """
     context = run.context
     first, *others = context.map.shards
     if not others:

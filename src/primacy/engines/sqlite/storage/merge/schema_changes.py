@@ -3,6 +3,16 @@
 Creating tables and adding columns commute. Indexes, views, triggers and rules are last writer wins
 by name. Renames and drops are remembered, so that a concurrent operation finds the object that its
 writer meant.
+
+A local statement is described by comparing the schema before and after it. A drop is a `Rename` to
+None. An operation from another site first has its names translated (`renames.py`), and then has one
+of three outcomes:
+
+- It is carried out, or is found to be there already.
+- Its object was dropped here, or a later change has won. It is recorded as a conflict
+  (`keep_loss`).
+- The sites cannot both be right, as with two different tables of one name. `MergeStopped` is
+  raised, and the link stops.
 """
 
 from collections.abc import Callable
@@ -292,7 +302,11 @@ class SchemaChanges:
     def _rename_again(
         self, path: list[PastRename], table: LinkedTable | None, new: str, message: Message
     ) -> None:
-        """Another site renamed an object that was renamed or dropped here."""
+        """Another site renamed an object that was renamed or dropped here.
+
+        A drop wins over the rename. Of two different new names, the later one wins, but only if
+        this is the object's single concurrent rename. Anything more involved stops the link.
+        """
         metadata = self._metadata
         first = path[0]
         if first.new is None:
