@@ -7,7 +7,6 @@ cannot be restored or started. docs/contributors/protocols/restore.md explains w
 
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -26,9 +25,11 @@ from primacy.config import Config
 from primacy.coordination.api import Delete, Store, Txn
 from primacy.coordination.jobs import Job, JobRun, Step
 from primacy.coordination.records import read
-from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.errors import Rejected
 from primacy.model import NodeId, Revision
 from primacy.node.policy import policy as configured_policy
+from primacy.operations.polling import DONE, Outcome, Poll, Waiting, until_done
+from primacy.operations.polling import POLL_S as POLL_S
 from primacy.operations.restore.orders import Order, Staged, read_order
 from primacy.operations.restore.stranded import nodes_to_restore_on
 from primacy.replication.records import NODES_PREFIX, NodeStatus
@@ -36,7 +37,6 @@ from primacy.replication.restore import ORDERS_PREFIX, RestoreRecord
 from primacy.runtime.features import Level
 
 KIND = "restore"
-POLL_S = 0.2
 SILENT_S = 30.0
 """How long the restoring node may be silent before another one starts over."""
 ALIVE_S = 5.0
@@ -45,9 +45,6 @@ STARTS_MAX = 3
 OPEN_WITHIN_S = 30.0
 ARCHIVER_ROUNDS = 3
 """Reports of the archiver after which one of its rounds has certainly begun after the stop."""
-
-Poll = Callable[[JobRun], Awaitable[str]]
-"""Does what is due, and returns what it waits for, or an empty string once it is done."""
 
 
 def title_of(goal: Goal) -> str:
@@ -63,7 +60,7 @@ def job_steps(config: Config, store: Store, job: Job, goal: Goal | None = None) 
     steps = _Steps(config, store, goal or goal_of(job))
 
     def polling(poll: Poll) -> Callable[[JobRun], Awaitable[None]]:
-        return partial(steps.until_done, poll)
+        return partial(until_done, SystemClock(), poll)
 
     return [
         Step("Stop writes", polling(steps.stop), undo=polling(steps.withdraw)),
@@ -87,79 +84,76 @@ class _Steps:
         self._rounds: set[tuple[object, float]] = set()
         self._starts = 0
 
-    async def until_done(self, poll: Poll, run: JobRun) -> None:
-        while True:
-            with suppress(Unavailable, OutcomeUnknown):
-                if not (waiting := await poll(run)):
-                    return
-                await run.progress(waiting)
-            await self._clock.sleep(POLL_S)
-
-    async def stop(self, run: JobRun) -> str:
+    async def stop(self, run: JobRun) -> Outcome:
         view = await protocol.read_view(self._store)
         if view.restore is None and view.primary is not None:
             await self._begin(run, view, view.primary.node)
         elif view.restore is not None and view.restore.stopped_at is not None:
-            return ""
+            return DONE
         elif view.primary is None and (left := await self._stranded_candidates(view)):
             await run.save(is_stranded=True)  # There are no writes to stop, and no log to archive.
             if view.restore is not None:
-                return ""
+                return DONE
             await self._begin(run, view, left[0])
-        return await self._doing(view.primary.node) if view.primary else "waiting for a primary"
+        return (
+            await self._doing(view.primary.node)
+            if view.primary
+            else Waiting("waiting for a primary")
+        )
 
-    async def withdraw(self, run: JobRun) -> str:
+    async def withdraw(self, run: JobRun) -> Outcome:
         view = await protocol.read_view(self._store)
         if view.restore is None:
-            return ""
+            return DONE
         await self._end(run, view, view.restore)
-        return "enabling writes"
+        return Waiting("enabling writes")
 
     async def _stranded_candidates(self, view: StoreView) -> list[NodeId]:
         is_forward = self._goal.is_forward
         nodes = await nodes_to_restore_on(self._store, self._clock, view, is_forward=is_forward)
         return [each for each in nodes if each in self._config.candidates]
 
-    async def archive(self, run: JobRun) -> str:
+    async def archive(self, run: JobRun) -> Outcome:
         record = (await protocol.read_view(self._store)).restore
         state = await read_state(self._store)
         if record is not None and record.stopped_at is None and run.job.data.get("is_stranded"):
-            return ""
+            return DONE
         if record is None or (end := record.stopped_at) is None:
             raise _withdrawn()
         if self._goal.is_forward:  # The archive has another history, and refuses this one.
-            return ""
+            return DONE
         if state is None or state.archived is None:
-            return "waiting for the archiver to start"
+            return Waiting("waiting for the archiver to start")
         if state.archived.epoch == end.epoch:
             # PostgreSQL's end can lie within a record of its own, which is never archived in part.
             self._rounds = {each for each in self._rounds if each[0] == end}
             self._rounds.add((end, state.current_at_s))
         if state.has_archived(end) or len(self._rounds) >= ARCHIVER_ROUNDS:
-            return ""
-        return f"archived up to {state.archived} of {end}" + f": {state.error}" * bool(state.error)
+            return DONE
+        error = f": {state.error}" if state.error else ""
+        return Waiting(f"archived up to {state.archived} of {end}{error}")
 
-    async def stage(self, run: JobRun) -> str:
+    async def stage(self, run: JobRun) -> Outcome:
         view = await protocol.read_view(self._store)
         if view.restore is None:
             raise _withdrawn()
         waiting = await self._prepare(run, view, view.restore)
-        return waiting or await self._missing_replicas(view, view.restore.node)
+        return waiting or await self._missing_replicas(view, view.restore.node) or DONE
 
-    async def _missing_replicas(self, view: StoreView, node: NodeId) -> str:
+    async def _missing_replicas(self, view: StoreView, node: NodeId) -> Waiting | None:
         """The restored cluster takes no writes until enough replicas have copied its data."""
         policy = configured_policy(self._config).under(view.policy).led_by(node)
         needed = policy.acks if policy.on_timeout == "block" else 0
         running = (set(self._alive()) & set(policy.ack_nodes)) - {node}
         if len(running) >= needed:
-            return ""
+            return None
         absent = ", ".join(sorted(set(policy.ack_nodes) - running - {node}))
-        return (
+        return Waiting(
             f"waiting for {absent}, since writes need {needed} replica(s). Start them, cancel"
             f" this job, or {DEGRADE_ADVICE.removesuffix('.')}"
         )
 
-    async def start(self, run: JobRun) -> str:
+    async def start(self, run: JobRun) -> Outcome:
         view = await protocol.read_view(self._store)
         record = view.restore
         if record is None:
@@ -167,7 +161,7 @@ class _Steps:
         if protocol.is_complete(view):
             await run.save(node=record.node, epoch=record.first_epoch)
             await self._end(run, view, record)
-            return "enabling writes"
+            return Waiting("enabling writes")
         if waiting := await self._prepare(run, view, record):
             return waiting
         if not record.first_epoch:
@@ -181,7 +175,7 @@ class _Steps:
         txn = protocol.switch_txn(view, record, epoch)
         return Txn(txn.compares, (*txn.then, put_claim(epoch, claim)))
 
-    async def _prepare(self, run: JobRun, view: StoreView, record: RestoreRecord) -> str:
+    async def _prepare(self, run: JobRun, view: StoreView, record: RestoreRecord) -> Waiting | None:
         """Get the restored data onto a live node, beginning another attempt if necessary."""
         order, mod = await read_order(self._store, record.attempt)
         if order is None:
@@ -194,7 +188,7 @@ class _Steps:
                 is_discarding=is_archived and not self._goal.is_forward,
             )
             await self._commit(run, Txn(then=(order.put(),)))
-            return f"{record.node} is starting the restore"
+            return Waiting(f"{record.node} is starting the restore")
         if record.failure or order.failure or order.goal != self._goal:
             return await self._after_failure(run, view, record, order)
         others = await self._alive_after(record.node)
@@ -205,19 +199,19 @@ class _Steps:
         silent_s = max(silent_s, self._status_age_s(record.node))
         if silent_s > SILENT_S and others:
             await self._begin(run, view, others[0])
-            return f"{record.node} is not responding: {others[0]} starts over"
+            return Waiting(f"{record.node} is not responding: {others[0]} starts over")
         if order.staged is None:
-            return f"{record.node}: {order.progress or 'starting the restore'}"
+            return Waiting(f"{record.node}: {order.progress or 'starting the restore'}")
         if run.job.data.get("attempt") != order.id:
             await self._save_result(run, order.id, order.staged)
         # Do not discard anything for the sake of a node that may have just failed.
         is_alive = silent_s < ALIVE_S and record.node in self._alive()
         is_sure = record.first_epoch or (is_alive and (order.key in self._renewed or not confirms))
-        return "" if is_sure else f"waiting for {record.node}"
+        return None if is_sure else Waiting(f"waiting for {record.node}")
 
     async def _after_failure(
         self, run: JobRun, view: StoreView, record: RestoreRecord, order: Order
-    ) -> str:
+    ) -> Waiting:
         """Fail the job, unless it was resumed after this failure or may try another start."""
         failure = order.failure
         is_same = order.goal == self._goal
@@ -236,7 +230,7 @@ class _Steps:
             self._starts += 1
         data = run.job.data | {"failed": "", "goal": msgspec.to_builtins(self._goal)}
         await run.update(data=data, title=title_of(self._goal))
-        return f"trying again after a failure on {record.node}"
+        return Waiting(f"trying again after a failure on {record.node}")
 
     async def _save_result(self, run: JobRun, attempt: str, staged: Staged) -> None:
         discarded = {"position": str(staged.end), "time": format_time(staged.end_s)}
@@ -250,13 +244,17 @@ class _Steps:
             discarded_end=run.job.data.get("discarded_end", discarded),
         )
 
-    async def _opening(self, view: StoreView) -> str:
+    async def _opening(self, view: StoreView) -> Outcome:
         """Wait a little for writes to be enabled. From here on, that is the agents' concern."""
         if view.primary is not None:
             status, _ = await read(self._store, NODES_PREFIX + view.primary.node, NodeStatus)
             if status is not None and not status.is_read_only:
-                return ""
-        return "enabling writes" if self._silent_s("opening", Revision(0)) < OPEN_WITHIN_S else ""
+                return DONE
+        return (
+            Waiting("enabling writes")
+            if self._silent_s("opening", Revision(0)) < OPEN_WITHIN_S
+            else DONE
+        )
 
     async def _begin(self, run: JobRun, view: StoreView, node: NodeId) -> None:
         txn = protocol.begin_txn(view, secrets.token_hex(8), node)
@@ -273,9 +271,9 @@ class _Steps:
         """The next poll shows whether it took effect."""
         await self._store.txn(Txn((run.fence, *txn.compares), txn.then))
 
-    async def _doing(self, node: NodeId) -> str:
+    async def _doing(self, node: NodeId) -> Waiting:
         status, _ = await read(self._store, NODES_PREFIX + node, NodeStatus)
-        return f"{node}: {status.doing}" if status else f"waiting for {node}"
+        return Waiting(f"{node}: {status.doing}") if status else Waiting(f"waiting for {node}")
 
     async def _alive_after(self, node: NodeId) -> list[NodeId]:
         """The other promotable nodes that have just been seen to report, in turn after `node`."""

@@ -2,6 +2,10 @@
 
 The agents carry out the pause by themselves. The job asks for it, and takes the cluster back to the
 old version if the new one does not reach the point of accepting writes.
+
+The *held replica* keeps the old version's data until `--finish`. `replication/upgrade.py` describes
+the phases. The cluster starts from converted or old data as after a restore in place, so
+`view.restore` exists until that start is complete.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,6 +23,7 @@ from primacy.engines.upgrading import Assessment
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.node.policy import policy
+from primacy.operations.polling import DONE, Outcome, Waiting
 from primacy.operations.upgrade.orders import Kind, ask
 from primacy.operations.upgrade.steps import SILENT_S, Steps
 from primacy.replication.restore import RestoreRecord
@@ -39,24 +44,32 @@ class Converting(Steps):
     def __init__(self, config: Config, store: DeclaredStore, job: Job) -> None:
         super().__init__(config, store, job)
         self._since_s: dict[object, float] = {}
-        self._unable: dict[NodeId, str] = {}
+        self._start_failures: dict[NodeId, str] = {}
         """The nodes that have failed to start from their old data, with the reasons."""
         self._is_cancelled = False
 
     # ---- upgrading
 
-    async def prepare(self, run: JobRun, view: StoreView) -> str:
+    async def prepare(self, run: JobRun, view: StoreView) -> Outcome:
         record = await self.own_record(run, view, "preparing")
         if record is None:
-            return "starting"
+            return Waiting("starting")
         if record.phase == "preparing" and not record.failure:
             answers = await self._ask(run, self.config.data_nodes, "prepare", record)
             if failure := failure_of(answers):
                 await self.commit(run, put_txn(view, replace(record, failure=failure)))
-                return "giving up"
-        return ""
+                return Waiting("giving up")
+        return DONE
 
-    async def upgrade(self, run: JobRun, view: StoreView) -> str:
+    async def upgrade(self, run: JobRun, view: StoreView) -> Outcome:
+        """Lead the upgrade from its request until the cluster takes writes, in either version.
+
+        - The nodes are prepared: ask the primary to stop.
+        - The primary is converting its data: wait.
+        - The attempt has ended before the switch to the new data: end the record.
+        - The cluster is starting: wait, or go back to the old data.
+        - The cluster runs: wait a little for the replicas, and raise `Rejected` after a failure.
+        """
         record = stored_record(view)
         if record.phase == "preparing" and not record.failure:
             return await self._request(run, view, record)
@@ -69,7 +82,7 @@ class Converting(Steps):
         if waiting := self._settling(view, record):
             return waiting
         if not record.holds and record.phase != "ended" and not await self.end(run, view, record):
-            return "finishing"
+            return Waiting("finishing")
         if record.failure and not self._is_cancelled and not record.is_rolled_back:
             what = f"the upgrade failed: {record.failure.rstrip('.')}"
             is_same = not record.first_epoch and view.primary and view.primary.node == record.node
@@ -78,41 +91,43 @@ class Converting(Steps):
             )
         held = record.held if record.holds else None
         await run.save(primary=view.primary and view.primary.node, held=held)
-        return ""
+        return DONE
 
-    async def _request(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> str:
+    async def _request(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> Outcome:
         current = policy(self.config).under(view.policy)
-        asked = requested(view, record, current, has_archive=bool(self.config.backup.url))
-        if asked is None:
-            return "waiting for a primary"
-        if self.job.params["has_fallback"] and asked.held is None:
-            asked = replace(record, failure="no replica can keep the old version any more")
-        await self.commit(run, put_txn(view, asked))
-        return "the primary is about to stop"
+        request = requested(view, record, current, has_archive=bool(self.config.backup.url))
+        if request is None:
+            return Waiting("waiting for a primary")
+        if self.job.params["has_fallback"] and request.held is None:
+            request = replace(record, failure="no replica can keep the old version any more")
+        await self.commit(run, put_txn(view, request))
+        return Waiting("the primary is about to stop")
 
-    async def _after_void_attempt(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> str:
+    async def _after_void_attempt(
+        self, run: JobRun, view: StoreView, record: UpgradeRecord
+    ) -> Outcome:
         """The agents elect a primary as usual. Routers hold their clients until the record ends."""
         if not record.failure:  # This also fails a switch that the reads above have missed.
             failure = f"{record.node} stopped being the primary"
             await self.commit(run, put_txn(view, replace(record, failure=failure)))
-            return "going back"
+            return Waiting("going back")
         is_open = view.durability is not None and not record.is_pausing(view.durability.epoch)
         if is_open or self._waited_s("election") > SETTLE_WITHIN_S:
             await self.end(run, view, record)
-        return "going back to the old version"
+        return Waiting("going back to the old version")
 
     async def _start(
         self, run: JobRun, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
-    ) -> str:
-        """See the history of the last switch to its durability record, or replace it."""
+    ) -> Outcome:
+        """Wait until the starting node can take writes, or start from other data if it cannot."""
         if restore.is_complete(view):
             await self.commit(run, restore.end_txn(view))
-            return "enabling writes"
+            return Waiting("enabling writes")
         if record.phase == "reverted" or record.is_rolled_back:
             return await self._keep_going_back(run, view, record, attempt)
         if why := self._reason_to_go_back(view, record, attempt):
             await self.commit(run, go_back_txn(view, record, record.held or record.node, why))
-            return f"going back to the old version: {why}"
+            return Waiting(f"going back to the old version: {why}")
         return self.doing(attempt.node)
 
     def _reason_to_go_back(
@@ -139,32 +154,34 @@ class Converting(Steps):
 
     async def _keep_going_back(
         self, run: JobRun, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
-    ) -> str:
-        """Try the nodes in turn."""
+    ) -> Outcome:
+        """Wait for the starting node, or try the next. Raises `Rejected` once all have failed."""
         if attempt.failure:
-            self._unable[attempt.node] = attempt.failure
+            self._start_failures[attempt.node] = attempt.failure
         elif self.silent_s(attempt.node) <= SILENT_S:
             return self.doing(attempt.node)
         order = await self._starting_nodes(record)
-        left = [n for n in order if n in self.config.candidates and n not in self._unable]
-        if not left and not run.job.data.get("is_stranded"):
+        candidates = [
+            n for n in order if n in self.config.candidates and n not in self._start_failures
+        ]
+        if not candidates and not run.job.data.get("is_stranded"):
             await run.save(is_stranded=True)
-            reasons = "; ".join(f"{node}: {why}" for node, why in self._unable.items())
+            reasons = "; ".join(f"{node}: {why}" for node, why in self._start_failures.items())
             raise Rejected(
                 f"no node can start ({reasons})",
                 hint=f"The cluster is down. Remove the cause and run `primacy jobs resume"
                 f" {self.job.id}`, or start a new cluster from `primacy restore --output`.",
             )
-        if not left:  # The job was resumed.
-            self._unable.clear()
-            left = order
+        if not candidates:  # The job was resumed.
+            self._start_failures.clear()
+            candidates = order
         if run.job.data.get("is_stranded"):
             await run.save(is_stranded=False)
-        for node in (node for node in left if self.silent_s(node) <= SILENT_S):
+        for node in (node for node in candidates if self.silent_s(node) <= SILENT_S):
             why = f"{attempt.node}: {attempt.failure or 'it does not respond'}"
             await self.commit(run, self._start_txn(view, record, node, why))
-            return f"{node} starts instead ({why})"
-        return f"waiting for {', '.join(left)}"
+            return Waiting(f"{node} starts instead ({why})")
+        return Waiting(f"waiting for {', '.join(candidates)}")
 
     async def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
         """The nodes from whose data the cluster can start again, best first."""
@@ -173,7 +190,7 @@ class Converting(Steps):
     def _start_txn(self, view: StoreView, record: UpgradeRecord, node: NodeId, why: str) -> Txn:
         return go_back_txn(view, record, node, record.failure or why)
 
-    def _settling(self, view: StoreView, record: UpgradeRecord) -> str:
+    def _settling(self, view: StoreView, record: UpgradeRecord) -> Waiting | None:
         """Wait a little for the other nodes. From here on, they are the agents' concern."""
         for node, status in self.nodes.items():
             is_primary = view.primary is not None and view.primary.node == node
@@ -182,16 +199,16 @@ class Converting(Steps):
             is_exempt = self.silent_s(node) > SILENT_S or (record.holds and node == record.held)
             if not (is_ready or is_exempt) and self._waited_s("settling") < SETTLE_WITHIN_S:
                 return self.doing(node)
-        return ""
+        return None
 
-    async def cancel(self, run: JobRun, view: StoreView) -> str:
+    async def cancel(self, run: JobRun, view: StoreView) -> Outcome:
         self._is_cancelled = True
         record = view.upgrade
         if record is None or record.id != self.job.id:
-            return ""
+            return DONE
         if record.phase in (*BEFORE_SWITCH, "preparing") and not record.failure:
             await self.commit(run, put_txn(view, replace(record, failure="it was cancelled")))
-            return "cancelling"
+            return Waiting("cancelling")
         if not record.failure and (view.restore is None or restore.is_complete(view)):
             await run.update(state="running", error="", can_cancel=False)
             raise Rejected(
@@ -200,32 +217,32 @@ class Converting(Steps):
             )
         return await self.upgrade(run, view)
 
-    async def analyze(self, run: JobRun, view: StoreView) -> str:
+    async def analyze(self, run: JobRun, view: StoreView) -> Outcome:
         if view.primary is None:
-            return "waiting for a primary"
+            return Waiting("waiting for a primary")
         answers = await self._ask(run, [view.primary.node], "analyze", stored_record(view))
         if failure := failure_of(answers):
             if (await restore.read_view(self.store)).primary != view.primary:
-                return "starting again on the new primary"
+                return Waiting("starting again on the new primary")
             await self.warn(
                 run, f"statistics are missing, so run ANALYZE in each database: {failure}"
             )
         await self.warn(run, *answers[view.primary.node].warnings)
-        return ""
+        return DONE
 
     # ---- finishing
 
-    async def finish(self, run: JobRun, view: StoreView) -> str:
+    async def finish(self, run: JobRun, view: StoreView) -> Outcome:
         record, node = stored_record(view), self.job.params["held"]
         if record.held is not None:
             await self.commit(run, put_txn(view, replace(record, held=None)))
-            return f"releasing {node}"
+            return Waiting(f"releasing {node}")
         status = self.nodes.get(node)
         if status is not None and self.silent_s(node) > SILENT_S:
             await self.warn(run, f"{node} does not respond. It will be copied when it returns.")
         elif status and not (status.is_healthy_replica and status.sealed_epoch >= view.first_epoch):
             return self.doing(node)
-        return "" if await self.end(run, view, record) else "finishing"
+        return DONE if await self.end(run, view, record) else Waiting("finishing")
 
     # ---- helpers
 
@@ -237,6 +254,7 @@ class Converting(Steps):
         )
 
     def _waited_s(self, what: object) -> float:
+        """Return the time since the first call with the same `what`."""
         return self.clock.now_s() - self._since_s.setdefault(what, self.clock.now_s())
 
 

@@ -24,21 +24,15 @@ def job_steps(config: Config, store: DeclaredStore, job: Job) -> Sequence[Step]:
             Step("Switch over and upgrade the former primary", rolling.polling(rolling.primary)),
         ]
         return steps + (rolling.backup_steps() if job.params["is_major"] else [])
-    own = Converting(config, store, job)
-    polling = own.polling
+    converting = Converting(config, store, job)
+    polling = converting.polling
     if job.params["action"] == "finish":
-        return [Step("Upgrade the held replica", polling(own.finish), is_irreversible=True)]
+        return [Step("Upgrade the held replica", polling(converting.finish), is_irreversible=True)]
     if job.params["action"] == "rollback":
-        back = RollingBack(config, store, job)
-        return [
-            Step("Stop writes", back.polling(back.stop_writes), back.polling(back.resume_writes)),
-            Step("Save the log of the new version", back.polling(back.save_log)),
-            Step("Start from the old version", back.polling(back.roll_back)),
-            *back.backup_steps(),
-        ]
+        return RollingBack(config, store, job).steps()
     return [
-        Step("Prepare the nodes", polling(own.prepare), undo=polling(own.cancel)),
-        Step("Pause writes and upgrade the data", polling(own.upgrade)),
-        Step("Gather statistics", polling(own.analyze), is_irreversible=True),
-        *own.backup_steps(),
+        Step("Prepare the nodes", polling(converting.prepare), undo=polling(converting.cancel)),
+        Step("Pause writes and upgrade the data", polling(converting.upgrade)),
+        Step("Gather statistics", polling(converting.analyze), is_irreversible=True),
+        *converting.backup_steps(),
     ]

@@ -73,7 +73,7 @@ async def unfinished_job(jobs: Jobs, action: str, bin_dir: str = "") -> Job | No
             continue
         if job.kind == KIND and (job.params["action"], job.params["bin_dir"]) == (action, bin_dir):
             return job
-        cancel = f" or `primacy jobs cancel {job.id}`" * job.can_cancel
+        cancel = f" or `primacy jobs cancel {job.id}`" if job.can_cancel else ""
         raise Conflict(
             f"job {job.id} ({job.title}) has not finished",
             hint=f"Wait for it, or run `primacy jobs resume {job.id}`{cancel}.",

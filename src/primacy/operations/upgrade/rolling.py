@@ -17,6 +17,7 @@ from primacy.errors import Conflict, Rejected
 from primacy.model import NodeId
 from primacy.node.policy import policy
 from primacy.node.store.access import roster
+from primacy.operations.polling import DONE, Outcome, Waiting
 from primacy.operations.upgrade.steps import Steps
 from primacy.replication.records import SWITCHOVER_KEY, TASKS_PREFIX
 from primacy.replication.upgrade import UpgradeRecord
@@ -34,52 +35,56 @@ class Rolling(Steps):
         self._tries: Counter[str] = Counter()
         self._refusal = ""
 
-    async def replicas(self, run: JobRun, view: StoreView) -> str:
+    async def replicas(self, run: JobRun, view: StoreView) -> Outcome:
         record = await self.own_record(run, view, "rolling")
-        return await self._next_replica(run, view, record) if record else "starting"
+        if record is None:
+            return Waiting("starting")
+        return await self._next_replica(run, view, record) or DONE
 
-    async def primary(self, run: JobRun, view: StoreView) -> str:
+    async def primary(self, run: JobRun, view: StoreView) -> Outcome:
         record = view.upgrade
         if record is None or record.phase != "rolling":
-            return ""
+            return DONE
         if (waiting := await self._next_replica(run, view, record)) or view.primary is None:
-            return waiting
+            return waiting or DONE
         if not self._is_due(record, view.primary.node):
             await run.save(primary=view.primary.node)
-            return "" if await self.end(run, view, record) else "finishing"
+            return DONE if await self.end(run, view, record) else Waiting("finishing")
         if (await self.store.range(SWITCHOVER_KEY)).items:
-            return "a switchover is under way"
+            return Waiting("a switchover is under way")
         self._count(f"the switchover from {view.primary.node}")
         try:
             await requests.switchover(self._context, to=None, timeout_s=SWITCHOVER_WITHIN_S)
         except Conflict as error:
             self._refusal = error.what
-        return "switching over"
+        return Waiting("switching over")
 
     async def withdraw(self, run: JobRun) -> None:
         """Nodes keep the version that they have reached."""
 
-        async def poll(run: JobRun, view: StoreView) -> str:
+        async def poll(run: JobRun, view: StoreView) -> Outcome:
             record = view.upgrade
             if record is None or record.id != self.job.id:
-                return ""
-            return "" if await self.end(run, view, record) else "cancelling"
+                return DONE
+            return DONE if await self.end(run, view, record) else Waiting("cancelling")
 
         await self.polling(poll)(run)
         run.report("  Nodes keep the version that they have reached; see `primacy status`.")
 
-    async def _next_replica(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> str:
-        """Upgrade one replica if all nodes are healthy. An empty result means that none is left."""
+    async def _next_replica(
+        self, run: JobRun, view: StoreView, record: UpgradeRecord
+    ) -> Waiting | None:
+        """Upgrade one replica if all nodes are healthy. Return None if all have been upgraded."""
         for item in (await self.store.range(TASKS_PREFIX, is_prefix=True)).items:
             return self.doing(NodeId(item.key.removeprefix(TASKS_PREFIX)))
         if (problem := self._problem(view)) or view.primary is None:
-            return f"waiting until all nodes are healthy: {problem}"
+            return Waiting(f"waiting until all nodes are healthy: {problem}")
         due = [n for n in self.config.data_nodes if self._is_due(record, n)]
         # A replica that serves others goes after them, so that none has to follow a newer version.
         upstreams = {status.upstream for name, status in self.nodes.items() if name in due}
         replicas = sorted(set(due) - {view.primary.node}, key=lambda n: (n in upstreams, n))
         if not replicas:
-            return ""
+            return None
         node = replicas[0]
         self._count(f"the upgrade of {node}")
         await run.progress(f"{node}: upgrading from {self.nodes[node].version} to {record.version}")

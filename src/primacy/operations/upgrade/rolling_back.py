@@ -1,7 +1,16 @@
-"""The steps of a rollback to the replica that keeps the old version.
+"""The steps of `primacy upgrade --rollback`, which discards the writes made in the new version.
 
-The job proves that the replica can take over before it stops writes, and again before the switch.
-If the replica is lost after all, the cluster carries on with the data of its last primary.
+The *held replica* has been stopped since the upgrade, and still has the old version's data. A
+rollback restarts the cluster from it by the protocol of a restore in place (`cluster/restore.py`).
+So `view.restore` exists while writes are to be stopped, and has `stopped_at` once they are.
+
+1. Stop writes on the primary.
+2. Have the primary save the log that will be discarded.
+3. Start the cluster from the held replica. From here on, the job cannot be cancelled.
+4. Take a base backup, if the cluster has an archive.
+
+The job checks that the replica can take over before step 1, and again before step 3. If the replica
+is lost after all, the cluster carries on with the data of its last primary.
 """
 
 from msgspec.structs import replace
@@ -14,11 +23,12 @@ from primacy.cluster.view import StoreView
 from primacy.config import Config
 from primacy.coordination.api import Txn
 from primacy.coordination.guarantees import DeclaredStore
-from primacy.coordination.jobs import Job, JobRun
+from primacy.coordination.jobs import Job, JobRun, Step
 from primacy.errors import Rejected
 from primacy.model import NodeId, Position
 from primacy.node.policy import policy
 from primacy.operations.backup.base_job import request_backup
+from primacy.operations.polling import DONE, Outcome, Waiting
 from primacy.operations.restore.job import ARCHIVER_ROUNDS
 from primacy.operations.upgrade.converting import Converting, failure_of, stored_record
 from primacy.operations.upgrade.orders import ask
@@ -33,30 +43,39 @@ ARCHIVE_WITHIN_S = 60.0
 class RollingBack(Converting):
     def __init__(self, config: Config, store: DeclaredStore, job: Job) -> None:
         super().__init__(config, store, job)
-        self._held = NodeId(job.params["held"])
-        self._rounds: set[float] = set()
+        self._held_replica = NodeId(job.params["held"])
+        self._archiver_reports_s: set[float] = set()
 
-    async def stop_writes(self, run: JobRun, view: StoreView) -> str:
+    def steps(self) -> list[Step]:
+        polling = self.polling
+        return [
+            Step("Stop writes", polling(self.stop_writes), undo=polling(self.resume_writes)),
+            Step("Save the log of the new version", polling(self.save_log)),
+            Step("Start from the old version", polling(self.roll_back)),
+            *self.backup_steps(),
+        ]
+
+    async def stop_writes(self, run: JobRun, view: StoreView) -> Outcome:
         if view.restore is not None and view.restore.stopped_at is not None:
-            return ""
+            return DONE
         if view.restore is None:
-            if waiting := await self._prove(run, view):
+            if waiting := await self._check_takeover(run, view):
                 return waiting
-            await self.commit(run, restore.begin_txn(view, self.job.id, self._held))
-        return self.doing(view.primary.node) if view.primary else "waiting for a primary"
+            await self.commit(run, restore.begin_txn(view, self.job.id, self._held_replica))
+        return self.doing(view.primary.node) if view.primary else Waiting("waiting for a primary")
 
-    async def resume_writes(self, run: JobRun, view: StoreView) -> str:
+    async def resume_writes(self, run: JobRun, view: StoreView) -> Outcome:
         if view.restore is None:
-            return ""
+            return DONE
         await self.commit(run, restore.end_txn(view))
-        return "enabling writes"
+        return Waiting("enabling writes")
 
-    async def save_log(self, run: JobRun, view: StoreView) -> str:
+    async def save_log(self, run: JobRun, view: StoreView) -> Outcome:
         end = view.restore and view.restore.stopped_at
         if view.primary is None or not end or end.epoch != view.primary.epoch:
-            return "waiting for a primary"
+            return Waiting("waiting for a primary")
         if not await self._is_archived(end) and self._waited_s("archive") < ARCHIVE_WITHIN_S:
-            return "waiting for the archiver"
+            return Waiting("waiting for the archiver")
         answers = await self._ask(run, [view.primary.node], "save-log", stored_record(view))
         if failure := failure_of(answers):
             raise Rejected(
@@ -68,49 +87,59 @@ class RollingBack(Converting):
         await self.warn(
             run, *(f"{view.primary.node}: {w}" for w in answers[view.primary.node].warnings)
         )
-        return ""
+        return DONE
 
     async def _is_archived(self, end: Position) -> bool:
+        """Whether the archiver has reached `end`, has had enough rounds to do so, or is absent."""
         if not self.config.backup.url or (state := await read_state(self.store)) is None:
             return True
-        self._rounds.add(state.current_at_s)
-        return state.has_archived(end) or len(self._rounds) >= ARCHIVER_ROUNDS
+        self._archiver_reports_s.add(state.current_at_s)
+        return state.has_archived(end) or len(self._archiver_reports_s) >= ARCHIVER_ROUNDS
 
-    async def roll_back(self, run: JobRun, view: StoreView) -> str:
+    async def roll_back(self, run: JobRun, view: StoreView) -> Outcome:
         record = stored_record(view)
         if not record.is_rolled_back:
-            if waiting := await self._prove(run, view):
+            if waiting := await self._check_takeover(run, view):
                 return waiting
             await run.update(can_cancel=False)
-            stopped = run.job.data.get("stopped", record.node)
-            leaving = replace(record, node=stopped, is_rolled_back=True)
-            await self.commit(run, go_back_txn(view, leaving, self._held, ""))
-            return f"{self._held} starts from the old version"
-        if waiting := await self.upgrade(run, view):
-            return waiting
+            last_primary = run.job.data.get("stopped", record.node)
+            new_record = replace(record, node=last_primary, is_rolled_back=True)
+            await self.commit(run, go_back_txn(view, new_record, self._held_replica, ""))
+            return Waiting(f"{self._held_replica} starts from the old version")
+        outcome = await self.upgrade(run, view)  # It waits for the start, or tries another node.
+        if isinstance(outcome, Waiting):
+            return outcome
         if record.failure and view.primary is not None:
             await self._check_outcome(run, record, view.primary.node)
-        return ""
+        return DONE
 
-    async def _prove(self, run: JobRun, view: StoreView) -> str:
-        """Give up unless the old version could start and have its writes acknowledged."""
-        current = policy(self.config).under(view.policy).led_by(self._held)
-        others = set(current.ack_nodes) - {self._held}
-        alive = {node for node in self.heard if self.silent_s(node) <= ALIVE_S}
+    async def _check_takeover(self, run: JobRun, view: StoreView) -> Waiting | None:
+        """Check that the old version could start and have its writes acknowledged.
+
+        Return None if it could, and `Waiting` while that is unknown. Otherwise enable writes again,
+        end the job and raise `Rejected`.
+        """
+        old_policy = policy(self.config).under(view.policy).led_by(self._held_replica)
+        replicas = set(old_policy.ack_nodes) - {self._held_replica}
+        live_nodes = {node for node in self.heard if self.silent_s(node) <= ALIVE_S}
         obstacle = ""
-        if self._held not in self.config.data_nodes:
-            obstacle = f"{self._held}, which had the old version, has been removed"
-        elif self._held not in alive or len(others & alive) < current.acks:
-            absent = sorted(others - alive) if self._held in alive else [self._held]
-            if any(self.silent_s(node) <= ALIVE_S for node in absent):
-                return f"waiting for a report from {', '.join(absent)}"
-            obstacle = f"the old version needs {', '.join(absent)}, which does not respond"
-        elif self.nodes[self._held].state != "stopped":
-            obstacle = f"{self._held} no longer has the old version's data"
+        if self._held_replica not in self.config.data_nodes:
+            obstacle = f"{self._held_replica}, which had the old version, has been removed"
+        elif self._held_replica not in live_nodes or len(replicas & live_nodes) < old_policy.acks:
+            missing_nodes = (
+                sorted(replicas - live_nodes)
+                if self._held_replica in live_nodes
+                else [self._held_replica]
+            )
+            if any(self.silent_s(node) <= ALIVE_S for node in missing_nodes):
+                return Waiting(f"waiting for a report from {', '.join(missing_nodes)}")
+            obstacle = f"the old version needs {', '.join(missing_nodes)}, which does not respond"
+        elif self.nodes[self._held_replica].state != "stopped":
+            obstacle = f"{self._held_replica} no longer has the old version's data"
         elif await cluster_level(self.store) >= Level.V5:
             answers = await ask(
                 self.jobs,
-                [self._held],
+                [self._held_replica],
                 "check-previous",
                 report=run.progress,
                 attempt=stored_record(view).id,
@@ -119,22 +148,26 @@ class RollingBack(Converting):
             obstacle = failure_of(answers).rstrip(". ")
         if obstacle:
             if view.restore is not None and not await self.commit(run, restore.end_txn(view)):
-                return "enabling writes"
+                return Waiting("enabling writes")
             hint = "Nothing was discarded. Try again, or run `primacy upgrade --finish`."
             await self.give_up(run, f"cannot roll back: {obstacle}", hint)
-        return ""
+        return None
 
     async def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
         can_carry_on = await cluster_level(self.store) >= Level.V5
-        return [self._held, record.node] if can_carry_on else [self._held]
+        return [self._held_replica, record.node] if can_carry_on else [self._held_replica]
 
     def _start_txn(self, view: StoreView, record: UpgradeRecord, node: NodeId, why: str) -> Txn:
-        if node == self._held:
+        if node == self._held_replica:
             return go_back_txn(view, replace(record, held=node), node, "")
         return carry_on_txn(view, record, why)
 
     async def _check_outcome(self, run: JobRun, record: UpgradeRecord, primary: NodeId) -> None:
-        """The last primary may have copied the old version before the held replica was lost."""
+        """End the job with an error if the cluster runs the new version again.
+
+        A recorded failure does not imply that, since the last primary may have copied the old
+        version before the held replica was lost.
+        """
         if series_of(self.nodes[primary].version) != series_of(record.version):
             return
         if self.config.backup.url:

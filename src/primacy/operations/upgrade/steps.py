@@ -1,11 +1,10 @@
 """What the steps of all upgrade jobs share.
 
 Each step polls the store and derives its next transaction from what it reads, so any process can
-continue it.
+continue it. See `operations/polling.py`.
 """
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
@@ -20,20 +19,20 @@ from primacy.coordination.api import Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, JobRun, Jobs, Step
 from primacy.coordination.records import read_prefix
-from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.operations.backup.base_job import KIND as BACKUP_KIND
 from primacy.operations.backup.base_job import lasting_failure, request_backup
+from primacy.operations.polling import DONE, Outcome, Waiting, until_done
+from primacy.operations.polling import POLL_S as POLL_S
 from primacy.replication.records import NODES_PREFIX, NodeStatus
 from primacy.replication.upgrade import Phase, UpgradeRecord
 
-POLL_S = 0.2
 BIN_DIRS_KEPT = 8
 SILENT_S = 20.0
 """How long a node may be silent before a job stops counting on it."""
 
-Poll = Callable[[JobRun, StoreView], Awaitable[str]]
-"""Does what is due, and returns what it waits for, or an empty string once it is done."""
+Poll = Callable[[JobRun, StoreView], Awaitable[Outcome]]
 
 
 class Steps:
@@ -49,16 +48,13 @@ class Steps:
         """The nodes whose status has changed since it was first read. That may be a dead node's."""
 
     def polling(self, poll: Poll) -> Callable[[JobRun], Awaitable[None]]:
-        return partial(self._until_done, poll)
+        """Make a step of `poll`, which gets a fresh view and fresh statuses each time."""
 
-    async def _until_done(self, poll: Poll, run: JobRun) -> None:
-        while True:
-            with suppress(Unavailable, OutcomeUnknown):
-                await self._read_nodes()
-                if not (waiting := await poll(run, await restore.read_view(self.store))):
-                    return
-                await run.progress(waiting)
-            await self.clock.sleep(POLL_S)
+        async def read_and_poll(run: JobRun) -> Outcome:
+            await self._read_nodes()
+            return await poll(run, await restore.read_view(self.store))
+
+        return partial(until_done, self.clock, read_and_poll)
 
     async def _read_nodes(self) -> None:
         found = (await read_prefix(self.store, NODES_PREFIX, NodeStatus)).values()
@@ -72,11 +68,13 @@ class Steps:
         """How long this process has seen no new status of `node`."""
         return self.clock.now_s() - self._heard_s.setdefault(node, self.clock.now_s())
 
-    def doing(self, node: NodeId) -> str:
+    def doing(self, node: NodeId) -> Waiting:
+        """Report the current activity of `node` as the progress of the job."""
         status = self.nodes.get(node)
-        return f"{node}: {status.doing}" if status else f"waiting for {node}"
+        return Waiting(f"{node}: {status.doing}") if status else Waiting(f"waiting for {node}")
 
     async def commit(self, run: JobRun, txn: Txn) -> bool:
+        """Return whether `txn` took effect. It does so only while this process owns the job."""
         return (await self.store.txn(Txn((run.fence, *txn.compares), txn.then))).is_success
 
     async def own_record(self, run: JobRun, view: StoreView, phase: Phase) -> UpgradeRecord | None:
@@ -107,7 +105,7 @@ class Steps:
             return []
         return [Step("Take a base backup", self.polling(self._back_up), is_irreversible=True)]
 
-    async def _back_up(self, run: JobRun, view: StoreView) -> str:
+    async def _back_up(self, run: JobRun, view: StoreView) -> Outcome:
         """The nodes keep trying after a failure, so that does not hold up the job."""
         if "backup_epoch" not in run.job.data:
             await run.save(backup_epoch=view.epoch)
@@ -115,18 +113,18 @@ class Steps:
         for job in (each for each in backups if each.state == "done"):
             if int(job.data["position"].partition("/")[0]) >= run.job.data["backup_epoch"]:
                 await run.save(backup=job.data["id"])
-                return ""
+                return DONE
         job = await request_backup(self.jobs)
         if lasting_failure(job):
             await self.warn(
                 run, f"the base backup has failed, and is tried again: {lasting_failure(job)}"
             )
-            return ""
+            return DONE
         if lost := [node for node in self.nodes if self.silent_s(node) > SILENT_S]:
             # The primary may be unable to open, and the cure for that needs this job to end.
             await self.warn(run, f"{lost[0]} does not respond, so the base backup follows later")
-            return ""
-        return job.progress or "waiting for a node to start the backup"
+            return DONE
+        return Waiting(job.progress or "waiting for a node to start the backup")
 
     async def warn(self, run: JobRun, *texts: str) -> None:
         await run.save(warnings=list(dict.fromkeys([*run.job.data.get("warnings", []), *texts])))

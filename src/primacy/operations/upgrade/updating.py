@@ -16,6 +16,7 @@ from primacy.coordination.jobs import Job, JobRun, Jobs, Step
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.operations.evidence import Evidence, read_evidence
+from primacy.operations.polling import DONE, Outcome, Waiting
 from primacy.operations.upgrade.orders import ask
 from primacy.operations.upgrade.rolling import NODE_WITHIN_S, SWITCHOVER_WITHIN_S, Rolling
 from primacy.operations.upgrade.update_plan import UPDATE_GROUP, UpdateStep, Wait, next_step
@@ -50,29 +51,29 @@ class Updating(Rolling):
             Step("Wait until the node is healthy", self.polling(self._await_health)),
         ]
 
-    async def _check(self, run: JobRun, _: StoreView) -> str:
+    async def _check(self, run: JobRun, _: StoreView) -> Outcome:
         node = self._step.node
         if not await self._is_still_due(run):
-            return ""
+            return DONE
         answers = await ask(
             self.jobs, [node], "check-update", report=run.progress, bin_dir=self._step.bin_dir
         )
         # A node that has gone down meanwhile, as for a reboot, has not failed the checks.
         if (blockers := answers[node].blockers) and await self._is_still_due(run):
             raise Rejected(f"{node}: {' '.join(blockers).rstrip('.')}", hint="Nothing was changed.")
-        return ""
+        return DONE
 
-    async def _change(self, run: JobRun, _: StoreView) -> str:
+    async def _change(self, run: JobRun, _: StoreView) -> Outcome:
         node = self._step.node
         has_task = (await self.store.range(TASKS_PREFIX, is_prefix=True)).items
         if has_task or (await self.store.range(SWITCHOVER_KEY)).items:
-            return "a restart or a switchover is under way"
+            return Waiting("a restart or a switchover is under way")
         if not await self._is_still_due(run):
-            return ""
+            return DONE
         await run.save(is_begun=True)
         if self._step.successor is None:
             await self._restart(node)
-            return ""
+            return DONE
         self._count(f"the switchover from {node}")
         try:
             await requests.switchover(
@@ -85,8 +86,8 @@ class Updating(Rolling):
             self._refusal = error.what
             await run.save(is_begun=False)
             await self.clock.sleep(SWITCH_AGAIN_AFTER_S)
-            return error.what
-        return ""
+            return Waiting(error.what)
+        return DONE
 
     async def _restart(self, node: NodeId) -> None:
         try:
@@ -95,16 +96,16 @@ class Updating(Rolling):
             if await tasks.primary_of(self._context) != node:  # Otherwise a failover came first.
                 raise
 
-    async def _await_health(self, _run: JobRun, _: StoreView) -> str:
+    async def _await_health(self, _run: JobRun, _: StoreView) -> Outcome:
         node = self._step.node
         self._deadline_s = self._deadline_s or self.clock.now_s() + HEALTHY_WITHIN_S
         await self.clock.sleep(LOOK_EVERY_S)
         snapshot = (await self._evidence()).status
         if node not in snapshot.members or (problem := node_problem(snapshot, node)) is None:
-            return ""
+            return DONE
         if self.clock.now_s() > self._deadline_s:
             raise Rejected(f"{node}: {problem.description}", hint=problem.remedy)
-        return f"{node}: {problem.description}"
+        return Waiting(f"{node}: {problem.description}")
 
     async def _is_still_due(self, run: JobRun) -> bool:
         """Withdraw the job if the step has to wait after all. A new job takes it later."""
