@@ -1,4 +1,9 @@
-"""`primacy conflicts`: set the rules of linked sites, and review what lost a conflict."""
+"""`primacy conflicts`: set the rules of linked sites, and review what lost a conflict.
+
+When two sites change the same row, a rule picks the winning version, and the losing one is
+recorded. A *withheld* row is one that a merge had to take out of its table, for example because of
+a UNIQUE constraint. It is kept until an operator restores or discards it.
+"""
 
 import json
 import math
@@ -87,39 +92,47 @@ def list_conflicts(
         _list_mariadb(settings, only, limit, as_json=as_json)
         return
     with _site(config) as site:
-        found = list(map(_as_json, site.conflicts(only, limit, only_withheld=withheld)))
+        records = site.conflicts(only, limit, only_withheld=withheld)
         total = site.withheld_count() if withheld else site.linked_state().conflicts
     if as_json:
-        echo_json({"conflicts": found, "total": total})
+        echo_json({"conflicts": list(map(_as_json, records)), "total": total})
         return
-    for each in found:
+    for each in records:
         _show(each)
-    if not found:
+    if not records:
         others = f" in a table named {only}; other tables have {total}" if only and total else ""
         echo(printable(f"No {'withheld rows' if withheld else 'conflicts'}{others}."))
         return
-    echo(f"{len(found)} of {total} shown. --json has whole values.")
-    if any(each["is_withheld"] for each in found):
+    echo(f"{len(records)} of {total} shown. --json has whole values.")
+    if any(each.is_withheld for each in records):
         echo("Put a withheld row back with `primacy conflicts restore ID --set COLUMN=VALUE`.")
-    if any(each["kind"] == "foreign_key" for each in found):
+    if any(each.kind == "foreign_key" for each in records):
         echo(
             "A foreign_key row stays in its table until you delete it or give it a parent. "
             "`PRAGMA foreign_key_check` lists those that remain."
         )
 
 
-def _show(record: dict[str, Any]) -> None:
-    heading = "{id}  {time}  {kind}  {table}".format_map(record)
-    echo(printable(f"{heading} {_shown(record['key'])}"))
-    if record["reason"]:
-        echo(printable(f"    {'withheld: ' * record['is_withheld']}{record['reason']}"))
-    for side in ("losing", "winning"):
-        if record[side] or not record["reason"] or record[f"{side}_site"]:
-            site_name = f" (site {name})" if (name := record[f"{side}_site"]) else ""
-            is_key_only = record[side] == {} and record["is_withheld"]
-            values = "no other columns" if is_key_only else _shown(record[side] or None)
-            label = "row" if record["kind"] == "foreign_key" else side
-            echo(printable(f"    {label}{site_name}: {values}"))
+def _show(record: ConflictRecord) -> None:
+    heading = f"{record.id}  {_time_of(record)}  {record.kind}  {record.table}"
+    echo(printable(f"{heading} {_format_values(_to_json_value(record.key))}"))
+    if record.reason:
+        prefix = "withheld: " if record.is_withheld else ""
+        echo(printable(f"    {prefix}{record.reason}"))
+    _show_version(record, "losing", record.losing_site, record.losing)
+    _show_version(record, "winning", record.winning_site, record.winning)
+
+
+def _show_version(
+    record: ConflictRecord, side: str, site: str, values: dict[str, Any] | None
+) -> None:
+    if record.reason and not (site or values):
+        return  # The reason stands in for this side of the conflict.
+    label = "row" if record.kind == "foreign_key" else side
+    origin = f" (site {site})" if site else ""
+    is_key_only = record.is_withheld and values == {}
+    text = "no other columns" if is_key_only else _format_values(_to_json_value(values) or None)
+    echo(printable(f"    {label}{origin}: {text}"))
 
 
 @app.command()
@@ -153,17 +166,19 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     with _site(config) as site:
         count = _for_each(site, ids, only, lambda number: site.restore(number, values))
         remaining = site.withheld_count()
-        latest = site.conflicts(only_withheld=True)
+        withheld_rows = site.conflicts(only_withheld=True)
     if as_json:
         echo_json({"restored": count, "withheld": remaining})
         return
     echo(f"Rows restored: {count}. Still withheld: {remaining}.")
     groups: dict[tuple[str, str], list[str]] = {}
-    for each in reversed(latest):
+    for each in reversed(withheld_rows):
         groups.setdefault((each.table, each.reason), []).append(str(each.id))
     for (name, reason), numbers in groups.items():
-        shown = ", ".join(numbers[:SHOWN_IDS_MAX]) + ", ..." * (len(numbers) > SHOWN_IDS_MAX)
-        echo(printable(f"    {name} ({shown}): {reason}"))
+        id_list = ", ".join(numbers[:SHOWN_IDS_MAX])
+        if len(numbers) > SHOWN_IDS_MAX:
+            id_list += ", ..."
+        echo(printable(f"    {name} ({id_list}): {reason}"))
 
 
 @app.command()
@@ -186,8 +201,8 @@ def discard(
         echo(f"Rows discarded: {count}. Still withheld: {remaining}.")
 
 
-def _check_selection(ids: list[int] | None, only: str | None, *, everything: bool) -> None:
-    if bool(ids) == everything or (ids and only is not None):
+def _check_selection(ids: list[int] | None, table_name: str | None, *, everything: bool) -> None:
+    if bool(ids) == everything or (ids and table_name is not None):
         raise Rejected(
             "give either ids, or --all with an optional --table",
             hint="`primacy conflicts list --withheld` shows the ids.",
@@ -195,21 +210,26 @@ def _check_selection(ids: list[int] | None, only: str | None, *, everything: boo
 
 
 def _for_each(
-    site: Site, ids: list[int] | None, only: str | None, act: Callable[[int], int]
+    site: Site, ids: list[int] | None, table_name: str | None, act: Callable[[int], int]
 ) -> int:
-    """Named rows are changed together or not at all. Of all rows, those that fail are left."""
+    """Apply `act` to the rows with `ids`, or else to all withheld rows, and return the count.
+
+    Rows with `ids` change in one transaction. Otherwise a row that cannot be restored is skipped.
+    """
     count = 0
     show = progress_printer()
     if ids:
         with site.transaction():
-            waiting = set(site.withheld_ids())
+            withheld_ids = set(site.withheld_ids())
             for number in dict.fromkeys(ids):
-                if number not in waiting or site.is_withheld(number):  # It may follow its parent.
+                if number not in withheld_ids or site.is_withheld(
+                    number
+                ):  # It may follow its parent.
                     count += act(number)
         return count
-    if only is not None:
-        site.check_table(only)
-    ids = site.withheld_ids(only)
+    if table_name is not None:
+        site.check_table(table_name)
+    ids = site.withheld_ids(table_name)
     for done, number in enumerate(ids):
         show(f"{done} of {len(ids)} rows")
         with suppress(NotRestorable):
@@ -217,12 +237,18 @@ def _for_each(
     return count
 
 
-def _assignments(texts: list[str], typed: list[str]) -> dict[str, Value]:
+def _assignments(texts: list[str], json_texts: list[str]) -> dict[str, Value]:
     values: dict[str, Value] = {}
-    for given, parse in [(each, str) for each in texts] + [(each, _from_json) for each in typed]:
-        column, sign, text = given.partition("=")
+    for assignment, parse in [(each, str) for each in texts] + [
+        (each, _from_json) for each in json_texts
+    ]:
+        column, sign, text = assignment.partition("=")
         if not sign or not column or column in values:
-            what = f"column {column} is set twice" if column in values else f"cannot read {given!r}"
+            what = (
+                f"column {column} is set twice"
+                if column in values
+                else f"cannot read {assignment!r}"
+            )
             raise Rejected(what, hint="Write COLUMN=VALUE, once for each column.")
         try:
             values[column] = parse(text)
@@ -267,11 +293,11 @@ def clear(
 def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool) -> None:
     from primacy.operations.links.mariadb import MariaDbSite  # PyMySQL is optional.
 
-    found, total = MariaDbSite(lambda: config, "").list_conflicts(only, limit)
+    records, total = MariaDbSite(lambda: config, "").list_conflicts(only, limit)
     if as_json:
-        echo_json({"conflicts": found, "total": total})
+        echo_json({"conflicts": records, "total": total})
         return
-    for each in found:
+    for each in records:
         time = datetime.fromtimestamp(each["time_s"], UTC).isoformat()
         site = each["site"]
         echo(printable(f"{time}  {each['state']}  {each['table']}"))
@@ -281,9 +307,11 @@ def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool
             versions = [("losing", version) for version in each["losing"]]
             versions.append((f"winning (site {site})", each["winning"]))
         for label, version in versions:
-            echo(printable(f"    {label}: {_shown(version) if version else 'no row'}"))
+            echo(printable(f"    {label}: {_format_values(version) if version else 'no row'}"))
     echo(
-        f"{len(found)} of {total} shown. --json has whole values." if found else "No rows recorded."
+        f"{len(records)} of {total} shown. --json has whole values."
+        if records
+        else "No rows recorded."
     )
     echo("`primacy link status` shows a conflicting transaction that has not been applied yet.")
 
@@ -308,20 +336,23 @@ def _site(path: Path | None) -> Iterator[Site]:
         yield site
 
 
+def _time_of(record: ConflictRecord) -> str:
+    return datetime.fromtimestamp(record.time_s, UTC).isoformat(timespec="seconds")
+
+
 def _as_json(record: ConflictRecord) -> dict[str, Any]:
-    time = datetime.fromtimestamp(record.time_s, UTC).isoformat(timespec="seconds")
-    return {"time": time, **_plain(msgspec.structs.asdict(record))}
+    return {"time": _time_of(record), **_to_json_value(msgspec.structs.asdict(record))}
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _plain(each) for name, each in value.items()}
+        return {name: _to_json_value(each) for name, each in value.items()}
     if isinstance(value, bytes):
         return {"hex": value.hex()}
     return str(value) if isinstance(value, float) and math.isinf(value) else value
 
 
-def _shown(values: dict[str, Any] | None) -> str:
+def _format_values(values: dict[str, Any] | None) -> str:
     if values is None:
         return "a delete or drop"
     texts = (f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in values.items())

@@ -31,23 +31,25 @@ IDLE_MAX = 3
 QUERY_S = 10.0
 PINNED_NAMES = "-c search_path=pg_catalog,pg_temp -c role=none"
 """Without these, the owner of a database could put its functions in the place of built-in ones."""
-_ANY_ROLES_OPTIONS = (
+_COMMON_OPTIONS = (
     f"{PINNED_NAMES} -c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0"
     " -c default_transaction_read_only=off -c jit=off -c local_preload_libraries="
     " -c post_auth_delay=0 -c standard_conforming_strings=on -c exit_on_error=off"
     r" -c idle_in_transaction_session_timeout=0 -c default_transaction_isolation=read\ committed"
 )
+"""The options that any role may set. `SESSION` adds those that need a superuser."""
 SESSION = {
     "application_name": APPLICATION,
     "client_encoding": "UTF8",
     "target_session_attrs": "any",
-    "options": f"{_ANY_ROLES_OPTIONS} -c session_preload_libraries= -c lc_messages=C",
+    "options": f"{_COMMON_OPTIONS} -c session_preload_libraries= -c lc_messages=C",
 }
 """Options at login take precedence over the defaults of roles and databases."""
 
 LOGIN_TRIGGERS_VERSION = 17
-_ANY_ROLES_NEWER_OPTIONS = " -c transaction_timeout=0"
-_NEWER_OPTIONS = f"{_ANY_ROLES_NEWER_OPTIONS} -c event_triggers=off"
+_COMMON_OPTIONS_17 = " -c transaction_timeout=0"
+_SUPERUSER_OPTIONS_17 = f"{_COMMON_OPTIONS_17} -c event_triggers=off"
+"""A server before version 17 does not know these settings, and would refuse the login."""
 _AGENT_OPTIONS = (
     " -c lock_timeout=500ms -c client_connection_check_interval=1s -c track_activities=on"
     " -c session_replication_role=replica"
@@ -106,17 +108,20 @@ def connect_blocking(
     `version` is the server's, if it is known. `options` are added to those of `SESSION`.
     Without a `database`, the connection is for the shared catalogs.
     """
-    is_newer = version >= LOGIN_TRIGGERS_VERSION
-    if role:
-        usual = _ANY_ROLES_OPTIONS + _ANY_ROLES_NEWER_OPTIONS * is_newer
-    else:
-        usual = SESSION["options"] + _NEWER_OPTIONS * is_newer
-    own = {"user": role or login["user"], "options": f"{usual} {options}"}
-    own["dbname"] = database or login["dbname"]
-    parameters = {"connect_timeout": "10", **login, **SESSION, **own}
+    base_options = _login_options(version, is_superuser=not role)
+    overrides = {"user": role or login["user"], "options": f"{base_options} {options}"}
+    overrides["dbname"] = database or login["dbname"]
+    parameters = {"connect_timeout": "10", **login, **SESSION, **overrides}
     connection = driver.connect_blocking(parameters, is_for_shared=not database)
     connection.prepare_threshold = None
     return connection
+
+
+def _login_options(version: int, *, is_superuser: bool) -> str:
+    options = SESSION["options"] if is_superuser else _COMMON_OPTIONS
+    if version >= LOGIN_TRIGGERS_VERSION:
+        options += _SUPERUSER_OPTIONS_17 if is_superuser else _COMMON_OPTIONS_17
+    return options
 
 
 class Pool:
@@ -126,6 +131,7 @@ class Pool:
         self._login = login
         self._idle: list[Connection] = []
         self._generation = 0
+        """Counts the calls of `close`. A connection that was busy during one is not reused."""
 
     async def value(self, statement: str, *values: object, within_s: float | None = QUERY_S) -> Any:
         """Run statements and return the first value of the last. Failures raise `Unavailable`."""
@@ -183,6 +189,11 @@ class AgentPool(Pool):
         self.close()
 
     async def _run(self, statement: str, values: tuple[object, ...]) -> Any:
+        """Run the statement, and once more after a failure that an administrator may have caused.
+
+        That is a lost privilege, a cancellation or recovery conflict, or a reused connection that
+        turns out to be broken.
+        """
         had_idle = bool(self._idle)
         generation = self._generation
         try:
@@ -194,20 +205,24 @@ class AgentPool(Pool):
             is_cancelled = isinstance(
                 error, psycopg.errors.QueryCanceled | psycopg.errors.SerializationFailure
             )
-            if not (is_ended or is_cancelled) or self._may_have_committed(statement):
+            if not (is_ended or is_cancelled) or self._waits_for_standbys(statement):
                 raise
         return await super()._run(statement, values)
 
     @staticmethod
-    def _may_have_committed(statement: str) -> bool:
-        """A statement that waits for standbys is ended on purpose, and is not repeated."""
+    def _waits_for_standbys(statement: str) -> bool:
+        """Whether the statement overrides the pool's `synchronous_commit=local`.
+
+        Only the marker commits of `catalog.py` and `primary.py` do. Their wait is ended on purpose,
+        when they may have committed locally, so they are not repeated.
+        """
         return "synchronous_commit" in statement and "set_config" in statement
 
     async def _connect(self) -> Connection:
         options = SESSION["options"] + _AGENT_OPTIONS
         if self._version() >= LOGIN_TRIGGERS_VERSION:
             try:
-                return await self._log_in(options + _NEWER_OPTIONS)
+                return await self._log_in(options + _SUPERUSER_OPTIONS_17)
             except psycopg.OperationalError as error:
                 # After a rollback of an upgrade, the donor is older than this node's data.
                 if "unrecognized configuration parameter" not in str(error):
@@ -219,10 +234,10 @@ class AgentPool(Pool):
         with self._login() as login:
             for database in self.databases:
                 for user in self._users:
-                    given = {"user": user, "dbname": database, "options": options}
+                    overrides = {"user": user, "dbname": database, "options": options}
                     try:
                         connection = await _connect_superuser(
-                            {**login, **SESSION, **given}, is_for_shared=len(self.databases) > 1
+                            {**login, **SESSION, **overrides}, is_for_shared=len(self.databases) > 1
                         )
                     except psycopg.OperationalError as error:
                         if not any(text in str(error) for text in _NO_DATABASE + _NO_ROLE):

@@ -38,12 +38,14 @@ PREPARED_S = 3.0
 
 _PREPARED = "SELECT array_agg(gid) FROM pg_prepared_xacts"
 
+DataState = Literal["stopped", "upgraded", "reverted"]
+
 
 class Note(msgspec.Struct, frozen=True, kw_only=True):
     """What an attempt has done to a data directory."""
 
     attempt: str
-    state: Literal["stopped", "upgraded", "reverted"]
+    state: DataState
     epoch: Epoch = Epoch(0)
     """The first epoch of the history for which it was upgraded or reverted."""
     fingerprint: str = ""
@@ -260,7 +262,9 @@ def _write(data: Path, note: Note) -> None:
     replace_file(data / NOTE_NAME, [msgspec.json.encode(note)])
 
 
-def _require(note: Note | None, attempt: str, state: str, hint: str = "It will be copied.") -> Note:
+def _require(
+    note: Note | None, attempt: str, state: DataState, hint: str = "It will be copied."
+) -> Note:
     if note is None or (note.attempt, note.state) != (attempt, state):
         raise NotFound("this node no longer has the old version's data", hint=hint)
     return note

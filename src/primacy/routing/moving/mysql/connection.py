@@ -178,11 +178,11 @@ class Connection(MovableSession):
 
     async def _ask(self, node: NodeId, question: questions.Question, kind: type[A]) -> A:
         """Raises `ConnectionError`."""
-        is_new = isinstance(question, get_args(questions.NewQuestion))
+        needs_level_5 = isinstance(question, get_args(questions.Level5Question))
         try:
             if node == self._context.here:
                 answer = await self._mode.answer(question, self._context)
-            elif is_new and self._context.view().feature_level < Level.V5:
+            elif needs_level_5 and self._context.view().feature_level < Level.V5:
                 raise ConnectionRefusedError("the cluster's upgrade is not complete")
             else:
                 async with self._auxiliary(ToPeer(node, None), Purpose.QUESTION) as link:

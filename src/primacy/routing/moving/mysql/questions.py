@@ -1,4 +1,18 @@
-"""What one router may ask another about MySQL sessions, on a connection to its peer port."""
+"""What one router may ask another about MySQL sessions, on a connection to its peer port.
+
+A router must know a session's state to move it, but the client's account may not see all of that
+state. The router on the server's own node can. Each question has one kind of answer:
+
+- `FindConnection`: `Whereabouts`
+- `ReadStoredCode`: `StoredCode`
+- `ReadInventory`: `Inventory`
+- `CountTemporaryTables`, `CountLocks` and `CountCertifiedAccounts`: `Count`
+- `ReadIsolation`: `Text`, which is empty if the level is unknown
+- `ListVariables`: `Variables`
+- `CheckServer` and `RecordUnlogged`: `Running`, which only confirms success
+
+The names of the classes are sent as tags, so they cannot change.
+"""
 
 import msgspec
 
@@ -22,11 +36,11 @@ class Whereabouts(msgspec.Struct, frozen=True, tag=True):
 
 
 class ReadStoredCode(msgspec.Struct, frozen=True, tag=True):
-    pass
+    """Asks for a summary of the inventory, from a router that does not answer `ReadInventory`."""
 
 
 class ReadInventory(msgspec.Struct, frozen=True, tag=True):
-    pass
+    """Asks for the server's stored code, and what it can do to a session."""
 
 
 class CountTemporaryTables(msgspec.Struct, frozen=True, tag=True):
@@ -83,11 +97,13 @@ class RecordUnlogged(msgspec.Struct, frozen=True, tag=True):
     detail: str
 
 
-NewQuestion = (
+Level5Question = (
     ReadInventory | CountTemporaryTables | CountLocks | ReadIsolation | CountCertifiedAccounts
 )
-"""These need feature level 5."""
-ServerQuestion = ReadStoredCode | ListVariables | CheckServer | NewQuestion
+"""Another router is asked these only from feature level 5."""
+NewQuestion = Level5Question  # The released name.
+ServerQuestion = ReadStoredCode | ListVariables | CheckServer | Level5Question
+"""The router answers these from its node's server, in `inspector.py`."""
 Question = FindConnection | RecordUnlogged | ServerQuestion
 Answer = Whereabouts | StoredCode | Variables | Running | Inventory | Count | Text
 
