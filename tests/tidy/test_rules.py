@@ -29,14 +29,6 @@ BANNED = {
 
 MODULE_NAMES_NOT_ALLOWED = {"utils", "helpers", "common"}
 
-IMPORTS_FROM_EARLIER_RELEASES = {
-    (
-        "tests/integration/notify/test_earlier_sender.py",
-        "tests.unit.health.notify.test_what_is_sent",
-    ),
-}
-"""Scripts that run in the files of a release, where the shared code has not moved."""
-
 
 def relative(path: Path) -> str:
     return str(path.relative_to(ROOT))
@@ -113,7 +105,6 @@ def test_nothing_imports_a_test_module() -> None:
         for module in imported_test_modules(
             path.read_text(), ".".join(path.parent.relative_to(ROOT).parts)
         )
-        if (relative(path), module) not in IMPORTS_FROM_EARLIER_RELEASES
     ]
     assert not found, "Move what these share to a support module beside the tests:" + lines(found)
 

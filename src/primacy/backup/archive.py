@@ -141,7 +141,8 @@ class Archive:
             )
         if self.envelope.key_check != label.key_check:
             raise Rejected(
-                f"the archive {storage.url} is encrypted{' with another key' * bool(passphrase)}",
+                f"the archive {storage.url} is encrypted"
+                + (" with another key" if passphrase else ""),
                 hint="Name its key with --key-file or backup.key_file.",
             )
 

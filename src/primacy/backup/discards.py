@@ -62,7 +62,9 @@ def entry_of(statement: str, engine: str) -> str:
         if _ends_entry(token, verb, text):
             break
         is_value = token.kind == "number" and verb not in _DEFINES
-        text += " " * (token.start > end) + ("?" if is_value else token.text)
+        if token.start > end:
+            text += " "
+        text += "?" if is_value else token.text
         end = token.end
     return " ".join(text.split())[:WIDTH] or "(a statement after a long comment)"
 

@@ -33,7 +33,8 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
             return format_time(self.time_s)
         if self.sequence is None:
             return "the end of the archive"
-        return f"position {f'{self.epoch}/' * bool(self.epoch)}{self.sequence}"
+        epoch = f"{self.epoch}/" if self.epoch else ""
+        return f"position {epoch}{self.sequence}"
 
     def history(self, archive: Archive, current: Catalog) -> Catalog:
         """Return the history that contains this goal, or else the current one. Blocks.

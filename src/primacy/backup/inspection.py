@@ -66,7 +66,8 @@ def verify(
     with suppress(Unavailable):
         archive.mark_some(damage)
     if problems := [*listed, *catalog.missing_keys, *damage.values()]:
-        more = f"; and {len(problems) - PROBLEMS_SHOWN} more" * (len(problems) > PROBLEMS_SHOWN)
+        surplus = len(problems) - PROBLEMS_SHOWN
+        more = f"; and {surplus} more" if surplus > 0 else ""
         raise Corrupt(
             "; ".join(problems[:PROBLEMS_SHOWN]) + more,
             hint="Take a new base backup with `primacy backup create`.",

@@ -71,7 +71,7 @@ def _copy_steps(config: Config, path: Path, hosts: list[str]) -> list[str]:
         )
     if config.seed_path is not None:
         host = config.node(Policy(data_nodes=config.candidates).first_primary).host
-        seed = config.seed_path.name + "*" * bool(config.cluster.epoch_floor)
+        seed = config.seed_path.name + ("*" if config.cluster.epoch_floor else "")
         steps.append(f"Copy {seed} into the directory of {path.name} on {host}.")
     return steps
 

@@ -238,7 +238,8 @@ async def record_unreplicated(
 
 def _joined(details: Sequence[str]) -> str:
     distinct = list(dict.fromkeys(details))
-    return "; ".join(distinct[:DETAILS_KEPT] + ["and more"] * (len(distinct) > DETAILS_KEPT))
+    more = "; and more" if len(distinct) > DETAILS_KEPT else ""
+    return "; ".join(distinct[:DETAILS_KEPT]) + more
 
 
 async def record_agreement(

@@ -149,7 +149,9 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
     ]
     found += [
-        Problem(each.key, each.after, _OF_LIBRARIES * (each.key == PRELOAD_KEY) + ON_EACH_HOST)
+        Problem(
+            each.key, each.after, (_OF_LIBRARIES if each.key == PRELOAD_KEY else "") + ON_EACH_HOST
+        )
         for each in changes(before, after)
         if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
     ]

@@ -117,7 +117,7 @@ class Renewal:
 
     def steps(self, host: str) -> list[str]:
         renewals = [f"renew the certificate of {node}" for node in self._due_on(host)]
-        return ["trust the new CA"] * self._lacks_authority(host) + renewals
+        return ["trust the new CA", *renewals] if self._lacks_authority(host) else renewals
 
     def add_authority(self) -> None:
         """Create a CA, which the hosts will trust beside the present ones."""

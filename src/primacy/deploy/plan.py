@@ -94,7 +94,7 @@ class HostPlan:
 
     def steps(self, goal: Goal) -> list[str]:
         verb = "upgrade" if goal.mode == "deploy" else "return"
-        outage = ", which stops the database briefly" * (len(goal.config.data_nodes) < 2)
+        outage = ", which stops the database briefly" if len(goal.config.data_nodes) < 2 else ""
         steps = [
             self.packages and f"install the packages {', '.join(self.packages)}",
             self.user and f"create the system user {self.user}",
@@ -266,7 +266,7 @@ def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> 
         yield "systemd is not running", "Deploy by hand, under another supervisor."
     lacking: list[tuple[str, Sequence[str]]] = []
     if plan.installs and not facts.has_venv:
-        lacking.append(("Python's venv module", [facts.venv_package] * facts.has_apt))
+        lacking.append(("Python's venv module", [facts.venv_package] if facts.has_apt else []))
     new = [node for node in goal.wanted_on(host) if not facts.disks[node].has_state]
     needs_server = any(goal.config.node(node).database for node in new)
     disks = (facts.disks[node] for node in goal.wanted_on(host))
@@ -286,7 +286,8 @@ def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> 
                 f"Install version {needs.series} there, or first run `primacy upgrade`.",
             )
     if programs:
-        packages = needs.packages if facts.has_apt else needs.rpm_packages * facts.has_dnf
+        rpm_packages = needs.rpm_packages if facts.has_dnf else ()
+        packages = needs.packages if facts.has_apt else rpm_packages
         lacking.append((", ".join(programs), packages))
     elif needs.user in missing and goal.config.engine.is_builtin:
         plan.user = needs.user
@@ -331,7 +332,7 @@ def _plan_seed(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan
 def _disk_space(goal: Goal, facts: Facts, plan: HostPlan) -> _Found:
     places = [("/opt", facts.free_bytes, PROGRAM_BYTES)] if plan.installs else []
     for node in (name for name in plan.starts if not facts.disks[name].has_state):
-        data_bytes = 2 * (goal.seed_bytes or 0) * goal.config.node(node).database
+        data_bytes = 2 * (goal.seed_bytes or 0) if goal.config.node(node).database else 0
         free_bytes = facts.disks[node].free_bytes
         places.append((str(goal.config.state_dir(node)), free_bytes, DATA_BYTES_MIN + data_bytes))
     for place, free_bytes, needed_bytes in places:

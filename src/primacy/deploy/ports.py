@@ -37,7 +37,7 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         targets.extend(to for own, to in addresses.items() if to and not errors[own])
 
     async def connect(host: str) -> None:
-        others = [each for each in targets + running * bool(idle[host]) if each.host != host]
+        others = [each for each in targets + (running if idle[host] else []) if each.host != host]
         errors = await probe(host, remote.connect, others)
         # A node that is just starting, or has an external store, refuses this connection.
         errors |= {each: "" for each in running if "refused" in errors.get(each, "")}

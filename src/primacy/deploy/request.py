@@ -47,4 +47,4 @@ class Outcome:
     def warnings(self) -> list[str]:
         """The problems that are left to the administrator, each with its remedy."""
         problems = [f"{e.message}. {e.remedy}" for e in self.status.findings if e.is_problem]
-        return problems + [OUTDATED_NOTE] * self.is_directory_outdated
+        return problems + ([OUTDATED_NOTE] if self.is_directory_outdated else [])

@@ -454,7 +454,7 @@ class Deployment:
                 )
             except Unavailable as error:
                 undo = " `primacy deploy --rollback` returns the upgraded nodes."
-                hint = error.hint + undo * (self._goal.mode == "deploy")
+                hint = error.hint + (undo if self._goal.mode == "deploy" else "")
                 raise Unavailable(f"stopped at {node}: {error.what}", hint=hint) from error
 
     @property

@@ -43,7 +43,7 @@ class LogPoint:
 def abridged(names: Iterable[str]) -> str:
     """Join names for a message."""
     ordered = sorted(names)
-    more = f" and {len(ordered) - NAMES_SHOWN} more" * (len(ordered) > NAMES_SHOWN)
+    more = f" and {len(ordered) - NAMES_SHOWN} more" if len(ordered) > NAMES_SHOWN else ""
     return encodable(", ".join(ordered[:NAMES_SHOWN]) + more)
 
 
@@ -76,7 +76,7 @@ class Settings:
 def library_hint(periods: Sequence[Settings], key: str) -> str:
     """Say how to provide a library that a replay lacks."""
     names = ", ".join(sorted({name for each in periods for name in each.libraries}))
-    loaded = f"The server had loaded {names}. " * bool(names)
+    loaded = f"The server had loaded {names}. " if names else ""
     return (
         f"{loaded}A restore loads no library because an archive names it. Install it, and give"
         f" --config with a file that names it in {key}."

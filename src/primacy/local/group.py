@@ -241,7 +241,8 @@ def group_record(directory: Path, kind: Kind, parameters: Mapping[str, str]) -> 
     """Return the existing record, which must match the arguments, or a new one."""
     hint = "Leave the option out, or choose another directory with --dir."
     if (directory / CONFIG_NAME).exists():
-        hint += " `primacy shard add s1` makes this cluster the first shard." * (kind == "shards")
+        if kind == "shards":
+            hint += " `primacy shard add s1` makes this cluster the first shard."
         raise Rejected(f"{directory} already holds a single cluster, without {kind}", hint=hint)
     record = read_group(directory) or GroupRecord(kind=kind, parameters=dict(parameters))
     if record.kind != kind:

@@ -68,7 +68,9 @@ def change_rules(change: RuleChange) -> None:
 
 def _reload(profile: Profile) -> str:
     """Return the reason for a failure, or an empty string."""
-    options = ["--replace", "--skip-read-cache", *["--Complain"] * (profile.mode == "complain")]
+    options = ["--replace", "--skip-read-cache"]
+    if profile.mode == "complain":
+        options.append("--Complain")
     try:
         done = run_briefly(
             [program_path("apparmor_parser"), *options, str(profile.file)], owner=None

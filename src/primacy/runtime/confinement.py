@@ -39,8 +39,8 @@ def confinement(writable: Sequence[Path]) -> Iterator[Callable[[], None]]:
     if version < FILES_VERSION:
         yield lambda: None
         return
-    writes = _WRITE_FILE | _REMOVE_AND_MAKE | _REFER | _TRUNCATE * (version > FILES_VERSION)
-    handled = struct.pack("=QQ", writes, _BIND_AND_CONNECT * (version >= TCP_VERSION))
+    writes = _WRITE_FILE | _REMOVE_AND_MAKE | _REFER | (_TRUNCATE if version > FILES_VERSION else 0)
+    handled = struct.pack("=QQ", writes, _BIND_AND_CONNECT if version >= TCP_VERSION else 0)
     ruleset = _checked(_libc.syscall(_CREATE_RULESET, handled, ctypes.c_size_t(len(handled)), 0))
 
     def restrict() -> None:

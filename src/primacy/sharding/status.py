@@ -161,7 +161,7 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
         problems=[
             *(f"shard {name}: {each.error}" for name, each in shards.items() if each.error),
             *(f"job {job.id} failed: {job.detail}" for job in jobs if job.state == "failed"),
-            *passwords * has_gateway,
+            *(passwords if has_gateway else []),
             *(f"schema drift: {each}" for each in seen.drift),
             *(
                 f"an interrupted schema change blocks {name}; see `primacy shard schema`"
@@ -174,8 +174,8 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
             ),
         ],
         notes=seen.notes
-        + passwords * (not has_gateway)
-        + ["`primacy shard repair --catalog` shows how to remove the drift"] * bool(seen.drift)
+        + ([] if has_gateway else passwords)
+        + (["`primacy shard repair --catalog` shows how to remove the drift"] if seen.drift else [])
         + [
             f"the agents, which resolve transactions, last failed to reach {name}: {each.error}"
             for name, each in stored.shards.items()

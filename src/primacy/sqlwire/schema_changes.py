@@ -131,7 +131,7 @@ def _following(code: Sequence[Token], word: str) -> Iterator[Sequence[Token]]:
 def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterator[Named]:
     """A table that gets a new name is compared in full, since that may have been due before."""
     table = leading_name(rest)
-    start = 2 * (rest[0].keyword == "IF") if rest else 0
+    start = 2 if rest and rest[0].keyword == "IF" else 0
     actions = rest[start + (3 if table.schema else 1) :]
     clauses = [each for each in split_at_commas(actions) if each]
     others = [leading_name(code) for code in _following(actions, "TABLE")]

@@ -118,7 +118,7 @@ def list_backups(
         about = {"url": archive.storage.url, "cluster": label.cluster, "engine": label.engine}
         echo_json({**about, "is_encrypted": bool(label.key_check), **facts})
         return
-    size = decimal(facts["stored_bytes"]) + ", encrypted" * bool(label.key_check)
+    size = decimal(facts["stored_bytes"]) + (", encrypted" if label.key_check else "")
     echo(printable(f"{archive.storage.url}: cluster {label.cluster}, {label.engine}, {size}"))
     for each in facts["ranges"]:
         echo("Recoverable from {from} ({from_position}) to {to} ({to_position})".format(**each))
@@ -128,7 +128,7 @@ def list_backups(
     rows = [
         [
             *(each["id"], each["position"], each["node"], decimal(each["size_bytes"])),
-            decimal(each["added_bytes"]) + " (full)" * each["is_full"],
+            decimal(each["added_bytes"]) + (" (full)" if each["is_full"] else ""),
             each["verified"] or "never",
         ]
         for each in facts["backups"]

@@ -116,7 +116,7 @@ def discard_lines(preview: Preview) -> Iterator[str]:
         )
     else:
         yield f"This discards more than this list of the current history, which ends at {end}:"
-    count = f"{preview.transactions:,} transaction{'s' * (preview.transactions != 1)}"
+    count = f"{preview.transactions:,} transaction{'s' if preview.transactions != 1 else ''}"
     first = f", the first at {format_time(preview.first_s)}" if preview.first_s else ""
     if preview.is_complete and not preview.is_earlier_history:
         yield f"  {count}{first}"
@@ -133,7 +133,7 @@ def discard_lines(preview: Preview) -> Iterator[str]:
     if preview.emptied:
         more = preview.emptied_count - len(preview.emptied)
         yield "It also empties these tables, because their rows are not in the log:"
-        yield f"  {', '.join(preview.emptied)}" + f" and {more:,} more" * bool(more)
+        yield f"  {', '.join(preview.emptied)}" + (f" and {more:,} more" if more else "")
 
 
 def discards(preview: Preview) -> dict[str, Any]:

@@ -177,7 +177,7 @@ def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
     if policy.acks < record.acks:
         lowered = _changed(record, acks=policy.acks, members=record.members)
         return Goal(lowered, f"the policy asks for acks = {policy.acks}")
-    possible = min(policy.acks, len(acknowledging) - starved_count * is_degrading)
+    possible = min(policy.acks, len(acknowledging) - (starved_count if is_degrading else 0))
     if record.acks < possible and (is_degrading or possible == policy.acks):
         raised = _changed(record, acks=possible, members=record.members)
         names = ", ".join(each.node for each in acknowledging)

@@ -345,7 +345,7 @@ def _judge_by_seals(
     notes = list(view.store.seals.values())
     candidates = [note for note in notes if _can_lead(view, policy, note)]
     weights = {
-        node: weight + SUSPECT_WEIGHT * view.store.is_wrong(node)
+        node: weight + (SUSPECT_WEIGHT if view.store.is_wrong(node) else 0)
         for node, weight in policy.weights.items()
     }
     if record is None:

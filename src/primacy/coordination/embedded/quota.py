@@ -48,10 +48,11 @@ def cost_of(body: RequestBody) -> int | None:
                     cost += OPERATION_COST + (len(operand) if isinstance(operand, bytes) else 0)
             for each in txn.then + txn.otherwise:
                 if not each.key.startswith(CLUSTER_PREFIX):
-                    size = (
-                        len(each.value) if isinstance(each, Put) else each.is_prefix * PREFIX_COST
-                    )
-                    cost += OPERATION_COST + size
+                    cost += OPERATION_COST
+                    if isinstance(each, Put):
+                        cost += len(each.value)
+                    elif each.is_prefix:
+                        cost += PREFIX_COST
             return cost
         case _:
             return None

@@ -76,7 +76,9 @@ def make_plain(
         with closing(open_copy(path)) as copy:
             copy.pragma("secure_delete", "on")
             for (name,) in list(copy.execute(own)):
-                prefixes = (SITE,) * keep_site + (shards.PREFIX,) * keep_shard
+                prefixes: tuple[str, ...] = (SITE,) if keep_site else ()
+                if keep_shard:
+                    prefixes += (shards.PREFIX,)
                 if name not in keep and not name.startswith(prefixes):
                     copy.execute(f"DROP TABLE {quoted(name)}")
     except apsw.Error as error:

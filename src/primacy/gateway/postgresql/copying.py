@@ -82,7 +82,8 @@ def _write(database: Database, client: Client, copy: Copy) -> int:
         return _write_rows(database, client, query, start, row_writer(copy.format, names))
     if is_own_block := not blocks.is_open:
         blocks.begin(
-            "ISOLATION LEVEL REPEATABLE READ" * is_sharded + " READ ONLY", is_implicit=True
+            ("ISOLATION LEVEL REPEATABLE READ" if is_sharded else "") + " READ ONLY",
+            is_implicit=True,
         )
         blocks.before_statement()
     count = _pass_table(database, client, copy, query.sql, start)

@@ -243,7 +243,7 @@ class Runner:
             main = found[find(found, "SELECT", "VALUES", "TABLE", *_WRITES) :]
             verb = main[0].keyword if main else "SELECT"
         if verb in _WRITES:
-            return f"{verb} {'0 ' * (verb == 'INSERT')}{max(result.rowcount, 0)}".encode()
+            return f"{verb} {'0 ' if verb == 'INSERT' else ''}{max(result.rowcount, 0)}".encode()
         if verb in ("SELECT", "VALUES", "TABLE"):
             return b"SELECT "
         return self._executor.reports.tags.get(verb.encode(), verb.encode())

@@ -95,7 +95,7 @@ class Shortcut:
             return b""
         queries.each_format(bind.formats, len(bind.values))
         description = signature.description(bind.result_formats)
-        head = queries.PARSE_COMPLETE * bool(start) + queries.BIND_COMPLETE
+        head = (queries.PARSE_COMPLETE if start else b"") + queries.BIND_COMPLETE
         version = self._database.executor.sessions.map.schema_version
         relayed = Request(statement.sql, signature.types, bind, version)
         value = parameter_value(statement, bind, route.key)
@@ -104,7 +104,7 @@ class Shortcut:
             return b""
         if start:
             statements[b""] = statement
-        return head + description * is_described + answer[5:]
+        return head + (description if is_described else b"") + answer[5:]
 
     def _ask(self, route: Route, key: object, request: Request) -> bytes:
         sessions = self._database.executor.sessions

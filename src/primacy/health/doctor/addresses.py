@@ -14,7 +14,9 @@ def check_address_rules(evidence: Evidence) -> Iterator[Finding]:
     config = evidence.config
     rules = config.postgresql.address_rules() if config.engine.section == "postgresql" else []
     if rules:
-        shown = "; ".join(rules[:RULES_SHOWN_MAX]) + ("; ..." * (len(rules) > RULES_SHOWN_MAX))
+        shown = "; ".join(rules[:RULES_SHOWN_MAX])
+        if len(rules) > RULES_SHOWN_MAX:
+            shown += "; ..."
         yield warning(
             "PostgreSQL sees every client of a router at the database's own address, so these"
             f" rules of postgresql.hba cannot tell such clients apart: {shown}",

@@ -99,8 +99,10 @@ def _archiving(state: BackupState, now_s: float) -> Iterator[Finding]:
     if state.last_gap_s is not None and now_s - state.last_gap_s < GAP_SHOWN_S:
         message = f"the archive has a gap before {when(state.last_gap_s)} UTC"
         is_closed = (state.last_backup_s or 0) > state.last_gap_s
-        remedy = "Run `primacy backup create`, since no later write can be restored. " * (
-            not is_closed
+        remedy = (
+            ""
+            if is_closed
+            else "Run `primacy backup create`, since no later write can be restored. "
         )
         remedy += (
             "`primacy backup list` shows what can be restored. Give the nodes room for the log of"
@@ -193,7 +195,7 @@ def _proof(evidence: Evidence, state: BackupState) -> Finding | None:
     age_s = evidence.status.read_at_s - (state.last_verified_s or state.enabled_s or 0)
     if not every_s or len(evidence.config.data_nodes) == 1:
         return None
-    if attempt is not None and attempt.obstacle and age_s > every_s * bool(success):
+    if attempt is not None and attempt.obstacle and age_s > (every_s if success else 0.0):
         message = f"{attempt.node} could not prove a backup: {attempt.obstacle.rstrip('.')}"
         return warning(
             message, "Remove that cause, or run `primacy backup verify` on another host."

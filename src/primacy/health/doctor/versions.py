@@ -43,7 +43,7 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
     if primary in nodes and (older := unable_to_follow(nodes, primary)):
         last = snapshot.last
         is_forced = last is not None and last.kind == "failover" and last.node == primary
-        why = "was the only node that was safe to promote, and " * is_forced
+        why = "was the only node that was safe to promote, and " if is_forced else ""
         message = (
             f"{primary} {why}runs version {nodes[primary].version}, which {', '.join(older)}"
             " cannot follow reliably"

@@ -249,7 +249,8 @@ class _Attempt:
         try:
             while not result.done():
                 reason, at_s = self._retry
-                note = f"; retrying, because {reason}" * (_CLOCK.now_s() - at_s < RETRY_SHOWN_S)
+                is_recent = _CLOCK.now_s() - at_s < RETRY_SHOWN_S
+                note = f"; retrying, because {reason}" if is_recent else ""
                 with suppress(Unavailable, OutcomeUnknown):  # The job's lock decides when to stop.
                     await self._run.progress(
                         f"{self._done_bytes >> 20} MiB copied from {self._node}{note}"

@@ -70,7 +70,7 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
         proof,
         position=str(position),
         checks=summary,
-        covered_bytes=sample.covered_bytes * is_exact,
+        covered_bytes=sample.covered_bytes if is_exact else 0,
         total_bytes=sample.total_bytes,
     )
 

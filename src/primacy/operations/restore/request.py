@@ -58,7 +58,7 @@ async def unfinished_restore(jobs: Jobs, goal: Goal) -> Job | None:
         is_stranded = job.state == "failed" and not job.can_cancel
         if job.kind == KIND and (goal_of(job) == goal or is_stranded):
             return job
-        cancel = f" or `primacy jobs cancel {job.id}`" * job.can_cancel
+        cancel = f" or `primacy jobs cancel {job.id}`" if job.can_cancel else ""
         raise Conflict(
             f"job {job.id} ({job.title}) has not finished",
             hint=f"Wait for it, or run `primacy jobs resume {job.id}`{cancel}.",

@@ -166,7 +166,8 @@ class Staging:
     def _check_abandoned(self, before: Catalog, now: Catalog) -> None:
         """A copy of a running cluster looks the same, and must not take its archive away."""
         silence_s = SILENCE_MIN_S + 2 * self.config.backup.log_every_s
-        silence_s += IDLE_UPLOAD_S * bool(now.head.write_within_s)
+        if now.head.write_within_s:
+            silence_s += IDLE_UPLOAD_S
         has_changed = (now.head.claim, now.end) != (before.head.claim, before.end)
         if has_changed or self.clock.wall_s() - now.end_s < silence_s:
             raise Rejected(

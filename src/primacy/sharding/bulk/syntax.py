@@ -212,7 +212,7 @@ def _checked(found: Format) -> Format:
     reserved = found.quote if found.is_csv else b"\\.abcdefghijklmnopqrstuvwxyz0123456789"
     if found.delimiter in reserved:
         raise refused(f"the delimiter cannot be {found.delimiter.decode()}", "Choose another one.")
-    if set(found.null) & set(b"\0\r\n" + found.delimiter + found.quote * found.is_csv):
+    if set(found.null) & set(b"\0\r\n" + found.delimiter + (found.quote if found.is_csv else b"")):
         raise refused(
             "the null string of COPY contains a newline, the delimiter or the quote",
             "Choose another one.",

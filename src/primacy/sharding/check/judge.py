@@ -134,7 +134,7 @@ def _placeholders(sql: str, engine: str) -> Parameters:
     """Unknown values for the placeholders of a statement that comes without its parameters."""
     code = without_data(sql, engine)
     signs = r"%s|\$[0-9]" if engine == "postgresql" else r"%s|\?"
-    named = r"%\(\w+\)s" + r"|[:@$][A-Za-z_]" * (engine == "sqlite")
+    named = r"%\(\w+\)s" + (r"|[:@$][A-Za-z_]" if engine == "sqlite" else "")
     if re.search(named, code):
         return {
             str(name): Placeholder() for name in template_of(sql, {"": 0}, engine).slots.values()

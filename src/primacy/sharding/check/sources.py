@@ -131,7 +131,8 @@ def _fields(lines: Iterable[str]) -> Iterator[tuple[int, str, str, str]]:
     for number, line in enumerate(lines, 1):
         if line.startswith("\t"):
             size += len(line)
-            parts += [line[1:]] * (size <= 2 * STATEMENT_CHARS_MAX)  # The planner refuses it.
+            if size <= 2 * STATEMENT_CHARS_MAX:  # The planner refuses a longer one anyway.
+                parts.append(line[1:])
         elif field := _FIELD.match(line):
             yield start, prefix, name, "".join(parts)
             start, prefix, name, parts, size = number, field[1], field[2], [field[3]], 0

@@ -1,7 +1,7 @@
 """Feeds the rows of `executemany` to the shards in batches, as its iterator produces them."""
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 
 from primacy.driver.exceptions import StatementRefused
 from primacy.sharding.sessions.results import Parameters, Result, size_bytes
@@ -46,7 +46,7 @@ class RowBatches:
                     transaction.rollback()
             raise
         # The savepoint is gone if the iterator has ended the transaction.
-        with suppress(*[StatementRefused] * was_open):
+        with suppress(StatementRefused) if was_open else nullcontext():
             self._atomic.close()
         return self._result
 

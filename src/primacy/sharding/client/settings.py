@@ -109,7 +109,7 @@ class SettingValues:
     def statements(self) -> str:
         """They give any session of the connection these values, whatever it had before."""
         values = {name: Value(text) for name, text in self.defaults.items()} | self.values
-        statements = ["RESET SESSION AUTHORIZATION"] * self._has_changed_user
+        statements = ["RESET SESSION AUTHORIZATION"] if self._has_changed_user else []
         statements += ["RESET ROLE", "RESET ALL"]
         if unset := sorted(self.custom_names - values.keys()):
             statements.append(_DEFINE.format(", ".join(map(postgresql_literal, unset))))

@@ -298,4 +298,4 @@ class SessionState:
 
 def _lock_call(high: int, low: int, keys: int, is_shared: bool) -> str:  # noqa: FBT001 - a row.
     arguments = f"{high}, {low}" if keys == 2 else f"'{high << 32 | low & 0xFFFFFFFF}'::bigint"
-    return f"pg_catalog.pg_advisory_xact_lock{'_shared' * is_shared}({arguments})"
+    return f"pg_catalog.pg_advisory_xact_lock{'_shared' if is_shared else ''}({arguments})"

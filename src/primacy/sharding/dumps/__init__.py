@@ -55,7 +55,7 @@ def described(differing: list[Difference]) -> list[str]:
 
 def drift_error(lines: list[str], hint: str) -> Rejected:
     more = len(lines) - SHOWN_DIFFERENCES_MAX
-    shown = "; ".join(lines[:SHOWN_DIFFERENCES_MAX]) + f"; and {more} more" * (more > 0)
+    shown = "; ".join(lines[:SHOWN_DIFFERENCES_MAX]) + (f"; and {more} more" if more > 0 else "")
     return Rejected(f"the schemas of the shards differ: {shown}", hint=hint)
 
 

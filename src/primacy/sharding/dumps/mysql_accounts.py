@@ -56,7 +56,8 @@ def read_accounts(
             create = [f"CREATE ROLE {account}"]
             yield Entry(f"account {account}", "", create, Phase.ROLE, role=account)
         lines = [line for (line,) in session.query(f"SHOW GRANTS FOR {account}")]
-        lines += [f"SET{default_roles} TO {account}"] * bool(default_roles)
+        if default_roles:
+            lines.append(f"SET{default_roles} TO {account}")
         yield from filter(None, (_right(account, line, database) for line in lines))
 
 
@@ -119,6 +120,6 @@ def alter_user(wanted: Entry, actual: Entry) -> list[str]:
     options = [
         wanted.text,
         *(sql for key, sql in _RESETS.items() if key in actual.text and key not in wanted.text),
-        *(f"{'WITH ' * name.startswith('MAX_')}{name} 0" for name in limits),
+        *(f"{'WITH ' if name.startswith('MAX_') else ''}{name} 0" for name in limits),
     ]
     return [f"ALTER USER {wanted.role} {each}" for each in options if each]

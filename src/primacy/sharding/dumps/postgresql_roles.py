@@ -176,9 +176,14 @@ def _member(names: Names, first_user: str, member: str, *grant: Any) -> Entry | 
         is_admin = False
         if inherits is False and may_set is False:
             return None
-    options = ["ADMIN OPTION"] * is_admin + ["INHERIT FALSE"] * (inherits is False)
-    options += ["SET FALSE"] * (may_set is False)
-    sql = f"GRANT {_name(role)} TO {_name(member)}" + " WITH " * bool(options) + ", ".join(options)
+    options = ["ADMIN OPTION"] if is_admin else []
+    if inherits is False:
+        options.append("INHERIT FALSE")
+    if may_set is False:
+        options.append("SET FALSE")
+    sql = f"GRANT {_name(role)} TO {_name(member)}"
+    if options:
+        sql += " WITH " + ", ".join(options)
     label = f"membership of {member} in {role}"
     return Entry(label, sql, [sql], Phase.ROLE_PROPERTY, f"role {member}", member, "ACL")
 
@@ -203,7 +208,8 @@ def _privilege(names: Names, kind: str, name: str, role: str, *grant: Any) -> En
     privilege, is_grantable = grant
     target = f"{kind} {name or _name(names.database)}"
     sql = f"GRANT {privilege} ON {target} TO {_name(role) if role else 'PUBLIC'}"
-    sql += " WITH GRANT OPTION" * is_grantable
+    if is_grantable:
+        sql += " WITH GRANT OPTION"
     label = f"privilege {privilege} of {role or 'PUBLIC'} on {name or 'the database'}"
     phase = Phase.PRIVILEGE if kind == "TABLE" else Phase.ROLE_PROPERTY
     return Entry(label, sql, [sql], phase, f"role {role}", role, "ACL")

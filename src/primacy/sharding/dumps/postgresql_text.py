@@ -85,7 +85,8 @@ def _entries(name: str, kind: str, schema: str, owner: str, parts: list[str]) ->
         label = f"access to {target}"
         if kind != "ACL":
             label = f"default access to {name.split()[-1].lower()} of {owner}"
-            label += f" in {schema}" * (schema != "-")
+            if schema != "-":
+                label += f" in {schema}"
         grants = list(_with_grantors(parts))
         yield Entry(label, ";".join(sorted(grants)), grants, Phase.PRIVILEGE, target, kind="ACL")
         return
@@ -161,7 +162,7 @@ def _inverse_grant(sql: str) -> str:
     role = parts[index + 1].text
     if verb.keyword == "REVOKE":
         return f"{head}GRANT{what}TO {role}"
-    return f"{head}REVOKE{what}FROM {role}" + " CASCADE" * sql.endswith(" GRANT OPTION")
+    return f"{head}REVOKE{what}FROM {role}" + (" CASCADE" if sql.endswith(" GRANT OPTION") else "")
 
 
 def canonical(sql: str) -> str:

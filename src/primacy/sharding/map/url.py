@@ -168,4 +168,4 @@ def _split(url: str) -> tuple[str, str, str, str, dict[str, str]]:
 def _join(scheme: str, user: str, password: str, place: str, options: Mapping[str, str]) -> str:
     login = quote(user, safe="") + (f":{quote(password, safe='')}" if password else "")
     query = urlencode(options, safe=":/,=" if scheme == SCHEME else ":/,", quote_via=quote)
-    return f"{scheme}://{login}{'@' * bool(login)}{place}{'?' * bool(query)}{query}"
+    return f"{scheme}://{login}{'@' if login else ''}{place}{'?' if query else ''}{query}"

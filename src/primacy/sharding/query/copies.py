@@ -212,14 +212,14 @@ class CopiedTable:
         stored = [(n, each) for n, each in enumerate(self.columns) if not each.is_generated]
         names = ", ".join(self.quote(each.name) for _, each in stored)
         tuples = (f"({', '.join(run.bind(row[n]) for n, _ in stored)})" for row in rows)
-        overriding = "OVERRIDING SYSTEM VALUE " * (self._context.engine == "postgresql")
+        overriding = "OVERRIDING SYSTEM VALUE " if self._context.engine == "postgresql" else ""
         values = f"{overriding}VALUES {', '.join(tuples)}"
         return f"INSERT {self._or_abort}INTO {self.name} ({names}) {values}"
 
     @property
     def _or_abort(self) -> str:
         """Overrides the ON CONFLICT clauses of a SQLite table."""
-        return "OR ABORT " * (self._context.engine == "sqlite")
+        return "OR ABORT " if self._context.engine == "sqlite" else ""
 
     def send(
         self,

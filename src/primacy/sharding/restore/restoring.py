@@ -113,7 +113,9 @@ class DatabaseRestore:
             check_names(list(point.map.shards), name)
             if not (obstacle := self._obstacle(point)):
                 if obstacles:
-                    count = f"{len(obstacles)} later restore point{'s' * (len(obstacles) > 1)}"
+                    count = (
+                        f"{len(obstacles)} later restore point{'s' if len(obstacles) > 1 else ''}"
+                    )
                     self.warnings.append(f"{count} cannot be used: {obstacles[0]}")
                 return point
             obstacles.append(obstacle)

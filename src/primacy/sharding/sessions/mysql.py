@@ -100,7 +100,8 @@ class MySqlSession(ServerSession):
                 host=host,
                 port=port,
                 autocommit=True,
-                client_flag=CLIENT.MULTI_STATEMENTS | CLIENT.FOUND_ROWS * self.counts_matched_rows,
+                client_flag=CLIENT.MULTI_STATEMENTS
+                | (CLIENT.FOUND_ROWS if self.counts_matched_rows else 0),
                 connect_timeout=CONNECT_TIMEOUT_S,
                 read_timeout=CONNECT_TIMEOUT_S,
                 **self._options,

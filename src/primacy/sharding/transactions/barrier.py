@@ -50,7 +50,9 @@ class Barrier:
     def __init__(self, url: ShardedUrl, shard_map: ShardMap) -> None:
         self.gate = gate_of(url.engine)
         # A session must not reconnect by itself, which would hide the loss of its lock.
-        self.sessions = SessionGroup(url, shard_map, SQLITE_TIMEOUT_S * (url.engine == "sqlite"))
+        self.sessions = SessionGroup(
+            url, shard_map, SQLITE_TIMEOUT_S if url.engine == "sqlite" else 0.0
+        )
         self.locked_s = 0.0
         """When the latest attempt began."""
         self.stamps: Stamps | None = None

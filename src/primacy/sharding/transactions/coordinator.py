@@ -181,7 +181,9 @@ class Coordinator:
 
     def _limit_lock_waits(self, shard: str) -> bool:
         may_deadlock = self.holds_barrier or shard < max(self.participants)
-        self.participants[shard].session.limit_lock_waits(self._deadlock_timeout_s * may_deadlock)
+        self.participants[shard].session.limit_lock_waits(
+            self._deadlock_timeout_s if may_deadlock else 0.0
+        )
         return may_deadlock
 
     def _deadlock(self, shard: str) -> Deadlock:

@@ -127,7 +127,9 @@ class _Recorder:
                     cluster.isolated.discard(node.name)
                 case "backoff":
                     node.has_backoff = True
-        names = f"node{'s' * (len(nodes) > 1)} {', '.join(sorted(node.name for node in nodes))}"
+        names = (
+            f"node{'s' if len(nodes) > 1 else ''} {', '.join(sorted(node.name for node in nodes))}"
+        )
         subject = "all nodes" if action.target == "all" else names
         self._add("action", _ACTION_TEXTS[action.kind].format(subject))
 

@@ -52,7 +52,7 @@ def check_tables(sql: Connection, report: Report) -> Checked:
             skipped.append(f"{name}: {complaints[0]}")
         else:
             faults.append(Fault((name,), message, repair))
-    summary = f"{len(names)} table{'s' * (len(names) != 1)}"
+    summary = f"{len(names)} table{'s' if len(names) != 1 else ''}"
     if skipped:
         summary += f", {len(skipped)} could not be checked ({skipped[0]})"
     return Checked(summary, tuple(faults))

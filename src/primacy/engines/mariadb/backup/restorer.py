@@ -131,7 +131,9 @@ class MariaDbRestorer:
             raise Rejected(f"the data needs a plugin: {error.what}", hint=hint) from error
         sync_tree(output)
         is_guessed = not self._is_recorded and self._configured is None
-        return replace(reached, warnings=reached.warnings + (_NO_SETTINGS,) * is_guessed)
+        if is_guessed:
+            return replace(reached, warnings=(*reached.warnings, _NO_SETTINGS))
+        return reached
 
     def _replay_periods(
         self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report

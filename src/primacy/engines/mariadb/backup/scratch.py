@@ -103,7 +103,8 @@ class ScratchServer:
             program = program_path(argv[0])
             owner = stack.enter_context(lent(self.owner, program, data, private, sorts))
             check_access(argv[0], data, owner, advised=data.parent)
-            argv += ["--user=root"] * (owner is None and os.geteuid() == 0)
+            if owner is None and os.geteuid() == 0:
+                argv.append("--user=root")
 
             def start(*options: str) -> BlockingProgram:
                 starting = start_blocking([*argv, *options], data, owner=owner, sandbox=sandbox)

@@ -146,9 +146,9 @@ class RowWriter:
 
     def _framed(self, kind: int, flags: int, rest: bytes) -> bytes:
         body = _TABLE_ID + flags.to_bytes(2, "little") + rest
-        size = HEADER.size + len(body) + 4 * self._has_checksums
+        size = HEADER.size + len(body) + (4 if self._has_checksums else 0)
         event = HEADER.pack(self._time_s, kind, self._server_id, size, 0, 0) + body
-        return event + zlib.crc32(event).to_bytes(4, "little") * self._has_checksums
+        return event + (zlib.crc32(event).to_bytes(4, "little") if self._has_checksums else b"")
 
 
 def length_prefixes(table: Table) -> list[int]:

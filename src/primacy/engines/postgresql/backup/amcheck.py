@@ -131,9 +131,9 @@ class Outcome:
     def __str__(self) -> str:
         if not self.is_available:
             return "indexes not checked, because amcheck is not installed"
-        passed = f"{self.indexes} index{'es' * (self.indexes != 1)} passed amcheck"
-        named = "such as " * (self.skipped > 1) + self.first_skipped
-        return passed + f", {self.skipped} could not be checked ({named})" * bool(self.skipped)
+        passed = f"{self.indexes} index{'es' if self.indexes != 1 else ''} passed amcheck"
+        named = ("such as " if self.skipped > 1 else "") + self.first_skipped
+        return passed + (f", {self.skipped} could not be checked ({named})" if self.skipped else "")
 
 
 def check(server: ScratchServer, database: str) -> Outcome:

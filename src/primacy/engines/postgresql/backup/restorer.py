@@ -175,8 +175,10 @@ class PostgresRestorer:
             if error.is_fault_of_host:
                 raise
             raise Corrupt(error.what, hint=_OLDER_BACKUP) from error
-        checksums = ", valid page checksums" * has_checksums
-        return Checked(f"{tables} table{'s' * (tables != 1)}{checksums}, {checked}", checked.faults)
+        checksums = ", valid page checksums" if has_checksums else ""
+        return Checked(
+            f"{tables} table{'s' if tables != 1 else ''}{checksums}, {checked}", checked.faults
+        )
 
     def prepare_for_proof(self) -> None:
         self._owner = proof_owner(self._owner)

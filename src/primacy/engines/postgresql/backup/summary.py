@@ -233,7 +233,7 @@ class Summariser:
         for (verb, database, file), count in whole.rows.items():
             name = self._name(database, file)
             if file >= FIRST_USER_OID and not name.startswith("pg_toast"):
-                whole.statements.append(f"{verb} {name} ({count} row{'s' * (count != 1)})")
+                whole.statements.append(f"{verb} {name} ({count} row{'s' if count != 1 else ''})")
         sequences = (f"(changes to sequence {self._name(*e)})" for e in sorted(whole.sequences))
         return tuple(whole.statements or sequences)
 

@@ -52,7 +52,7 @@ async def analyze(server: Server, report: Report) -> list[str]:
     notes = []
     for database in await server.sql.value(_DATABASES):
         with peer_pool(settings, settings.node, database) as sql:
-            only = "ONLY " * (server.version >= KEEPS_STATISTICS_VERSION)
+            only = "ONLY " if server.version >= KEEPS_STATISTICS_VERSION else ""
             for name in await sql.value(_UNANALYZED_PARENTS) or ():
                 report(f"analyzing {name} in database {database}")
                 await sql.value(f"ANALYZE {only}{name}", within_s=None)

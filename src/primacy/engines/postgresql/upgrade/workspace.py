@@ -287,7 +287,7 @@ class Workspace:
                 errors = _CAUSE.findall(content)
                 is_aborted = not errors and "terminating connection" in content
                 quoted = " ".join(" ".join(errors or [content]).split())[:DETAIL_CHARS_MAX]
-                text = text.replace(str(path), path.name) + f" [{quoted}]" * (not is_aborted)
+                text = text.replace(str(path), path.name) + ("" if is_aborted else f" [{quoted}]")
         return text
 
 

@@ -137,7 +137,7 @@ class SqliteRestorer:
         except apsw.Error as error:
             raise self._failure(f"the restored file cannot be checked: {error}", error) from error
         outcome = "checked" if faults else "passed the integrity check"
-        return Checked(f"{count} table{'s' * (count != 1)} {outcome}", faults)
+        return Checked(f"{count} table{'s' if count != 1 else ''} {outcome}", faults)
 
     def _failure(self, what: str, error: BaseException) -> PrimacyError:
         """Blame the backup only for what neither this host nor a missing function explains."""
@@ -245,7 +245,7 @@ def _statements(transaction: Transaction) -> tuple[str, ...]:
             elif isinstance(step, images.Ddl | images.Statement) and len(rows) < STATEMENTS_MAX:
                 rows[step.sql] += 0
     return tuple(
-        f"{text} ({count} row{'s' * (count != 1)})" if count else text
+        f"{text} ({count} row{'s' if count != 1 else ''})" if count else text
         for text, count in rows.items()
         if f" {OWN}" not in text
     )

@@ -96,7 +96,9 @@ class SchemaChanger:
         catalogs = self._on_each(self._sessions, self._catalog)
         author, role = self._identity()
         pending = Pending(sql, {}, self._search_path(), author=author, role=role)
-        pending = replace(pending, given=given * (given != sql), timestamp=self._timestamp(sql))
+        pending = replace(
+            pending, given=given if given != sql else "", timestamp=self._timestamp(sql)
+        )
         with self._as_recorded(pending):
             self._finish(pending, catalogs)
 

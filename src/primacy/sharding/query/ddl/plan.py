@@ -61,7 +61,9 @@ class Maintenance(Broadcast):
         description = None
         rows = list[Row]()
         # In transactions, all shards accept it or none, and no shard is added meanwhile.
-        version = run.context.map.version * (is_privilege and run.context.engine == "postgresql")
+        version = (
+            run.context.map.version if is_privilege and run.context.engine == "postgresql" else 0
+        )
         with ExitStack() as transactions:
             for name, session in sorted(run.shards.ddl_sessions().items()):
                 if version:

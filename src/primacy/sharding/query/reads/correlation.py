@@ -46,7 +46,7 @@ def index_columns(names: Names, conditions: list[Node], source: Source) -> list[
                 if reference and reference[0] is source and reference[1] in (source.columns or ()):
                     found[names.context.quote(reference[1])] = None
     combined = list(equal | ordered)
-    return [[each] for each in combined[1:]] + [combined] * bool(combined)
+    return [[each] for each in combined[1:]] + ([combined] if combined else [])
 
 
 def correlated_first(

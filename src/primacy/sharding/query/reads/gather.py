@@ -182,7 +182,7 @@ class Rewriter:
         rest = f"{', '.join(columns)} FROM {table}{filters and ' WHERE ' + filters}"
         types = transport_of(names.engine).probe(self._run, f"SELECT {rest}", len(columns))
         is_set = self._ignores_duplicate_rows(scope.node) and all(e.is_exact for e in types)
-        text = f"SELECT {'DISTINCT ' * is_set}{rest}"
+        text = f"SELECT {'DISTINCT ' if is_set else ''}{rest}"
         gathered = Input(self._placement, self._placement.tables_of(source), text, columns, types)
         gathered.outputs = [needed.index(e) if e in needed else None for e in source.columns]
         self._add(source.node, gathered)

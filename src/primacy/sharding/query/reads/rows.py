@@ -85,7 +85,7 @@ class RowSplit:
             each.sql(source.names[each.column], select.engine) for each in self._terms
         )
         return source, (
-            f"SELECT {'DISTINCT ' * self._is_distinct}{', '.join(items)} "
+            f"SELECT {'DISTINCT ' if self._is_distinct else ''}{', '.join(items)} "
             f"FROM ({source.placeholder}) AS _input"
             f"{order and ' ORDER BY ' + order}{page}"
         )

@@ -187,7 +187,7 @@ class _Checker:
             is_apart = bool(site.table) and not self._is_colocated(table.name, site.table)
             raise refused(
                 f"{site.label} would see only one shard's rows of {table.name}"
-                + ", which is distributed differently" * is_apart,
+                + (", which is distributed differently" if is_apart else ""),
                 "Co-locate the tables." if is_apart else _declaration_hint(site, table.name),
             )
         is_everywhere = relation.is_of_extension and not is_written

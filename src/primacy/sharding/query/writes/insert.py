@@ -470,7 +470,8 @@ class InsertPlan(Plan):
             for n in self._autos
             if n >= self._width or any(self._needs_id(row, n, run.values) for row in self._rows)
         ]
-        steps += [Step("generate ids")] * bool(generated)
+        if generated:
+            steps.append(Step("generate ids"))
         if self._keys and all(self._keys) and self._key not in generated:
             shards = sorted(set(self._owners(run, [list(each) for each in self._rows])))
             self._check_conflict_key(shards, run.values)

@@ -250,7 +250,8 @@ class ModifyPlan(Plan):
             check_copyable(run, self._as_write(relation, hoisted.text))
         once = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
         action = ACTION if self._is_reference else "write atomically"
-        action += ", unless a row has to change its shard" * may_move_rows
+        if may_move_rows:
+            action += ", unless a row has to change its shard"
         return once + explain_inputs(
             run, inputs, [Step(action, self._shards(run.values), hoisted.text)]
         )

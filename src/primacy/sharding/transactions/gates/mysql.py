@@ -80,10 +80,10 @@ class MySqlGate(Gate):
     def open_snapshot(self, session: ShardSession, *, is_block: bool, pin: bool) -> list[Branch]:
         statements = [
             "XA RECOVER",
-            *[_EVICTABLE] * is_block,
+            *([_EVICTABLE] if is_block else []),
             "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
-            f"START TRANSACTION WITH CONSISTENT SNAPSHOT{', READ ONLY' * is_block}",
-            *[_PIN] * pin,
+            f"START TRANSACTION WITH CONSISTENT SNAPSHOT{', READ ONLY' if is_block else ''}",
+            *([_PIN] if pin else []),
         ]
         rows = session.begin_snapshot(";".join(statements), is_disposable=not is_block)
         return branches_named(row[3] for row in rows)

@@ -79,7 +79,10 @@ class PostgresGate(Gate):
         return Reading(*session.query(_PEEK)[0])
 
     def open_snapshot(self, session: ShardSession, *, is_block: bool, pin: bool) -> list[Branch]:
-        statements = [_PREPARED, f"BEGIN ISOLATION LEVEL REPEATABLE READ{' READ ONLY' * is_block}"]
+        statements = [
+            _PREPARED,
+            f"BEGIN ISOLATION LEVEL REPEATABLE READ{' READ ONLY' if is_block else ''}",
+        ]
         if pin:
             [(version,)] = session.query(_FENCE)
             statements.append(f"LOCK TABLE {FENCE_VIEW}{version} IN ACCESS SHARE MODE")
