@@ -315,7 +315,8 @@ class Catalog:
     def effect_of(self, name: str) -> str:
         """Names the backups that an object's damage affects, if several can share it."""
         users = [each.id for each in self.users_of(name)] if name.startswith(BLOCKS) else []
-        return f" (needed by backup{'s' * (len(users) > 1)} {abridged(users)})" if users else ""
+        noun = "backups" if len(users) > 1 else "backup"
+        return f" (needed by {noun} {abridged(users)})" if users else ""
 
     @cached_property
     def marked(self) -> list[str]:

@@ -101,7 +101,8 @@ class RunningTime:
         self._times = self._stamps[:1]
         for earlier, later in pairwise(logs):
             elapsed_s = later.time_s - earlier.time_s - skipped_s.get(later.after, 0.0)
-            self._times.append(self._times[-1] + elapsed_s * (0 < elapsed_s <= SILENCE_MAX_S))
+            counted_s = elapsed_s if 0 < elapsed_s <= SILENCE_MAX_S else 0.0
+            self._times.append(self._times[-1] + counted_s)
         self.start_s = self._times[0]
         self.end_s = self._times[-1]
 

@@ -222,7 +222,9 @@ def _alternatives(plan: Plan, output: Path) -> Iterator[Plan]:
     """The plan of an interrupted attempt comes first, even if there is a newer backup by now."""
     started = read_progress(partial_directory(output))
     ids = [each.id for each in _by_preference(plan.catalog, plan.catalog.bases)]
-    for base_id in dict.fromkeys([started.base_id] * _has_progress(started) + ids):
+    if _has_progress(started):
+        ids.insert(0, started.base_id)
+    for base_id in dict.fromkeys(ids):
         with suppress(Rejected):
             yield plan_restore(plan.catalog, plan.target, base_id)
 

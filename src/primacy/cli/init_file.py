@@ -1,4 +1,9 @@
-"""Turns the options of `primacy init` into the text of a configuration file."""
+"""Turns the options of `primacy init` into the text of a configuration file.
+
+`completed` fills in the options that follow from others, `rendered` writes the text, and `checked`
+parses it as a node would. The file spells out the settings that are recommended for a new cluster.
+They are not the defaults, because existing clusters must keep their behaviour.
+"""
 
 import textwrap
 import tomllib
@@ -126,16 +131,17 @@ def rendered(options: InitOptions) -> str:
     for key, file_name in options.files.items():
         section, _, setting = key.partition(".")
         tables.setdefault(section, {})[setting] = file_name
-    given = {
+    sections = {
         name: {key: value for key, value in table.items() if value is not None}
         for name, table in tables.items()
     }
     heading = "# The same on every host of the cluster. See docs/reference/configuration.md.\n"
     heading += "".join(f"# {line}\n" for line in preset_explanation(options.preset))
-    return heading + tomlkit.dumps({name: table for name, table in given.items() if table})
+    return heading + tomlkit.dumps({name: table for name, table in sections.items() if table})
 
 
 def _durability(options: InitOptions) -> dict[str, object]:
+    """Return `[durability]`, with a preset adjusted to the engine and to the locations."""
     if options.preset is None:
         return {"acks": options.acks, "on_timeout": options.on_timeout}
     preset = PRESETS[options.preset]
@@ -162,9 +168,9 @@ def preset_explanation(name: PresetName | None) -> list[str]:
 
 def _non_voters(options: InitOptions) -> set[str]:
     """The disaster-recovery nodes, unless the store needs their votes or a witness uses them."""
-    standby = {name for name, site in options.sites if site == options.dr_site}
-    keep_votes = options.store or options.witnesses or len(options.nodes) - len(standby) < 3
-    return set() if keep_votes else standby
+    dr_nodes = {name for name, site in options.sites if site == options.dr_site}
+    keep_votes = options.store or options.witnesses or len(options.nodes) - len(dr_nodes) < 3
+    return set() if keep_votes else dr_nodes
 
 
 def _node_tables(options: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
@@ -173,7 +179,7 @@ def _node_tables(options: InitOptions) -> Iterator[tuple[str, dict[str, object]]
     for name, host in (*options.nodes, *options.witnesses):
         table: dict[str, object] = {"host": host}
         has_database = (name, host) not in options.witnesses
-        place = hosts.count(host)
+        index_on_host = hosts.count(host)
         hosts.append(host)
         if site := dict(options.sites).get(name):
             table["site"] = site
@@ -184,10 +190,10 @@ def _node_tables(options: InitOptions) -> Iterator[tuple[str, dict[str, object]]
         if not has_database:
             table["database"] = False
         if options.base_port is not None:
-            table["base_port"] = options.base_port + PORTS_PER_NODE * place
-        elif place:
+            table["base_port"] = options.base_port + PORTS_PER_NODE * index_on_host
+        elif index_on_host:
             ports = base_ports(options.engine, has_database=has_database)
-            table |= {key: port + PORT_STEP * place for key, port in ports.items()}
+            table |= {key: port + PORT_STEP * index_on_host for key, port in ports.items()}
         yield name, table
 
 

@@ -1,4 +1,8 @@
-"""Hands `primacy sql` over to the database's own client: psql, mysql or mariadb."""
+"""Hands `primacy sql` over to the database's own client: psql, mysql or mariadb.
+
+`login_for` turns the options into a `Login`. The function that the engine's entry in
+`config/engines.py` names, `psql` or `mysql`, turns that into a command line.
+"""
 
 import os
 import shutil
@@ -141,8 +145,8 @@ def psql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
 
 def mysql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
     server = Path(getattr(config, config.engine.section).server)
-    beside = (config.directory / server).parent if server.parent.name else None
-    program = _find([config.cluster.engine, "mysql", "mariadb"], beside, "mariadb-client")
+    server_dir = (config.directory / server).parent if server.parent.name else None
+    program = _find([config.cluster.engine, "mysql", "mariadb"], server_dir, "mariadb-client")
     if login.socket:
         arguments = [program, "--protocol=socket", "--host=localhost", f"--socket={login.socket}"]
         if config.cluster.engine == "mariadb":
@@ -160,12 +164,15 @@ def mysql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
     if not (login.password or login.socket) and sys.stdin.isatty():
         arguments.append("--password")
     if commands:
-        ended = [each if each.rstrip().endswith(";") else f"{each}\n;" for each in commands[:-1]]
-        arguments.append("--execute=" + "\n".join([*ended, commands[-1]]))
+        statements = [
+            each if each.rstrip().endswith(";") else f"{each}\n;" for each in commands[:-1]
+        ]
+        arguments.append("--execute=" + "\n".join([*statements, commands[-1]]))
     return Invocation(arguments, {"MYSQL_PWD": login.password} if login.password else {})
 
 
 def _find(names: Sequence[str], beside_server: Path | None, package: str) -> str:
+    """Return the first of these programs that exists, preferring the server's own directory."""
     for name in names:
         own = shutil.which(name, path=beside_server) if beside_server else None
         if program := own or shutil.which(name):

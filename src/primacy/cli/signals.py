@@ -1,4 +1,10 @@
-"""Turns signals into the cancellation of a long-running command, so that it can clean up."""
+"""Turns signals into the cancellation of a long-running command, so that it can clean up.
+
+A terminal sends Ctrl-C to the command and to its child alike, and an interactive child may want to
+survive it. A signal from `kill` must stop the command all the same. Only the sender's process ID,
+which is 0 for the terminal, tells the two apart. So the keyboard's signals are blocked and fetched
+with `sigtimedwait`, which reports that ID.
+"""
 
 import asyncio
 import os
@@ -22,40 +28,46 @@ def run_until_terminated(
     """
     numbers = {signal.Signals[name] for name in STOPPING}
     numbers -= {each for each in numbers - {signal.SIGTERM} if _is_ignored(each)}
-    polled = set()
+    polled_signals = set()
     if child_has_keyboard and has_terminal() and hasattr(signal, "sigtimedwait"):
-        polled = numbers & {signal.SIGINT, signal.SIGQUIT}  # A handler cannot tell who sent them.
-    received: list[int] = []
-    typed: set[int] = set()
+        polled_signals = numbers & {
+            signal.SIGINT,
+            signal.SIGQUIT,
+        }  # A handler cannot tell who sent them.
+    stop_signals: list[int] = []
+    typed_signals: set[int] = set()
 
     async def run() -> int:
         loop = asyncio.get_running_loop()
         task = loop.create_task(work)
 
         def stop(number: int) -> None:
-            if not received:
-                received.append(number)
+            if not stop_signals:
+                stop_signals.append(number)
                 task.cancel()
 
         for number in numbers:
             loop.add_signal_handler(number, stop, number)
         while not task.done():
-            was_childs = bool(child_has_keyboard and child_has_keyboard())
-            await asyncio.wait([task], timeout=KEYBOARD_POLL_S if polled else None)
-            while polled and (sent := signal.sigtimedwait(polled, 0)):
-                typed.update(() if sent.si_pid else [sent.si_signo])
-                if sent.si_pid or not was_childs:
-                    stop(sent.si_signo)
+            child_had_keyboard = bool(child_has_keyboard and child_has_keyboard())
+            await asyncio.wait([task], timeout=KEYBOARD_POLL_S if polled_signals else None)
+            while polled_signals and (delivery := signal.sigtimedwait(polled_signals, 0)):
+                is_from_terminal = not delivery.si_pid
+                typed_signals.update([delivery.si_signo] if is_from_terminal else [])
+                if not (is_from_terminal and child_had_keyboard):
+                    stop(delivery.si_signo)
         return task.result()
 
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, polled)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, polled_signals)
     try:
         code = asyncio.run(run())
     except asyncio.CancelledError:
-        code = 128 + (received or [signal.SIGTERM])[0]
+        code = 128 + (stop_signals or [signal.SIGTERM])[0]
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    return _die_of_ctrl_c() if code == 128 + signal.SIGINT and signal.SIGINT in typed else code
+    return (
+        _die_of_ctrl_c() if code == 128 + signal.SIGINT and signal.SIGINT in typed_signals else code
+    )
 
 
 def _die_of_ctrl_c() -> int:

@@ -1,4 +1,15 @@
-"""Decides from a host's facts what stands in the way of a deployment, and what is left to do."""
+"""Decides from a host's facts what stands in the way of a deployment, and what is left to do.
+
+The `Goal` is what the administrator's machine asks for, and `Facts` are what was found on one host.
+`plan_hosts` compares them without any I/O. A plan has only the steps that are still missing, so a
+repeated deployment continues an interrupted one.
+
+An *installation* is a Python environment with one release of primacy. To *switch* a node is to
+restart it from another installation. A *series* is a major version of the database.
+
+Each `_plan_` function adds its steps to the host's plan, and yields what only the administrator can
+remedy.
+"""
 
 import statistics
 import tomllib
@@ -125,30 +136,30 @@ def plan_hosts(
     """Return the plan of each host, and all obstacles other than those of the network."""
     plans: dict[str, HostPlan] = {}
     obstacles: list[Obstacle] = []
-    for host, own in facts.items():
+    for host, host_facts in facts.items():
         plan = plans[host] = HostPlan()
-        found = list(_foreign(goal, host, own)) if goal.wanted_on(host) else []
-        if found:
+        problems = list(_check_ownership(goal, host, host_facts)) if goal.wanted_on(host) else []
+        if problems:
             pass  # What else the host lacks would only distract from this.
         elif goal.mode == "uninstall":
-            found += _plan_uninstall(goal, host, own, plan)
+            problems += _plan_uninstall(goal, host, host_facts, plan)
         elif goal.mode == "rollback":
-            found += _plan_rollback(goal, host, facts, plan)
+            problems += _plan_rollback(goal, host, facts, plan)
         else:
-            found += _newer(goal, host, own)
+            problems += _check_no_downgrade(goal, host, host_facts)
             if goal.wanted_on(host):
-                _plan_nodes(goal, host, own, plan)
-                found += _plan_prerequisites(goal, host, own, plan)
-                found += _plan_files(goal, host, own, plan)
-                found += _plan_seed(goal, host, facts, plan)
-                found += _disk_space(goal, own, plan)
-                found += _other_file(goal, own, facts)
-        obstacles += [Obstacle(host, *each) for each in found]
+                _plan_nodes(goal, host, host_facts, plan)
+                problems += _plan_prerequisites(goal, host, host_facts, plan)
+                problems += _plan_files(goal, host, host_facts, plan)
+                problems += _plan_seed(goal, host, facts, plan)
+                problems += _check_disk_space(goal, host_facts, plan)
+                problems += _check_config_file(goal, host_facts, facts)
+        obstacles += [Obstacle(host, *each) for each in problems]
     if not all(plans[host].sections for host in with_other_file(goal, facts)):
         for plan in plans.values():
             plan.sections = []  # The hosts' files must stay equal.
     if goal.mode == "deploy":
-        obstacles += [*_clocks(facts), *_mixed_versions(goal, facts)]
+        obstacles += [*_check_clocks(facts), *_check_versions(goal, facts)]
     return plans, obstacles
 
 
@@ -162,7 +173,7 @@ def host_is_down(goal: Goal, obstacle: Obstacle, facts: Mapping[str, Facts]) -> 
     return replace(obstacle, remedy=remedy)
 
 
-_Found = Iterator[tuple[str, str]]
+_Problems = Iterator[tuple[str, str]]
 """Problems, each with its remedy."""
 
 
@@ -178,18 +189,19 @@ def _cluster_table(text: str) -> dict[str, Any]:
     return table if isinstance(table, dict) else {}
 
 
-def _foreign(goal: Goal, host: str, facts: Facts) -> _Found:
+def _check_ownership(goal: Goal, host: str, facts: Facts) -> _Problems:
     """Find what belongs to another cluster or node, including a cluster of the same name."""
     cluster = goal.config.cluster
-    held = _cluster_table(facts.config_text)
+    host_cluster = _cluster_table(facts.config_text)
     directory = facts.config_path.rpartition("/")[0]
-    is_other = facts.secret_digest not in ("", goal.secret_digest)
-    if facts.config_text and not held:
+    has_other_secret = facts.secret_digest not in ("", goal.secret_digest)
+    if facts.config_text and not host_cluster:
         yield f"{facts.config_path} is not a valid file", "Repair it, or copy another host's."
-    elif is_other or (
-        held and (held.get("name"), held.get("id", "")) != (cluster.name, cluster.id)
+    elif has_other_secret or (
+        host_cluster
+        and (host_cluster.get("name"), host_cluster.get("id", "")) != (cluster.name, cluster.id)
     ):
-        name = held.get("name", cluster.name)
+        name = host_cluster.get("name", cluster.name)
         which = "another cluster of the same name" if name == cluster.name else f"cluster {name}"
         yield (
             f"{directory} belongs to {which}",
@@ -201,7 +213,7 @@ def _foreign(goal: Goal, host: str, facts: Facts) -> _Found:
             f"it has the units of another node: {', '.join(sorted(others))}",
             "Check the SSH destination, or remove them there with `primacy service uninstall`.",
         )
-    elif not held and goal.mode == "deploy":
+    elif not host_cluster and goal.mode == "deploy":
         for node in (name for name in goal.wanted_on(host) if facts.disks[name].has_state):
             yield (
                 f"{goal.config.state_dir(node)} has data, but there is no {facts.config_path}",
@@ -210,7 +222,7 @@ def _foreign(goal: Goal, host: str, facts: Facts) -> _Found:
             )
 
 
-def _newer(goal: Goal, host: str, facts: Facts) -> _Found:
+def _check_no_downgrade(goal: Goal, host: str, facts: Facts) -> _Problems:
     ours = goal.installation
     for node in goal.nodes_on(host):
         service = _service(goal, facts, node)
@@ -224,7 +236,11 @@ def _newer(goal: Goal, host: str, facts: Facts) -> _Found:
 
 
 def _plan_nodes(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> None:
-    ours = goal.installation_on(facts)
+    """Plan the installation, and the bundle, start and switch of each node.
+
+    A stopped node starts from its present installation if that works, and is switched afterwards.
+    """
+    new_installation = goal.installation_on(facts)
     plan.installs = not facts.has_release
     plan.restores_config = facts.is_config_lost
     for node in goal.wanted_on(host):
@@ -232,20 +248,21 @@ def _plan_nodes(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> None:
         if not (facts.config_text and has_keys):
             plan.bundles.append(node)
         service = _service(goal, facts, node)
-        theirs = (service and service.installation) or ours
+        old_installation = (service and service.installation) or new_installation
         if service is None or not service.is_active:
-            plan.starts[node] = theirs  # An upgrade needs a running cluster.
+            plan.starts[node] = old_installation  # An upgrade needs a running cluster.
         if service and service.installation is None:
             plan.broken.append(node)
         if service is None and goal.config.node(node).database:
             plan.masks = goal.server_units
             plan.profile = facts.server.profile if facts.server else ""
-        if service and service.installation != ours and not goal.only:
-            is_started_anew = not service.is_active and theirs == ours
-            plan.switches |= {} if is_started_anew else {node: ours}
+        if service and service.installation != new_installation and not goal.only:
+            is_started_anew = not service.is_active and old_installation == new_installation
+            if not is_started_anew:
+                plan.switches[node] = new_installation
 
 
-def _plan_files(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Found:
+def _plan_files(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Problems:
     plan.files = plan_files(goal.named_files, goal.files, facts)
     if not goal.only:
         plan.sections = new_sections(goal.text, goal.files, facts)
@@ -260,15 +277,19 @@ def _plan_files(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Found:
                 )
 
 
-def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Found:
+def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Problems:
+    """Check for systemd, Python's venv module, the database's programs and its system user.
+
+    The server's version is checked only on a host that gets a new data node.
+    """
     needs = goal.needs
     if not facts.has_systemd:
         yield "systemd is not running", "Deploy by hand, under another supervisor."
     lacking: list[tuple[str, Sequence[str]]] = []
     if plan.installs and not facts.has_venv:
         lacking.append(("Python's venv module", [facts.venv_package] if facts.has_apt else []))
-    new = [node for node in goal.wanted_on(host) if not facts.disks[node].has_state]
-    needs_server = any(goal.config.node(node).database for node in new)
+    new_nodes = [node for node in goal.wanted_on(host) if not facts.disks[node].has_state]
+    needs_server = any(goal.config.node(node).database for node in new_nodes)
     disks = (facts.disks[node] for node in goal.wanted_on(host))
     has_data = any(disk.series and disk.series == needs.series for disk in disks)
     missing = facts.missing if needs_server or has_data else ()
@@ -296,7 +317,7 @@ def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> 
     yield from _plan_packages(goal, facts, plan, lacking)
 
 
-def _unusable_server(needs: Needs, server: ServerProgram) -> _Found:
+def _unusable_server(needs: Needs, server: ServerProgram) -> _Problems:
     if server.error:
         yield f"{needs.user} cannot run the server: {server.error}", "Repair its installation."
     elif reason := needs.version_problem(server.version):
@@ -306,7 +327,7 @@ def _unusable_server(needs: Needs, server: ServerProgram) -> _Found:
 
 def _plan_packages(
     goal: Goal, facts: Facts, plan: HostPlan, lacking: list[tuple[str, Sequence[str]]]
-) -> _Found:
+) -> _Problems:
     for what, packages in lacking:
         if not packages:
             yield f"not installed: {what}", "Install it on this host."
@@ -318,7 +339,7 @@ def _plan_packages(
             yield f"not installed: {what}", f"{INSTALL_PACKAGES} {' '.join(packages)}"
 
 
-def _plan_seed(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Found:
+def _plan_seed(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:
     """Only a cluster that has never run gets the initial data."""
     config = goal.config
     if config.seed_path is None or has_run(facts) or goal.only or facts[host].has_seed:
@@ -329,7 +350,7 @@ def _plan_seed(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan
             yield f"it needs {config.seed_path}, which is gone", "Put it back."
 
 
-def _disk_space(goal: Goal, facts: Facts, plan: HostPlan) -> _Found:
+def _check_disk_space(goal: Goal, facts: Facts, plan: HostPlan) -> _Problems:
     places = [("/opt", facts.free_bytes, PROGRAM_BYTES)] if plan.installs else []
     for node in (name for name in plan.starts if not facts.disks[name].has_state):
         data_bytes = 2 * (goal.seed_bytes or 0) if goal.config.node(node).database else 0
@@ -343,16 +364,21 @@ def _disk_space(goal: Goal, facts: Facts, plan: HostPlan) -> _Found:
             )
 
 
-def _other_file(goal: Goal, own: Facts, facts: Mapping[str, Facts]) -> _Found:
+def _check_config_file(goal: Goal, host_facts: Facts, facts: Mapping[str, Facts]) -> _Problems:
     """Refuse to act on an outdated list of nodes, or to give a new node a file of its own."""
     if goal.only:
         return  # The change of nodes has compared the files.
-    if _cluster_table(own.config_text).get("nodes_version", 0) > goal.config.cluster.nodes_version:
+    if (
+        _cluster_table(host_facts.config_text).get("nodes_version", 0)
+        > goal.config.cluster.nodes_version
+    ):
         yield (
             "its list of nodes is newer than the one in this directory",
             "Run `primacy node list`, which updates the file here.",
         )
-    elif (own.is_config_lost or not own.config_text) and (others := with_other_file(goal, facts)):
+    elif (host_facts.is_config_lost or not host_facts.config_text) and (
+        others := with_other_file(goal, facts)
+    ):
         yield (
             f"it would get another configuration file than {', '.join(others)}",
             "Run `primacy config fetch`. To add a node, run `primacy node add --deploy`.",
@@ -361,11 +387,12 @@ def _other_file(goal: Goal, own: Facts, facts: Mapping[str, Facts]) -> _Found:
 
 def with_other_file(goal: Goal, facts: Mapping[str, Facts]) -> list[str]:
     """Return the hosts of this cluster whose configuration file is not the administrator's."""
-    own = (host for host, each in facts.items() if each.secret_digest == goal.secret_digest)
-    return [host for host in own if facts[host].config_text not in ("", goal.text)]
+    hosts = (host for host, each in facts.items() if each.secret_digest == goal.secret_digest)
+    return [host for host in hosts if facts[host].config_text not in ("", goal.text)]
 
 
-def _plan_rollback(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Found:
+def _plan_rollback(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:
+    """Switch the nodes of this release back, if their previous one supports the feature level."""
     level = max(disk.level for each in facts.values() for disk in each.disks.values())
     was_upgraded = any(each.previous for own in facts.values() for each in own.services.values())
     for node in goal.nodes_on(host):
@@ -389,7 +416,7 @@ def _plan_rollback(goal: Goal, host: str, facts: Mapping[str, Facts], plan: Host
             plan.switches[node] = service.previous
 
 
-def _plan_uninstall(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Found:
+def _plan_uninstall(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Problems:
     plan.removes_program = facts.has_program
     for node in goal.nodes_on(host):
         if (service := _service(goal, facts, node)) is None:
@@ -404,7 +431,7 @@ def has_run(facts: Mapping[str, Facts]) -> bool:
     return any(disk.has_state for each in facts.values() for disk in each.disks.values())
 
 
-def _mixed_versions(goal: Goal, facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
+def _check_versions(goal: Goal, facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
     """The data nodes of a new cluster must begin with the same major version."""
     if goal.needs.series or has_run(facts):
         return
@@ -424,7 +451,7 @@ def _mixed_versions(goal: Goal, facts: Mapping[str, Facts]) -> Iterator[Obstacle
             )
 
 
-def _clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
+def _check_clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
     if not facts:
         return
     middle_s = statistics.median_low(each.clock_offset_s for each in facts.values())

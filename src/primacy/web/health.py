@@ -3,6 +3,9 @@
 Paths and status codes (200 or 503) follow Patroni's REST API; `/router` is an addition. The primary
 check passes only while the deadline page allows writes, which is the test that routers apply. No
 check reads the store's data.
+
+Each private function returns why its condition fails, or an empty string, so `or` gives the first
+reason.
 """
 
 from enum import Enum

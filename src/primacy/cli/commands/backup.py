@@ -1,4 +1,9 @@
-"""`primacy backup`: create, list, verify, search, copy and prune backups."""
+"""`primacy backup`: create, list, verify, search, copy and prune backups.
+
+Only `create` needs a running cluster. The other commands work on the archive directly, through its
+*catalog*: a listing of its base backups and log. A *discarded* history is one that a restore in
+place or an upgrade has replaced. It can still be restored until it is pruned.
+"""
 
 import asyncio
 import shlex
@@ -106,17 +111,17 @@ def list_backups(
     if database := database_archive(url, config, key_file, credentials_file):
         list_database(database, as_json=as_json)
         return
-    found = opened(url, config, key_file, credentials_file)
-    archive = found.archive
+    access = opened(url, config, key_file, credentials_file)
+    archive = access.archive
     label = archive.label
     catalog = _complete_catalog(archive)
     if not catalog.bases:
-        run_to_end(_announce(found))
+        run_to_end(_announce(access))
     discarded = [each for old in archive.discarded(catalog) for each in _ranges(old)]
     facts = {**_contents(catalog), "discarded": discarded}
     if as_json:
-        about = {"url": archive.storage.url, "cluster": label.cluster, "engine": label.engine}
-        echo_json({**about, "is_encrypted": bool(label.key_check), **facts})
+        identity = {"url": archive.storage.url, "cluster": label.cluster, "engine": label.engine}
+        echo_json({**identity, "is_encrypted": bool(label.key_check), **facts})
         return
     size = decimal(facts["stored_bytes"]) + (", encrypted" if label.key_check else "")
     echo(printable(f"{archive.storage.url}: cluster {label.cluster}, {label.engine}, {size}"))
@@ -133,8 +138,8 @@ def list_backups(
         ]
         for each in facts["backups"]
     ]
-    lost = "the current history" if discarded else "anything"
-    echo("" if rows else f"There is no base backup from which to restore {lost}.")
+    scope = "the current history" if discarded else "anything"
+    echo("" if rows else f"There is no base backup from which to restore {scope}.")
     if rows:
         console().print(table(("backup", "position", "node", "size", "added", "verified"), rows))
     doubts = list(catalog.doubts.values())
@@ -148,7 +153,7 @@ def _complete_catalog(archive: Archive) -> Catalog:
 
 
 def _ranges(catalog: Catalog) -> list[dict[str, str]]:
-    """Log that is known to be damaged splits a range."""
+    """List the spans of time that can be restored. Log that is known to be damaged splits one."""
     intact = {name: each for name, each in catalog.objects.items() if name not in catalog.marked}
     return [
         {
@@ -208,25 +213,25 @@ def verify(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Check every checksum, restore into a scratch directory and check the result."""
-    found = opened(chosen_copy(url, config, credentials_file), config, key_file, credentials_file)
-    archive = found.archive
-    catalog = found.archive.catalog()
+    access = opened(chosen_copy(url, config, credentials_file), config, key_file, credentials_file)
+    archive = access.archive
+    catalog = access.archive.catalog()
     ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
     if base is None and catalog.whole_bases and catalog.whole_bases[-1].id in catalog.doubts:
         base = catalog.whole_bases[-1].id  # A restore would avoid it.
     try:
         plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
         with large_files_in(scratch or large_files_directory()):
-            engine, look_up = found.restorer(), found.live_look_up()
+            engine, look_up = access.restorer(), access.live_look_up()
             point, verdict = inspection.verify(
                 archive, plan, engine, scratch, progress_printer(), look_up=look_up
             )
     except PrimacyError:  # The cluster then lists the archive, and reports what is missing.
-        run_to_end(_announce(found))
+        run_to_end(_announce(access))
         raise
     try:
-        faults.record(archive, plan.base.id, verdict, found.feature_level())
-        run_to_end(_announce(found))
+        faults.record(archive, plan.base.id, verdict, access.feature_level())
+        run_to_end(_announce(access))
     except Unavailable as error:
         complain(f"warning: the verification was not recorded: {error.what}")
     position, summary = str(point.position), verdict.summary
@@ -259,26 +264,26 @@ def find(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Find a statement in the archived log, and show the position just before it."""
     since_s = 0.0 if since is None else parse_time(since, SystemClock().wall_s()).timestamp()
-    found = opened(chosen_copy(url, config, credentials_file), config, key_file, credentials_file)
-    archive = found.archive
-    catalog = recent_catalog(found.archive)
+    access = opened(chosen_copy(url, config, credentials_file), config, key_file, credentials_file)
+    archive = access.archive
+    catalog = recent_catalog(access.archive)
     for problem in catalog.problems:
         complain(f"warning: {problem}")
-    engine = found.restorer()
+    engine = access.restorer()
     report = progress_printer()
     histories = reversed([catalog, *archive.discarded(catalog)])
-    every = chain.from_iterable(
+    all_matches = chain.from_iterable(
         inspection.find(archive, each, engine, text, since_s, report) for each in histories
     )
-    newest = deque(enumerate(every, 1), maxlen=limit)
-    total = newest[-1][0] if newest else 0
+    newest_matches = deque(enumerate(all_matches, 1), maxlen=limit)
+    total = newest_matches[-1][0] if newest_matches else 0
     matches: list[Any] = [
         {
             "before": str(each.before),
             "time": format_time(each.time_s),
             "statements": each.statements,
         }
-        for _, each in newest
+        for _, each in newest_matches
     ]
     if as_json:
         echo_json({"matches": matches, "total": total})
@@ -317,17 +322,17 @@ def prune(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Delete what no restore within the retention period needs. The primary does this too."""
-    found = opened(url, config, key_file, credentials_file)
-    if retention_days is None and found.config is not None and found.is_configured:
-        retention_days = found.config.backup.retention_days
+    access = opened(url, config, key_file, credentials_file)
+    if retention_days is None and access.config is not None and access.is_configured:
+        retention_days = access.config.backup.retention_days
     if retention_days is None or not retention_days >= 0:
         raise Rejected("the retention period is not known", hint="Give --retention-days 0 or more.")
-    catalog = found.archive.catalog()
+    catalog = access.archive.catalog()
     cutoff_s, now_s = retention.period(catalog, retention_days, SystemClock().wall_s())
     if dry_run:
-        names = retention.unneeded(found.archive, catalog, cutoff_s, now_s)
-    elif names := retention.prune(found.archive, catalog, cutoff_s, now_s, progress_printer()):
-        run_to_end(_announce(found))
+        names = retention.unneeded(access.archive, catalog, cutoff_s, now_s)
+    elif names := retention.prune(access.archive, catalog, cutoff_s, now_s, progress_printer()):
+        run_to_end(_announce(access))
     backups: list[Any] = [each.id for each in catalog.all_manifests if each.name in names]
     size = sum(each.size_bytes for each in names.values())
     if as_json:
@@ -341,9 +346,9 @@ def prune(  # noqa: PLR0913 - one parameter per option.
         echo(f"The oldest point that is kept is {format_time(oldest.time_s)}.")
 
 
-async def _announce(found: Opened) -> None:
+async def _announce(access: Opened) -> None:
     """Notify the cluster, if it is running. Otherwise it notices the change by itself later."""
-    if found.config is not None and found.is_configured:
+    if access.config is not None and access.is_configured:
         with suppress(PrimacyError, OSError):
-            async with asyncio.timeout(ANNOUNCE_WITHIN_S), store_of(found.config) as store:
+            async with asyncio.timeout(ANNOUNCE_WITHIN_S), store_of(access.config) as store:
                 await announce_change(store)

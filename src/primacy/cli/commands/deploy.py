@@ -1,4 +1,8 @@
-"""`primacy deploy`: install, upgrade or remove the cluster on its hosts, over SSH."""
+"""`primacy deploy`: install, upgrade or remove the cluster on its hosts, over SSH.
+
+`deploy/plan.py` decides what each host lacks, and `deploy/run.py` does it. Before an uninstallation
+is confirmed, the deployment runs once as a check, so that the question follows the list of steps.
+"""
 
 import asyncio
 import sys

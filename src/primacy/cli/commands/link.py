@@ -1,4 +1,9 @@
-"""`primacy link`: connect clusters that all accept writes."""
+"""`primacy link`: connect clusters that all accept writes.
+
+A *site* is one such cluster, and a *link* brings it the changes of another. The commands change the
+site's record in the store through `operations/links/control.py`, and a side process on the primary
+runs the links.
+"""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -63,8 +68,8 @@ def add(  # noqa: PLR0913 - one parameter per option.
             async with site_control(loaded(Path(peer))) as other:
                 await link_both(control, own_name, other, name)
 
-    own = _credentials(own_url, password_file) if own_url else None
-    _change(config, link, own=own, as_json=as_json)
+    own_login = _credentials(own_url, password_file) if own_url else None
+    _change(config, link, own=own_login, as_json=as_json)
 
 
 @app.command()
@@ -140,11 +145,11 @@ def url(*, site: SiteOption = "", config: ConfigOption = None, as_json: JsonOpti
         async with control.joining(site):
             return {"site": control.own_name(site), "url": control.engine.url}
 
-    found = _run(config, prepare)
+    site_url = _run(config, prepare)
     if as_json:
-        echo_json(dict(found))
+        echo_json(dict(site_url))
     else:
-        echo(found["url"])
+        echo(site_url["url"])
 
 
 @app.command()
@@ -167,44 +172,48 @@ def verify(
 ) -> None:
     """Wait for the links to drain, and compare the sites by checksum. Exits 1 if they differ."""
     show = progress_printer()
-    found = _run(config, lambda c: c.verify(names or (), within_s=timeout_s, progress=show))
+    comparison = _run(config, lambda c: c.verify(names or (), within_s=timeout_s, progress=show))
     if as_json:
-        echo_json(msgspec.to_builtins(found))
+        echo_json(msgspec.to_builtins(comparison))
     else:
-        _show_comparison(found)
-    what = printable(f"the sites differ in {', '.join([*found.different, *found.definitions])}")
-    if not found.is_drained:
+        _show_comparison(comparison)
+    what = printable(
+        f"the sites differ in {', '.join([*comparison.different, *comparison.definitions])}"
+    )
+    if not comparison.is_drained:
         hint = "Some changes have not reached every site. Stop writing; see `primacy link status`."
-        raise Unavailable("the links are not drained" if found.is_identical else what, hint=hint)
-    if found.different:
+        raise Unavailable(
+            "the links are not drained" if comparison.is_identical else what, hint=hint
+        )
+    if comparison.different:
         hint = (
             "They have applied the same changes. If `primacy link status` shows a conflict at any"
             " site, resolve it. Otherwise replace the wrong site by a copy of another."
         )
         raise Conflict(what, hint=hint)
-    if found.definitions:
+    if comparison.definitions:
         raise Conflict(what, hint="At a site that has the object, drop it and create it again.")
 
 
-def _show_comparison(found: Comparison) -> None:
-    if found.is_identical and found.is_drained:
-        echo(f"All tables are identical at {', '.join(found.sites)}.")
-    if found.different:
+def _show_comparison(comparison: Comparison) -> None:
+    if comparison.is_identical and comparison.is_drained:
+        echo(f"All tables are identical at {', '.join(comparison.sites)}.")
+    if comparison.different:
         rows = [
             [name, site, *(map(str, msgspec.structs.astuple(each)) if each else ("missing", ""))]
-            for name in found.different
-            for site, tables in found.sites.items()
+            for name in comparison.different
+            for site, tables in comparison.sites.items()
             for each in [tables.get(name)]
         ]
         console().print(table(("table", "site", "rows", "checksum"), rows))
-    if found.definitions:
+    if comparison.definitions:
         rows = [
             [name, site, text or "missing"]
-            for name, texts in found.definitions.items()
+            for name, texts in comparison.definitions.items()
             for site, text in texts.items()
         ]
         console().print(table(("object", "site", "definition"), rows))
-    for name in found.reordered:
+    for name in comparison.reordered:
         remedy = "Name the columns in your statements, or rebuild the table."
         echo(printable(f"The sites order the columns of {name} differently. {remedy}"))
 
@@ -266,6 +275,8 @@ def _change(
     own: Credentials | None = None,
     as_json: bool,
 ) -> None:
+    """Make the change, wait until it has taken effect, and print the site's status."""
+
     async def work(control: SiteControl) -> SiteStatus:
         await change(control)
         await control.wait_for_effect()
@@ -274,22 +285,24 @@ def _change(
     _show(_run(config, work, own), as_json=as_json)
 
 
-def _show(found: SiteStatus, *, as_json: bool) -> None:
+def _show(report: SiteStatus, *, as_json: bool) -> None:
     if as_json:
-        echo_json(msgspec.to_builtins(found))
+        echo_json(msgspec.to_builtins(report))
         return
-    if found.site is None:
+    if report.site is None:
         echo("This cluster has no links.")
         return
-    facts = {key: getattr(found, key) for key in ("site", "topology", "hub", "origin", "conflicts")}
+    facts = {
+        key: getattr(report, key) for key in ("site", "topology", "hub", "origin", "conflicts")
+    }
     echo(", ".join(f"{key} {value}" for key, value in facts.items() if value is not None))
     rows = [
         [e.name, e.state, "-" if e.lag_s is None else f"{e.lag_s:g} s", str(e.applied), e.address]
-        for e in found.links
+        for e in report.links
     ]
     console().print(table(("link", "state", "lag", "applied", "address"), rows))
-    for each in found.links:
+    for each in report.links:
         if each.error:
             echo(printable(f"{each.name}: {each.error}"))
-    if found.withheld:
-        echo(f"Withheld rows: {found.withheld}. See `primacy conflicts list --withheld`.")
+    if report.withheld:
+        echo(f"Withheld rows: {report.withheld}. See `primacy conflicts list --withheld`.")

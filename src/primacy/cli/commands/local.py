@@ -1,4 +1,8 @@
-"""`primacy up` and `primacy down`: a cluster on this machine, running in the background."""
+"""`primacy up` and `primacy down`: a cluster on this machine, running in the background.
+
+The directory holds either one cluster or a *group* of them, which are linked sites or the shards of
+one database. A group leaves a record there, so that later commands need no option to recognise it.
+"""
 
 import os
 import shlex
@@ -147,17 +151,23 @@ def up(
 
 
 def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_json: bool) -> None:
-    fixed = replace(options, backup=None) if is_local(root) else options
-    processes = prepared(root, fixed, partitions=False, progress=progress_printer(), warn=complain)
+    """Create the cluster if needed, and start its stopped nodes.
+
+    If that fails, the cluster is stopped again only if no node was running before.
+    """
+    setup_options = replace(options, backup=None) if is_local(root) else options
+    processes = prepared(
+        root, setup_options, partitions=False, progress=progress_printer(), warn=complain
+    )
     cluster = Cluster(processes, timeout_s=timeout_s, progress=progress_printer("waiting: "))
     lock = lock_directory(cluster.directory)  # A second `up` would start each agent twice.
-    stopped = [name for name in processes.nodes if not processes.is_agent_alive(name)]
-    if stopped and not as_json:
-        echo(f"Starting {', '.join(stopped)} in {cluster.directory} ...")
+    stopped_nodes = [name for name in processes.nodes if not processes.is_agent_alive(name)]
+    if stopped_nodes and not as_json:
+        echo(f"Starting {', '.join(stopped_nodes)} in {cluster.directory} ...")
     try:
         cluster.start()
     except BaseException:
-        if stopped == cluster.nodes:
+        if stopped_nodes == cluster.nodes:
             cluster.close()
         raise
     finally:
@@ -202,7 +212,12 @@ def down(
 def _down_cluster(
     root: Path, node: str | None, *, kill: bool, as_json: bool, prefix: str = ""
 ) -> None:
-    """`prefix` names the shard or site in messages, since each has nodes of the same names."""
+    """Stop `node`, or else the whole cluster.
+
+    Without `kill`, a single node hands over the primary role first, and a whole cluster waits for
+    its archive. `prefix` names the shard or site in messages, since each has nodes of the same
+    names.
+    """
     try:
         processes = existing(root)
     except Rejected:
@@ -214,25 +229,27 @@ def _down_cluster(
             echo_json({"stopped": [], "config": None})
         return
     cluster = Cluster(processes)
-    running = [name for name in processes.nodes if node in (None, name) and processes.all_of(name)]
+    running_nodes = [
+        name for name in processes.nodes if node in (None, name) and processes.all_of(name)
+    ]
     if node is not None:
-        if running and not kill:
+        if running_nodes and not kill:
             run_to_end(
                 hand_over(
                     cluster.config, node, timeout_s=SWITCHOVER_WITHIN_S, force=True, note=complain
                 )
             )
         (cluster.kill if kill else cluster.stop)(node)
-    elif running and not kill:
+    elif running_nodes and not kill:
         warn_unless_archived(cluster, cluster.config.backup.log_every_s + ARCHIVE_WITHIN_S)
         run_to_end(record_stop(cluster.config))
-        run_to_end(processes.shut_down(running))
+        run_to_end(processes.shut_down(running_nodes))
     if node is None or not any(map(processes.all_of, processes.nodes)):
         cluster.close()
     if as_json:
-        echo_json({"stopped": list(running), "config": str(cluster.config_path)})
-    elif running:
-        names = ", ".join(prefix + name for name in running)
+        echo_json({"stopped": list(running_nodes), "config": str(cluster.config_path)})
+    elif running_nodes:
+        names = ", ".join(prefix + name for name in running_nodes)
         echo(f"{'Killed' if kill else 'Stopped'} {names}. The data is kept.")
     else:
         echo(f"{'The cluster' if node is None else f'Node {prefix}{node}'} is not running.")

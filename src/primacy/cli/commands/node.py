@@ -1,4 +1,10 @@
-"""`primacy node`: list, add, remove, replace and move the nodes of a running cluster."""
+"""`primacy node`: list, add, remove, replace and move the nodes of a running cluster.
+
+Each change becomes a `NodeChange`, which holds the affected `[nodes.NAME]` tables of the
+configuration, and `operations/membership/` runs it as a job. A new node needs a *bundle*: a
+directory with its configuration and keys. The operator copies it to the host, unless `--deploy`
+does that over SSH.
+"""
 
 import dataclasses
 import shutil
@@ -71,13 +77,13 @@ NoWaitOption = Annotated[
 @app.command("list")
 def list_nodes(*, config: ConfigOption = None, is_json: JsonOption = False) -> None:
     """Show each node's address, its vote and the feature level that it supports."""
-    found = run_to_end(describe_nodes(_reached(config), path_of(config)))
+    listing = run_to_end(describe_nodes(_load_with_tunnels(config), path_of(config)))
     if is_json:
-        echo_json(found)
+        echo_json(listing)
         return
-    rows = [[str(value) for value in node.values()] for node in found["nodes"]]
+    rows = [[str(value) for value in node.values()] for node in listing["nodes"]]
     console().print(table(("node", "host", "membership", "state", "feature level"), rows))
-    echo(f"The cluster is at feature level {found['feature_level']}.")
+    echo(f"The cluster is at feature level {listing['feature_level']}.")
 
 
 @app.command()
@@ -115,20 +121,22 @@ def add(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Add nodes. Writes a bundle for each, then waits until it has started and caught up."""
     options = {"site": site, "listen": listen, "purpose": purpose, "delay_s": delay_s}
-    shared: Table = {key: value for key, value in options.items() if value}
-    shared |= {
+    shared_keys: Table = {key: value for key, value in options.items() if value}
+    shared_keys |= {
         key: False for key, is_off in (("voter", non_voter), ("database", witness)) if is_off
     }
-    tables = {name: given | shared for name, given in _tables(nodes, needs_host=True).items()}
+    tables = {
+        name: own_keys | shared_keys for name, own_keys in _tables(nodes, needs_host=True).items()
+    }
     assign_ports(loaded(config), tables, base_port)
     change = NodeChange(action="add", nodes=tables, acks=_acks(acks))
-    hosts = Options(
+    deploy_options = Options(
         destinations=destinations_of(ssh),
         user=ssh_user,
         wheelhouse=wheelhouse,
         install_packages=install_packages,
     )
-    _deploy(config, change, hosts, is_wanted=deploy, is_json=is_json)
+    _deploy(config, change, deploy_options, is_wanted=deploy, is_json=is_json)
     _run(config, change, None if no_wait else timeout_s, is_json=is_json, is_deployed=deploy)
 
 
@@ -163,13 +171,13 @@ def replace(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Let a node whose disk is lost rejoin under the same name with an empty one."""
     change = NodeChange(action="replace", nodes=_tables([node], needs_host=False))
-    hosts = Options(
+    deploy_options = Options(
         destinations=destinations_of(ssh),
         user=ssh_user,
         wheelhouse=wheelhouse,
         install_packages=install_packages,
     )
-    _deploy(config, change, hosts, is_wanted=deploy, is_json=is_json)
+    _deploy(config, change, deploy_options, is_wanted=deploy, is_json=is_json)
     _run(config, change, None if no_wait else timeout_s, is_json=is_json, is_deployed=deploy)
 
 
@@ -185,16 +193,16 @@ def address(
 ) -> None:
     """Change the address of a node that keeps its data. Only that node restarts."""
     ports = {} if base_port is None else dict.fromkeys(PORT_OFFSETS) | {"base_port": base_port}
-    tables = {name: given | ports for name, given in _tables([node], needs_host=True).items()}
+    tables = {name: own_keys | ports for name, own_keys in _tables([node], needs_host=True).items()}
     change = NodeChange(action="address", nodes=tables)
     _run(config, change, None if no_wait else timeout_s, is_json=is_json)
 
 
-def _reached(given: Path | None) -> Config:
+def _load_with_tunnels(config_path: Path | None) -> Config:
     """Load the file. If tunnels are needed, also open them to the nodes that it lacks."""
-    config = loaded(given)
+    config = loaded(config_path)
     if logins.is_deployed(config):
-        current_config(given)
+        current_config(config_path)
     return config
 
 
@@ -215,18 +223,23 @@ def _acks(text: str | None) -> int | str | None:
 
 
 def _deploy(
-    given: Path | None, change: NodeChange, options: Options, *, is_wanted: bool, is_json: bool
+    config_path: Path | None,
+    change: NodeChange,
+    options: Options,
+    *,
+    is_wanted: bool,
+    is_json: bool,
 ) -> None:
     """Start the new nodes, which the cluster keeps out until the change has announced them."""
     if not is_wanted:
         if options != Options():
             raise Rejected("the options for SSH and packages need --deploy", hint="Add it.")
         return
-    path = path_of(given)
-    _reached(given)
+    path = path_of(config_path)
+    _load_with_tunnels(config_path)
     text = run_to_end(text_during(path, change))
     _refuse_secrets(path, text)
-    version = run_to_end(running_version(loaded(given)))
+    version = run_to_end(running_version(loaded(config_path)))
     options = dataclasses.replace(options, only=frozenset(change.nodes), version=version)
     run_deployment(checked(text, path.absolute().parent), text, options, is_json=is_json)
 
@@ -241,15 +254,19 @@ def _refuse_secrets(path: Path, text: str) -> None:
 
 
 def _run(
-    given: Path | None,
+    config_path: Path | None,
     change: NodeChange,
     timeout_s: float | None,
     *,
     is_json: bool,
     is_deployed: bool = False,
 ) -> None:
-    path = path_of(given)
-    before = _reached(given)
+    """Run the job, or only create it if `timeout_s` is None.
+
+    In a local cluster, this also starts the new nodes once the job reports that it waits for them.
+    """
+    path = path_of(config_path)
+    before = _load_with_tunnels(config_path)
     show = complain if is_json else echo
 
     def prepare(change: NodeChange) -> None:
@@ -274,7 +291,7 @@ def _run(
     )
     print_result(job, is_json=is_json)
     if job.is_finished:
-        _print_notes(before, loaded(given))
+        _print_notes(before, loaded(config_path))
     if change.action in ("remove", "replace") and not is_local(before.directory):
         complain(f"note: {SHUT_OUT if before.tls.mode != 'off' else SHUT_OUT_WITHOUT_TLS}")
 

@@ -1,4 +1,8 @@
-"""`primacy restore`: rebuild a database from an archive, or take a cluster back in place."""
+"""`primacy restore`: rebuild a database from an archive, or take a cluster back in place.
+
+This module checks the options and restores the archive of one cluster to `--output`.
+`restore_in_place.py` and `restore_shards.py` have the other two cases.
+"""
 
 import shlex
 from pathlib import Path
@@ -100,14 +104,14 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         return
     url = chosen_copy(url, config, credentials_file, time_s)
     files = (key_file, credentials_file)
-    if found := database_archive(url, config, *files, is_holder=bool(shards)):
+    if sharded_archive := database_archive(url, config, *files, is_holder=bool(shards)):
         if to_position is not None or base is not None:
             raise Rejected(
                 "--to-position and --backup refer to one shard, but this archive has several",
                 hint="Use --to-time, or give the archive of one shard.",
             )
         with large_files_in(output.parent):
-            restore_database(found, shards or [], time_s, output, as_json=as_json)
+            restore_database(sharded_archive, shards or [], time_s, output, as_json=as_json)
         return
     if shards:
         raise Rejected(
@@ -127,13 +131,13 @@ def _check_in_place(*unused: object) -> None:
         )
 
 
-def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
-    archive = found.archive
+def _restore_copy(access: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
+    archive = access.archive
     target = goal.target
     catalog = goal.history(archive, recent_catalog(archive, goal.time_s))
-    engine = found.restorer()
+    engine = access.restorer()
     try:
-        done = restoring.restore_target(
+        result = restoring.restore_target(
             archive, catalog, target, engine, output, progress_printer(), goal.base_id
         )
     except KeyboardInterrupt as interrupt:
@@ -142,9 +146,9 @@ def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> 
         raise
     for problem in catalog.problems:
         complain(f"warning: {problem}; this restore does not need it")
-    reached = done.point
-    keys = done.keys
-    warnings: list[Any] = [*reached.warnings, *catalog.restore_warnings, *keys.warnings]
+    point = result.point
+    keys = result.keys
+    warnings: list[Any] = [*point.warnings, *catalog.restore_warnings, *keys.warnings]
     if any(key == MAP_KEY for key, _ in keys.keys):
         warnings.append(
             "this is one cluster of a sharded database; to restore all shards to one point, give"
@@ -152,16 +156,16 @@ def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> 
         )
     for warning in warnings:
         complain(printable(f"warning: {warning}"))
-    time = format_time(reached.time_s or 0)
+    time = format_time(point.time_s or 0)
     if as_json:
         echo_json(
             {
                 "output": str(output.resolve()),
                 "cluster": archive.label.cluster,
                 "engine": keys.engine,
-                "backup": done.base.id,
+                "backup": result.base.id,
                 "target_time": None if target.time_s is None else format_time(target.time_s),
-                "position": str(reached.position),
+                "position": str(point.position),
                 "time": time,
                 "store_file": str(companion(output)),
                 "store_keys": len(keys.keys),
@@ -170,18 +174,19 @@ def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> 
             }
         )
         return
-    echo(f"Restored {output} to position {reached.position} ({time}) from backup {done.base.id}.")
+    echo(f"Restored {output} to position {point.position} ({time}) from backup {result.base.id}.")
     echo(printable(f"It has the data of the {keys.engine} cluster {archive.label.cluster}."))
     echo(f"The store's keys ({len(keys.keys)}) are in {companion(output)}; keep it alongside.")
     if keys.settings:
-        listed = ", ".join(f"{name} = {text}" for name, text in keys.settings.items())
-        echo(printable(f"A cluster that starts from it gets these settings too: {listed}."))
+        settings = ", ".join(f"{name} = {text}" for name, text in keys.settings.items())
+        echo(printable(f"A cluster that starts from it gets these settings too: {settings}."))
     echo(f"To start a cluster: primacy up --from {shlex.quote(str(output))} --dir NEW-DIRECTORY")
     if keys.engine != "sqlite":
         echo("For a staging copy, add --isolate, which turns off subscriptions and scheduled jobs.")
 
 
 def _instant(text: str, *, as_json: bool) -> float:
+    """Parse a time, and print how it was understood before anything is restored."""
     instant = parse_time(text, SystemClock().wall_s())
     line = f"Restoring to {instant.isoformat(' ')} ({instant.tzname()})"
     line += f", which is {format_time(instant.timestamp())}." if instant.utcoffset() else "."

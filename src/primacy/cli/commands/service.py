@@ -1,4 +1,8 @@
-"""`primacy service`: install and remove a node's systemd units."""
+"""`primacy service`: install and remove a node's systemd units.
+
+A node has two units. An application's router and a gateway have a single one each.
+`daemon/systemd/` plans the files, and these commands write or only show them.
+"""
 
 import os
 from pathlib import Path
@@ -72,24 +76,24 @@ def install(  # noqa: PLR0913 - one parameter per option.
     AppArmor profile, the node's directory is added to the profile's local file. A file in
     /etc/needrestart/conf.d keeps needrestart from restarting the units.
     """
-    if single := _plan_single(node, app_router, gateway, unit_dir):
-        _install_single(single, is_dry=is_dry, is_json=is_json)
+    if single_unit := _plan_single(node, app_router, gateway, unit_dir):
+        _install_single(single_unit, is_dry=is_dry, is_json=is_json)
         return
-    found = loaded(config)
-    paths = unit_paths(found, node, path_of(config))
-    check_bundle(found, node)
-    adapter, has_database = adapter_for(found), found.node(node).database
+    cluster = loaded(config)
+    paths = unit_paths(cluster, node, path_of(config))
+    check_bundle(cluster, node)
+    adapter, has_database = adapter_for(cluster), cluster.node(node).database
     plan = plan_install(paths, unit_dir, server_units=adapter.server_units if has_database else ())
     is_this_host = unit_dir == UNIT_DIR
     if has_database and not installed_files(paths, unit_dir):
-        _check_programs(found, node, is_strict=is_this_host and not is_dry)
-    server = adapter.confined_program(found) if has_database and is_this_host else ""
-    changes = plan_rules(server, paths.agent_unit, paths.state_dir, _warn)
-    rule_files = {change.local_file: change.text for change in changes}
+        _check_programs(cluster, node, is_strict=is_this_host and not is_dry)
+    server = adapter.confined_program(cluster) if has_database and is_this_host else ""
+    apparmor_changes = plan_rules(server, paths.agent_unit, paths.state_dir, _warn)
+    rule_files = {change.local_file: change.text for change in apparmor_changes}
     if is_dry:
         _show(Plan(plan.files | rule_files, plan.masks), is_json=is_json)
         return
-    for change in changes:
+    for change in apparmor_changes:
         change_rules(change)
     write_units(plan)
     update_needrestart(unit_dir, _warn)
@@ -124,19 +128,19 @@ def uninstall(  # noqa: PLR0913 - one parameter per option.
 
     Stop the units first. Stopping the guard's unit also stops the database.
     """
-    if single := _plan_single(node, app_router, gateway, unit_dir):
-        (unit,) = single.files
+    if single_unit := _plan_single(node, app_router, gateway, unit_dir):
+        (unit,) = single_unit.files
         _remove_single(unit, is_dry=is_dry, is_json=is_json)
         return
-    found = loaded(config)
-    paths = unit_paths(found, node, path_of(config))
+    cluster = loaded(config)
+    paths = unit_paths(cluster, node, path_of(config))
     systemctl = systemctl_of(unit_dir)
     removed = installed_files(paths, unit_dir)
-    server = adapter_for(found).confined_program(found)
-    changes = plan_removal(server, paths.agent_unit) if unit_dir == UNIT_DIR else []
+    server = adapter_for(cluster).confined_program(cluster)
+    apparmor_changes = plan_removal(server, paths.agent_unit) if unit_dir == UNIT_DIR else []
     if not is_dry:
         refuse_while_running(paths, systemctl)
-        for change in changes:
+        for change in apparmor_changes:
             change_rules(change)
         if removed:
             systemctl(["disable", paths.guard_unit, paths.agent_unit])
@@ -149,12 +153,15 @@ def uninstall(  # noqa: PLR0913 - one parameter per option.
         echo_json(
             {
                 "removed": [str(each) for each in removed],
-                "edited": [str(each.local_file) for each in changes],
+                "edited": [str(each.local_file) for each in apparmor_changes],
                 "is_dry_run": is_dry,
             }
         )
         return
-    for item in (*removed, *(f"the node's rules in {each.local_file}" for each in changes)):
+    for item in (
+        *removed,
+        *(f"the node's rules in {each.local_file}" for each in apparmor_changes),
+    ):
         echo(f"{'would remove' if is_dry else 'removed'}: {item}")
     if not removed:
         echo(f"{unit_dir} has no unit for {node} from `primacy service install`")

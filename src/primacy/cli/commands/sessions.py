@@ -1,4 +1,9 @@
-"""`primacy sessions`, and the report of `primacy switchover --check`."""
+"""`primacy sessions`, and the report of `primacy switchover --check`.
+
+A router in session mode can move a client's session to the next primary, unless the session has
+state that cannot be recreated there. Both commands ask every router for its verdict on each
+session. The check adds what else the next primary would lack, such as unlogged tables.
+"""
 
 from collections import Counter
 
@@ -95,14 +100,14 @@ async def _check(options: AccessOptions, to: str | None) -> SwitchoverCheck:
 
 def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> SwitchoverCheck:
     """A switchover drains the primary and its target, which without `to` can be any replica."""
-    drained = [
+    affected_sessions = [
         s
         for s in answer.sessions
         if s.port == "rw" or to is None or s.server in (to, answer.primary)
     ]
-    verdicts = Counter(each.would_move for each in drained)
+    verdicts = Counter(each.would_move for each in affected_sessions)
     causes = Counter(
-        (s.user, s.database, s.reason, s.detail) for s in drained if s.would_move is False
+        (s.user, s.database, s.reason, s.detail) for s in affected_sessions if s.would_move is False
     )
     lists_tables = any(
         r.router == answer.primary and r.mode == "session" and not r.problem for r in answer.routers
@@ -113,7 +118,8 @@ def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> 
         would_end=verdicts[False],
         unknown=verdicts[None],
         in_transaction=sum(
-            s.state in ("active", "in-transaction") and s.would_move is not False for s in drained
+            s.state in ("active", "in-transaction") and s.would_move is not False
+            for s in affected_sessions
         ),
         causes=[
             Cause(count=count, user=user, database=database, reason=reason, detail=detail)
@@ -148,11 +154,11 @@ def _print_check(check: SwitchoverCheck) -> None:
         echo(
             f"unlogged data that would be lost: {names}" + (f" and {more} more" if more > 0 else "")
         )
-    for left in check.left_behind:
-        fate = "lost" if left.harm == "destroyed" else "left behind"
-        echo(f"would be {fate} in a switchover to {' or '.join(left.missing_on)}: {left.what}")
-    outcomes = [_OUTCOMES.get(left.harm) for left in check.left_behind]
-    for advice in dict.fromkeys([*outcomes, *(left.remedy for left in check.left_behind)]):
+    for loss in check.left_behind:
+        fate = "lost" if loss.harm == "destroyed" else "left behind"
+        echo(f"would be {fate} in a switchover to {' or '.join(loss.missing_on)}: {loss.what}")
+    outcomes = [_OUTCOMES.get(loss.harm) for loss in check.left_behind]
+    for advice in dict.fromkeys([*outcomes, *(loss.remedy for loss in check.left_behind)]):
         if advice:
             echo(f"  {advice}")
     for warning in check.warnings:

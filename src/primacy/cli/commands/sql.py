@@ -1,4 +1,11 @@
-"""`primacy sql`: a SQL shell built on the driver."""
+"""`primacy sql`: opens a SQL shell on a cluster.
+
+There are three kinds of shell, which are considered in this order:
+
+1. With `--admin`, the database's own client runs as the superuser on the primary.
+2. For a PostgreSQL, MySQL or MariaDB cluster without shards, that client replaces this process.
+3. A URL, a SQLite cluster and a sharded database get primacy's shell (`sql_shell.py`).
+"""
 
 import asyncio
 import getpass
@@ -35,6 +42,8 @@ DEFAULT_URL = "primacy://127.0.0.1/"
 STORE_TIMEOUT_S = 3.0
 HISTORY = Path("~/.primacy_sql_history")
 HISTORY_LINES_MAX = 2000
+_CR_AS_LINE_END = re.compile(r"(?:;\s*|--[^\r']*|\A\s*(?:--|\.)[^\r]*)\r(?!\n)")
+"""A CR without LF after a statement, a comment or a command of the shell."""
 
 UrlArgument = Annotated[
     str | None,
@@ -111,17 +120,19 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
                 hint="It opens the database's own client on the primary, and needs no password.",
             )
         _run_as_admin(loaded(config), database, command or [])
-    if url is None and (own := _cluster_with_own_client(config, tag)):
+    if url is None and (cluster := _cluster_with_own_client(config, tag)):
         from primacy.cli.native_clients import ClientOptions, run_client
 
         if as_json:
             raise Rejected("the database's own client prints no JSON", hint="Leave --json out.")
-        run_client(own, ClientOptions(user, password_file, database, is_read, tag, command or ()))
+        run_client(
+            cluster, ClientOptions(user, password_file, database, is_read, tag, command or ())
+        )
     if database:
         raise Rejected("this cluster or URL has only one database", hint="Leave --database out.")
     is_from_config = url is None
     url = _url(url, config, user, is_read=is_read or bool(tag))
-    connection = _connected(tag_url(loaded(config), tag, url) if tag else url, password_file)
+    connection = _connect(tag_url(loaded(config), tag, url) if tag else url, password_file)
     try:
         shell = _shell(connection, is_json=as_json)
         if is_from_config:
@@ -173,21 +184,26 @@ def _refuse_configuration_files(commands: list[str]) -> None:
 
 
 def _cluster_with_own_client(config: Path | None, tag: str) -> Config | None:
+    """Return the configuration if psql or mysql should be opened, and None for primacy's shell."""
     if config is None and not tag and not path_of(None).exists():
         return None
-    found = loaded(config)
+    cluster = loaded(config)
     if tag:
-        tagged(found, tag)
-    _refuse_store_only(found)
-    if found.engine.is_builtin:
+        tagged(cluster, tag)
+    _refuse_store_only(cluster)
+    if cluster.engine.is_builtin:
         return None
-    is_sharded = not tag and run_to_end(_holds_shard_map(found))
+    is_sharded = not tag and run_to_end(_holds_shard_map(cluster))
     if is_sharded is None:
         complain("warning: the store did not answer; if this cluster is sharded, this is one shard")
-    return None if is_sharded else found
+    return None if is_sharded else cluster
 
 
 def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> str:
+    """Return the URL that was given, or else that of the configured cluster or sharded database.
+
+    With neither, it is `DEFAULT_URL`. Raises `Rejected` if the argument is SQL or a file name.
+    """
     if url and (re.match(r"\s*\w+\s|\.\w", url) or url.endswith(";")):
         raise Rejected(
             "the argument must be a URL, but this looks like SQL",
@@ -210,15 +226,15 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
             "a URL cannot be combined with --config, --tag, --user or --read",
             hint="Name the cluster in one way.",
         )
-    found = loaded(config)
-    if not run_to_end(_holds_shard_map(found)):
-        return adapter_for(found).url(found, user=user, is_read=is_read)
+    cluster = loaded(config)
+    if not run_to_end(_holds_shard_map(cluster)):
+        return adapter_for(cluster).url(cluster, user=user, is_read=is_read)
     if is_read:
         raise Rejected("a sharded database reads from its primaries", hint="Leave --read out.")
     from primacy.operations.sharding import has_barrier, sharded_url
 
-    sharded = sharded_url(found)
-    if not run_to_end(has_barrier(found)):
+    sharded = sharded_url(cluster)
+    if not run_to_end(has_barrier(cluster)):
         complain("warning: until the upgrade is complete, each shard reads its own snapshot")
         sharded = replace(sharded, options={})
     return (replace(sharded, user=user, secret="") if user else sharded).render()
@@ -254,7 +270,7 @@ def _warn_of_single_shard(connection: object, config: Path | None) -> None:
         )
 
 
-def _connected(url: str, password_file: Path | None) -> Connection:
+def _connect(url: str, password_file: Path | None) -> Connection:
     options: dict[str, Any] = {}
     target = target_of(
         re.sub(r"^primacy\+shards(://[^/]*).*", r"primacy\1shards", url)
@@ -294,9 +310,7 @@ def _standard_input() -> str:
     text = read_stream(
         sys.stdin.buffer, "the SQL input", bytes_max=SCRIPT_BYTES_MAX, keep_newlines=True
     )
-    if "\n" not in text.rstrip() and re.search(
-        r"(?:;\s*|--[^\r']*|\A\s*(?:--|\.)[^\r]*)\r(?!\n)", text
-    ):
+    if "\n" not in text.rstrip() and _CR_AS_LINE_END.search(text):
         complain("warning: the lines of the SQL input end in CR alone; reading each CR as LF")
         return text.replace("\r", "\n")
     return text

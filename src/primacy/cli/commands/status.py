@@ -1,4 +1,9 @@
-"""`primacy status`: print the state of the cluster as a table or as JSON."""
+"""`primacy status`: print the state of the cluster as a table or as JSON.
+
+The text has three parts: a summary (`headline`), a table of the nodes (`rows`), and the problems
+with their remedies (`finding_lines`). All of it renders one `ClusterAnswer`, which comes from the
+store or the HTTP API.
+"""
 
 from collections.abc import Iterator
 from typing import Annotated
@@ -148,43 +153,43 @@ def finding_lines(answer: ClusterAnswer) -> Iterator[Text]:
 
 def headline(answer: ClusterAnswer) -> list[str]:
     """Return the cluster-wide summary that precedes the table."""
-    record = answer.durability
+    durability = answer.durability
     store = answer.store
-    last = answer.last_change
-    at = "no primary" if answer.primary is None else f"primary {answer.primary}"
+    change = answer.last_change
+    primary = "no primary" if answer.primary is None else f"primary {answer.primary}"
     lines = [
-        f"cluster {answer.cluster}: {at}, epoch {answer.epoch},"
+        f"cluster {answer.cluster}: {primary}, epoch {answer.epoch},"
         f" lease left {seconds(answer.lease_left_s)}"
     ]
     if not store.has_majority:
-        known = f"; the last known primary is {answer.primary}" if answer.primary else ""
-        lines = [f"cluster {answer.cluster}: state unknown{known}"]
-    if record is not None and record.acks:
-        members = ", ".join(record.members) or "none"
-        lines.append(f"durability: {record.acks} of {{{members}}} must hold a write")
-    elif record is not None:
-        kind = "degraded" if record.is_degraded else "lossy"
+        last_primary = f"; the last known primary is {answer.primary}" if answer.primary else ""
+        lines = [f"cluster {answer.cluster}: state unknown{last_primary}"]
+    if durability is not None and durability.acks:
+        members = ", ".join(durability.members) or "none"
+        lines.append(f"durability: {durability.acks} of {{{members}}} must hold a write")
+    elif durability is not None:
+        kind = "degraded" if durability.is_degraded else "lossy"
         lines.append(f"durability: writes wait for no replica ({kind})")
     if answer.policy is not None:
         lines.append(policy_line(answer.policy))
-    answering = sum(each.is_reachable for each in store.members)
+    reachable_count = sum(each.is_reachable for each in store.members)
     lines.append(
-        f"store: {store.external}, {answering} of {len(store.members)} agents are connected"
+        f"store: {store.external}, {reachable_count} of {len(store.members)} agents are connected"
         if store.external
         else f"store: leader {store.leader or 'unknown'},"
-        f" {answering} of {len(store.members)} members answer"
+        f" {reachable_count} of {len(store.members)} members answer"
     )
     if proof := answer.backup_proof:
         lines.append(f"last proven restore: {when(proof.finished_s)} UTC, {proof.outcome}")
-    if last is not None:
+    if change is not None:
         # See `is_lossless`.
-        is_known = last.kind in ("failover", "start") and "claiming" in last.steps_s
-        is_safe = is_known and not (last.may_have_lost or last.accepted_loss)
+        is_known = change.kind in ("failover", "start") and "claiming" in change.steps_s
+        is_safe = is_known and not (change.may_have_lost or change.accepted_loss)
         fate = "set aside, none of them acknowledged" if is_safe else "lost"
-        lost = f"; {last.lost_count} transactions {fate}" if last.lost_count else ""
-        lines.append(f"last change: {when(last.at_s)} UTC, {last.kind} to {last.node}{lost}")
-        if last.cause and answer.primary is not None:  # It does not explain a present outage.
-            lines.append(f"cause: {last.cause}")
+        loss = f"; {change.lost_count} transactions {fate}" if change.lost_count else ""
+        lines.append(f"last change: {when(change.at_s)} UTC, {change.kind} to {change.node}{loss}")
+        if change.cause and answer.primary is not None:  # It does not explain a present outage.
+            lines.append(f"cause: {change.cause}")
     lines += [*versions(answer), *comparison(answer), *map(describe, answer.objectives)]
     if answer.migration is not None and answer.migration.is_due:
         lines.append(printable(answer.migration.words))
@@ -192,11 +197,13 @@ def headline(answer: ClusterAnswer) -> list[str]:
 
 
 def logical_slots(answer: ClusterAnswer) -> list[str]:
-    names: dict[str, list[str]] = {}
+    by_state: dict[str, list[str]] = {}
     for slot in answer.logical_slots:
         state = "protected" if slot.is_protected else f"not protected ({slot.reason})"
-        names.setdefault(state, []).append(slot.name)
-    return [printable(f"logical slots, {state}: {', '.join(names[state])}") for state in names]
+        by_state.setdefault(state, []).append(slot.name)
+    return [
+        printable(f"logical slots, {state}: {', '.join(by_state[state])}") for state in by_state
+    ]
 
 
 def comparison(answer: ClusterAnswer) -> list[str]:
@@ -206,25 +213,27 @@ def comparison(answer: ClusterAnswer) -> list[str]:
         has_copies = sum(each.role != Role.WITNESS.value for each in answer.nodes) > 1
         return ["last compared: never"] if has_copies and answer.store.has_majority else []
     delayed = {each.node for each in answer.nodes if each.delay_s}
-    nodes: dict[str, list[str]] = {}
+    nodes_by_time: dict[str, list[str]] = {}
     for node, result in summary.nodes.items():
         if node in delayed and not result.compared_at_s:
             continue  # It is named among what was left out.
         time = f"at {when(result.compared_at_s)} UTC" if result.compared_at_s else "not yet"
         time += "" if result.result in ("equal", "incomplete") else f" ({result.result})"
-        nodes.setdefault(time, []).append(node)
-    listed = "; ".join(f"{', '.join(names)} {time}" for time, names in nodes.items())
+        nodes_by_time.setdefault(time, []).append(node)
+    times = "; ".join(f"{', '.join(names)} {time}" for time, names in nodes_by_time.items())
     left_out = f"; left out: {names}" if (names := unchecked_names(summary)) else ""
-    return [printable(f"last compared: {listed}{left_out}")]
+    return [printable(f"last compared: {times}{left_out}")]
 
 
 def versions(answer: ClusterAnswer) -> list[str]:
-    nodes: dict[str, list[str]] = {}
+    nodes_by_version: dict[str, list[str]] = {}
     for node in answer.nodes:
         if node.version:
-            nodes.setdefault(node.version, []).append(node.node)
-    listed = "; ".join(f"{version} on {', '.join(names)}" for version, names in nodes.items())
-    return [f"server version: {printable(listed)}"] if nodes else []
+            nodes_by_version.setdefault(node.version, []).append(node.node)
+    text = "; ".join(
+        f"{version} on {', '.join(names)}" for version, names in nodes_by_version.items()
+    )
+    return [f"server version: {printable(text)}"] if nodes_by_version else []
 
 
 def placements(answer: ClusterAnswer) -> list[str]:
@@ -234,8 +243,8 @@ def placements(answer: ClusterAnswer) -> list[str]:
         if node.site:
             name = f"{node.site} (disaster recovery)" if node.is_dr else node.site
             sites.setdefault(name, []).append(node.node)
-    listed = "; ".join(f"{', '.join(nodes)} in {site}" for site, nodes in sites.items())
-    lines = [f"sites: {listed}"] if sites else []
+    text = "; ".join(f"{', '.join(nodes)} in {site}" for site, nodes in sites.items())
+    lines = [f"sites: {text}"] if sites else []
     for node in answer.nodes:
         if node.purpose:
             delay = f", delay {node.delay_s} s" if node.delay_s else ""

@@ -1,4 +1,9 @@
-"""`primacy upgrade`: change the version of the database servers."""
+"""`primacy upgrade`: change the version of the database servers.
+
+With `--bin-dir`, the command first shows a *proposal*: the method, the expected pause and whatever
+blocks the upgrade. Once that is confirmed, it runs the job of `operations/upgrade/`. `--finish` and
+`--rollback` are jobs without a proposal. If the job already exists, the command continues it.
+"""
 
 import math
 import sys
@@ -59,7 +64,7 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
             hint="Begin with `primacy upgrade --bin-dir PATH --check`.",
         )
     settings, show = loaded(config), complain if as_json else echo
-    discarded = Context().run(run_to_end, show_discards(settings, show)) if rollback else None
+    discards = Context().run(run_to_end, show_discards(settings, show)) if rollback else None
     if rollback != accept_loss:
         raise Rejected(
             "a rollback discards every write since the upgrade",
@@ -69,12 +74,12 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
     if bin_dir is None:
         action = "finish" if finish else "rollback"
         facts = run_to_end(_run(settings, path_of(config), show, action=action))
-        facts |= {"discards": discarded} if rollback else {}
+        facts |= {"discards": discards} if rollback else {}
     else:
         bin_dir = bin_dir.rstrip("/") or bin_dir
         # In a context of its own, so that the audit trail records only a confirmed upgrade.
         proposal = Context().run(
-            run_to_end, _propose(settings, path_of(config), bin_dir, is_wanted=check)
+            run_to_end, _propose(settings, path_of(config), bin_dir, is_check=check)
         )
         if proposal is not None:
             facts |= msgspec.to_builtins(proposal)
@@ -82,13 +87,15 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
         if not check and (proposal is None or proposal.method != "none"):
             if proposal is not None and not yes:
                 _confirm(settings)
-            done = run_to_end(_run(settings, path_of(config), show, bin_dir=bin_dir, new=proposal))
-            facts |= done | {"warnings": [*facts.get("warnings", []), *done["warnings"]]}
+            result = run_to_end(
+                _run(settings, path_of(config), show, bin_dir=bin_dir, proposal=proposal)
+            )
+            facts |= result | {"warnings": [*facts.get("warnings", []), *result["warnings"]]}
     if as_json:
         echo_json(facts)
 
 
-async def _propose(config: Config, path: Path, bin_dir: str, *, is_wanted: bool) -> Proposal | None:
+async def _propose(config: Config, path: Path, bin_dir: str, *, is_check: bool) -> Proposal | None:
     """Return None for an upgrade that was confirmed before, and only has to be continued."""
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
@@ -96,14 +103,15 @@ async def _propose(config: Config, path: Path, bin_dir: str, *, is_wanted: bool)
         await request.check_supported(config, jobs)
         if (job := await request.unfinished_job(jobs, "upgrade", bin_dir)) is None:
             return await request.propose(config, jobs, bin_dir, progress_printer())
-        if is_wanted:
+        if is_check:
             what = f"job {job.id} has already begun this upgrade"
             raise Conflict(what, hint=f"See `primacy jobs show {job.id}`.")
         return None
 
 
 def _present(proposal: Proposal, show: Report, *, as_json: bool) -> None:
-    for line in _described(proposal):
+    """Print the proposal, and raise `Conflict` if anything blocks it."""
+    for line in _proposal_lines(proposal):
         show(printable(line))
     if proposal.blockers:
         if as_json:
@@ -113,7 +121,7 @@ def _present(proposal: Proposal, show: Report, *, as_json: bool) -> None:
         raise Conflict(what, hint="Nothing was changed.")
 
 
-def _described(proposal: Proposal) -> Iterator[str]:
+def _proposal_lines(proposal: Proposal) -> Iterator[str]:
     running = ", ".join(sorted(set(filter(None, proposal.running.values()))))
     pause = f"about {math.ceil(proposal.pause_s)} s"
     if proposal.method == "none":
@@ -147,15 +155,16 @@ async def _run(
     *,
     action: str = "upgrade",
     bin_dir: str = "",
-    new: Proposal | None = None,
+    proposal: Proposal | None = None,
 ) -> dict[str, Any]:
+    """Continue the unfinished job for `action`, or create it. Return the fields for `--json`."""
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
         await refresh_file(store, config, path)
         await request.check_supported(config, jobs)
         job = await request.unfinished_job(jobs, action, bin_dir)
-        if job is None and new is not None:
-            job = await request.create_upgrade(jobs, new)
+        if job is None and proposal is not None:
+            job = await request.create_upgrade(jobs, proposal)
         elif job is None and action != "upgrade":
             job = await request.create_ending(jobs, await request.held_upgrade(jobs), action)
         elif job is None:

@@ -1,7 +1,11 @@
-"""Evaluates an etcd transaction against one revision of the mirror. No I/O.
+"""Evaluates an etcd transaction against one revision of the store. No I/O.
 
-The result is etcd's response, the store operations that have the same effect, and the guards
-under which those operations are still correct.
+etcd's transactions can compare and nest in more ways than the store's. So the gateway evaluates
+them itself, on the *mirror*: its own copy of the keys and their history.
+
+The result is etcd's response, the store operations that have the same effect, and their *guards*. A
+guard requires a key on which a decision rested to be unchanged, so the commit fails if the mirror
+was out of date. A range of keys cannot be guarded.
 """
 
 import operator
@@ -41,7 +45,7 @@ class Evaluation:
     def __init__(self, caller: Caller, revision: int, committed: Txn | None = None) -> None:
         self._caller = caller
         self._history = caller.mirror.history
-        self._base = revision
+        self._base_revision = revision
         self._committed = committed
         self._changed: dict[bytes, Version] = {}
         self._deleted: list[Span] = []
@@ -52,7 +56,7 @@ class Evaluation:
 
     @property
     def revision(self) -> int:
-        return self._base + bool(self._changed)
+        return self._base_revision + 1 if self._changed else self._base_revision
 
     def store_txn(self) -> Txn | None:
         """Return what to commit, or None if the request only reads."""
@@ -94,8 +98,8 @@ class Evaluation:
     def range(self, request: Message) -> Message:
         span = self._span(request.key, request.range_end)
         if request.revision <= 0:
-            items = self._current(span)
-        elif request.revision > self._base:
+            items = self._visible_items(span)
+        elif request.revision > self._base_revision:
             raise Failure.FUTURE.error()
         elif request.revision < max(self._history.trimmed, self._history.compacted):
             raise Failure.COMPACTED.error()
@@ -106,7 +110,9 @@ class Evaluation:
         if 0 < request.limit < len(items):
             items, response.more = items[: request.limit], True
         for item in items:
-            response.kvs.append(self._sent(item._replace(value=b"") if request.keys_only else item))
+            response.kvs.append(
+                self._to_message(item._replace(value=b"") if request.keys_only else item)
+            )
         return response
 
     def put(self, request: Message) -> Message:
@@ -122,8 +128,8 @@ class Evaluation:
             raise Failure.TOO_LARGE.error()
         if key in self._changed or any(each.has(key) for each in self._deleted):
             raise Failure.DUPLICATE_KEY.error()
-        revision = self._base + 1
-        before = next(self._history.read(span, self._base), Version(key, 0, revision))
+        revision = self._base_revision + 1
+        before = next(self._history.read(span, self._base_revision), Version(key, 0, revision))
         if request.ignore_value or request.ignore_lease:
             if not before.version:
                 raise Failure.KEY_NOT_FOUND.error()
@@ -133,12 +139,12 @@ class Evaluation:
         after = Version(key, revision, before.create_revision, before.version + 1, value, lease)
         self._changed[key] = after
         self._writes.append(after)
-        previous = self._sent(before) if request.prev_kv and before.version else None
+        previous = self._to_message(before) if request.prev_kv and before.version else None
         return pb.PutResponse(header={"revision": revision}, prev_kv=previous)
 
     def delete(self, request: Message) -> Message:
         span = self._span(request.key, request.range_end, is_write=True)
-        items = self._current(span)
+        items = self._visible_items(span)
         if any(item.key in self._changed for item in items):
             raise Failure.DUPLICATE_KEY.error()
         if self._committed is not None:
@@ -147,16 +153,18 @@ class Evaluation:
         elif span.has(span.start):
             self._writes += deletes_for(span, [span.start, *(item.key for item in items)])
         self._deleted.append(span)
-        self._changed |= {item.key: Version(item.key, self._base + 1) for item in items}
-        previous = [self._sent(item) for item in items] if request.prev_kv else []
+        self._changed |= {item.key: Version(item.key, self._base_revision + 1) for item in items}
+        previous = [self._to_message(item) for item in items] if request.prev_kv else []
         header = {"revision": self.revision}
         return pb.DeleteResponse(header=header, deleted=len(items), prev_kvs=previous)
 
     def _holds(self, compare: Message) -> bool:
         """As in etcd, even a nested comparison sees the state before the transaction."""
-        test = _chosen(_TESTS, compare.result)
-        field = _chosen(_COMPARE_FIELDS, compare.target)
-        items = list(self._history.read(self._span(compare.key, compare.range_end), self._base))
+        test = _enum_value(_TESTS, compare.result)
+        field = _enum_value(_COMPARE_FIELDS, compare.target)
+        items = list(
+            self._history.read(self._span(compare.key, compare.range_end), self._base_revision)
+        )
         if compare.range_end:
             self._compares_range = True
         elif not (key := to_text(compare.key)).startswith(RESERVED):
@@ -173,12 +181,16 @@ class Evaluation:
         self._caller.check(span, is_write=is_write)
         return span
 
-    def _current(self, span: Span) -> list[Version]:
-        kept = [i for i in self._history.read(span, self._base) if i.key not in self._changed]
+    def _visible_items(self, span: Span) -> list[Version]:
+        """Return the keys in `span` as this transaction's earlier operations have left them."""
+        kept = [
+            i for i in self._history.read(span, self._base_revision) if i.key not in self._changed
+        ]
         written = [i for i in self._changed.values() if i.version and span.has(i.key)]
         return sorted(kept + written) if written else kept
 
-    def _sent(self, item: Version) -> Message:
+    def _to_message(self, item: Version) -> Message:
+        """Convert a key for the response, and count it against the response's size limit."""
         self._response_bytes += 64 + len(item.key) + len(item.value)
         if self._response_bytes > RESPONSE_BYTES_MAX:
             raise Failure.RESPONSE_TOO_LARGE.error()
@@ -191,11 +203,11 @@ def _filtered_and_sorted(items: list[Version], request: Message) -> list[Version
             items = [item for item in items if getattr(item, field) >= lowest]
         if highest := getattr(request, f"max_{field}"):
             items = [item for item in items if getattr(item, field) <= highest]
-    by_field = operator.attrgetter(_chosen(_SORT_FIELDS, request.sort_target))
-    return sorted(items, key=by_field, reverse=_chosen(_IS_DESCENDING, request.sort_order))
+    by_field = operator.attrgetter(_enum_value(_SORT_FIELDS, request.sort_target))
+    return sorted(items, key=by_field, reverse=_enum_value(_IS_DESCENDING, request.sort_order))
 
 
-def _chosen(choices: Sequence[T], number: int) -> T:
+def _enum_value(choices: Sequence[T], number: int) -> T:
     if not 0 <= number < len(choices):
         raise invalid(f"{number} is not a valid sort or comparison option")
     return choices[number]

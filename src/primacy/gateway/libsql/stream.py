@@ -1,4 +1,9 @@
-"""Runs the requests of one Hrana stream on a driver connection to the primary."""
+"""Runs the requests of one Hrana stream on a driver connection to the primary.
+
+Hrana is libSQL's protocol, and a *stream* is its name for a database session. A client may store
+SQL texts in its stream and refer to them by number. In a *batch*, each statement can be conditional
+on the outcomes of earlier ones.
+"""
 
 import re
 from collections.abc import Iterable
@@ -134,6 +139,7 @@ class Stream:
         return msgspec.Raw(encoded)
 
     async def _parameters(self, sql: str, statement: m.Statement) -> list[Value]:
+        """Return all arguments by position. A name may be given without its prefix, such as `:`."""
         values = [each.decode() for each in statement.args or ()]
         if not statement.named_args:
             return values
@@ -151,12 +157,12 @@ class Stream:
     async def _describe(self, sql: str) -> Json:
         is_alter = alter_column.parse(sql) is not None
         is_extension = is_alter or is_read_only_begin(sql)
-        found = await self.connection.describe("BEGIN" if is_extension else sql)
+        description = await self.connection.describe("BEGIN" if is_extension else sql)
         return {
-            "params": [{"name": name} for name in found.parameters],
-            "cols": _columns(found.columns, found.types),
-            "is_explain": found.is_explain,
-            "is_readonly": found.is_readonly and not is_alter,
+            "params": [{"name": name} for name in description.parameters],
+            "cols": _columns(description.columns, description.types),
+            "is_explain": description.is_explain,
+            "is_readonly": description.is_readonly and not is_alter,
         }
 
     async def _batch(self, steps: list[m.Step]) -> Json:

@@ -1,4 +1,13 @@
-"""COPY between a client and the sharded database."""
+"""COPY between a client and the sharded database.
+
+COPY FROM STDIN goes to `sharding/client/bulk_load.py`, which sends each row to its shard. COPY TO
+STDOUT works in one of two ways:
+
+- For a table, each shard runs a COPY, and its output is passed on undecoded. The shards are read
+  one after another, so a sharded table needs the lasting snapshot of REPEATABLE READ.
+- A query or a view runs through the planner, and the gateway formats its rows. So does a sharded
+  table if the client's open transaction has another isolation level.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -33,7 +42,7 @@ def run_copy(database: Database, client: Client, sql: str) -> bytes:
     try:
         if (copy := parse_copy(sql)).is_load:
             return b"COPY %d" % load(executor, sql, partial(_input, database, client))
-        return b"COPY %d" % _write(database, client, copy)
+        return b"COPY %d" % _copy_out(database, client, copy)
     except Exception as error:
         move_position(error, None)
         raise
@@ -42,6 +51,7 @@ def run_copy(database: Database, client: Client, sql: str) -> bytes:
 
 
 def _input(database: Database, client: Client, width: int) -> Iterator[bytes]:
+    """Ask the client for rows of `width` columns, and yield its data until it sends CopyDone."""
     link = client.link
     client.flush(queries.copy_response(b"G", width))
     try:
@@ -62,7 +72,8 @@ def _input(database: Database, client: Client, width: int) -> Iterator[bytes]:
         raise ClientGone from error
 
 
-def _write(database: Database, client: Client, copy: Copy) -> int:
+def _copy_out(database: Database, client: Client, copy: Copy) -> int:
+    """Choose between the two ways of COPY TO STDOUT, and return the number of rows."""
     executor, blocks = database.executor, database.blocks
     context = executor.run(lambda: executor.plan("SELECT 1", None)).context
     relation = None if copy.query else context.catalog.find(copy.schema, copy.table)
@@ -72,27 +83,29 @@ def _write(database: Database, client: Client, copy: Copy) -> int:
     names = [each.name.decode() for each in fields]
     if unknown := set(copy.format.force_quote) - {"*", *names}:
         raise SqlError("42703", f'column "{min(unknown)}" does not exist')
-    start = queries.copy_response(b"H", len(names))
+    preamble = queries.copy_response(b"H", len(names))
     if copy.format.has_header:
         header = row_writer(copy.format, names, is_header=True)
-        start += messages.message(b"d", header([each.name for each in fields]))
+        preamble += messages.message(b"d", header([each.name for each in fields]))
     is_table = relation is not None and not relation.view
     is_sharded = context.table_of(relation).is_sharded
     if not is_table or (is_sharded and blocks.is_open and executor.level != "REPEATABLE READ"):
-        return _write_rows(database, client, query, start, row_writer(copy.format, names))
+        return _format_rows(database, client, query, preamble, row_writer(copy.format, names))
     if is_own_block := not blocks.is_open:
         blocks.begin(
             ("ISOLATION LEVEL REPEATABLE READ" if is_sharded else "") + " READ ONLY",
             is_implicit=True,
         )
         blocks.before_statement()
-    count = _pass_table(database, client, copy, query.sql, start)
+    count = _relay_table(database, client, copy, query.sql, preamble)
     if is_own_block:
         blocks.end(commits=True)
     return count
 
 
-def _pass_table(database: Database, client: Client, copy: Copy, query: str, start: bytes) -> int:
+def _relay_table(
+    database: Database, client: Client, copy: Copy, query: str, preamble: bytes
+) -> int:
     """Each shard writes its own rows, within the snapshot of the transaction."""
     executor = database.executor
     options = copy.format.options()
@@ -104,14 +117,14 @@ def _pass_table(database: Database, client: Client, copy: Copy, query: str, star
         shards = (
             list(context.map.shards_of(table)) if table.is_sharded else [context.map.first_shard]
         )
-        found = ShardStatement(query).requests(Run(context, executor, {}), shards)
-        executor.read([Request(each.shard, f"{each.sql} LIMIT 0") for each in found])
-        return found
+        selects = ShardStatement(query).requests(Run(context, executor, {}), shards)
+        executor.read([Request(each.shard, f"{each.sql} LIMIT 0") for each in selects])
+        return selects
 
-    found = executor.run(requests)
-    client.send(start)
+    selects = executor.run(requests)
+    client.send(preamble)
     count = 0
-    for shard, select, _ in found:
+    for shard, select, _ in selects:
         sql = f"COPY ({select}) TO STDOUT ({options})"
         with closing(executor.relay(shard, wire.Request(sql), write=False)) as reply:
             for chunk in reply.chunks:
@@ -121,17 +134,17 @@ def _pass_table(database: Database, client: Client, copy: Copy, query: str, star
     return count
 
 
-def _write_rows(
+def _format_rows(
     database: Database,
     client: Client,
     query: Statement,
-    start: bytes,
+    preamble: bytes,
     write: Callable[[Values], bytes],
 ) -> int:
     pack = messages.HEADER.pack
     count = 0
     with closing(database.execute_inner(query)) as output:
-        client.send(start)
+        client.send(preamble)
         for rows in map(queries.decode_rows, output.chunks or ()):
             lines = [pack(BackendType.COPY_DATA, len(line) + 4) + line for line in map(write, rows)]
             _send(database, client, b"".join(lines))

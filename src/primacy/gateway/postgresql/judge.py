@@ -1,4 +1,9 @@
-"""Tells what would become of a statement that a client sends to the gateway."""
+"""Tells what would become of a statement that a client sends to the gateway.
+
+`primacy shard check` plans an application's statements against imagined shards, without running
+them (`sharding/check/judge.py`). This adds what only the gateway handles: cursors, prepared
+statements, COPY, settings and transaction blocks.
+"""
 
 import re
 
@@ -30,20 +35,20 @@ class GatewayJudge(Judge):
 
     def _judge(self, sql: str) -> Verdict:
         statement = Statement(sql)
-        verb, found = statement.verb, top_level(sql, ENGINE)
+        verb, tokens = statement.verb, top_level(sql, ENGINE)
         if verb == "DECLARE":
-            return self._judge(database.cursor_query(statement, found).sql)
+            return self._judge(database.cursor_query(statement, tokens).sql)
         if verb == "PREPARE":
-            return self._judge(database.prepared_text(statement, found))
+            return self._judge(database.prepared_text(statement, tokens))
         if verb == "COPY":
             return self._judge_copy(sql)
         if verb in ("FETCH", "MOVE"):
-            database.fetched_count(found)
+            database.fetched_count(tokens)
         elif verb == "DISCARD":
-            database.discarded(found)
-        elif verb == "SET" and re.search(" (TO|=) ", outline(found)):
+            database.discarded(tokens)
+        elif verb == "SET" and re.search(" (TO|=) ", outline(tokens)):
             self._check_value(sql)
-        elif not _is_answered_by_gateway(verb, outline(found[:3])):
+        elif not _is_answered_by_gateway(verb, outline(tokens[:3])):
             if verb == "EXPLAIN" and not self._is_for_one_shard(sql):
                 check_explain_options(statement)
             return super()._judge(statement.sql)
@@ -51,16 +56,16 @@ class GatewayJudge(Judge):
 
     def _check_value(self, sql: str) -> None:
         name = command_of(sql).names[0]
-        found = top_level(sql, ENGINE)
-        start = next(n for n, each in enumerate(found) if each.text.upper() in ("TO", "=")) + 1
-        value = " ".join(identifier(each, ENGINE).strip("'") for each in found[start:])
+        tokens = top_level(sql, ENGINE)
+        start = next(n for n, each in enumerate(tokens) if each.text.upper() in ("TO", "=")) + 1
+        value = " ".join(identifier(each, ENGINE).strip("'") for each in tokens[start:])
         self._shards.state.check_setting(name.upper(), name.upper())
         self._shards.state.check_value(name, value.lower())
 
     def _is_for_one_shard(self, sql: str) -> bool:
-        found = top_level(sql, ENGINE)
-        start = find(found, "WITH", "SELECT", "INSERT", "UPDATE", "DELETE", "TABLE", "VALUES")
-        return start == len(found) or super()._judge(sql[found[start].start :]) == ONE_SHARD
+        tokens = top_level(sql, ENGINE)
+        start = find(tokens, "WITH", "SELECT", "INSERT", "UPDATE", "DELETE", "TABLE", "VALUES")
+        return start == len(tokens) or super()._judge(sql[tokens[start].start :]) == ONE_SHARD
 
     def _judge_copy(self, sql: str) -> Verdict:
         """A load is refused if an INSERT of its columns would be."""
@@ -74,23 +79,31 @@ class GatewayJudge(Judge):
         return self._judge(f"INSERT INTO {copy.table_sql} ({names}) VALUES ({values})")
 
     def in_session(self, session: str, sql: str, verdict: Verdict) -> Verdict:
-        by_default, in_block = self._levels.get(session, (False, None))
+        """Follow a session's isolation level, and refuse SERIALIZABLE work on several shards.
+
+        Call it with each statement in order, and with the verdict on that statement alone.
+        """
+        is_default_serializable, is_block_serializable = self._levels.get(session, (False, None))
         verb = first_word(sql, ENGINE)
         if verb in BLOCK_WORDS or verb == "SET":
             text = outline(top_level(sql, ENGINE)).upper()
             level = _LEVEL.search(text)
             if level and re.search("CHARACTERISTICS|DEFAULT_TRANSACTION_ISOLATION", text):
-                by_default = level[0] == "SERIALIZABLE"
+                is_default_serializable = level[0] == "SERIALIZABLE"
             elif verb in ("BEGIN", "START") or (level and text.startswith("SET TRANSACTION ")):
-                in_block = level[0] == "SERIALIZABLE" if level else by_default
+                is_block_serializable = (
+                    level[0] == "SERIALIZABLE" if level else is_default_serializable
+                )
             elif _ENDS.match(text):
-                in_block = None
+                is_block_serializable = None
             if len(self._levels) > SESSIONS_KEPT:
                 self._levels.clear()
-            self._levels[session] = by_default, in_block
+            self._levels[session] = is_default_serializable, is_block_serializable
         elif verdict.outcome in ("every shard", "some shards"):
             is_write = verb in ("INSERT", "UPDATE", "DELETE")
-            if in_block or (in_block is None and by_default and is_write):
+            if is_block_serializable or (
+                is_block_serializable is None and is_default_serializable and is_write
+            ):
                 error = too_many_shards()
                 return Verdict("refused", error.what, error.hint)
         return verdict

@@ -1,4 +1,12 @@
-"""Answers the messages of a client that has logged in: simple and extended queries."""
+"""Answers the messages of a client that has logged in: simple and extended queries.
+
+The rules are PostgreSQL's. A *request* is one Query, or the messages up to a Sync, and its answer
+ends with ReadyForQuery. In an extended query, Parse creates a statement, Bind makes a *portal* of
+it with values for its parameters, and Execute takes rows from the portal. The empty name stands for
+the unnamed statement or portal. After an error, the rest of the request is skipped.
+
+`Database` keeps the statements, portals and transaction blocks, and runs the SQL.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -97,6 +105,7 @@ class Conversation:
         return not self._is_busy
 
     def _fail(self, error: Exception) -> None:
+        """Send the error to the client, and fail the transaction block if one is open."""
         database = self._database
         is_cancelled, database.executor.is_cancelled = database.executor.is_cancelled, False
         if isinstance(error, RecursionError):
@@ -114,6 +123,7 @@ class Conversation:
         database.executor.end_statement()
 
     def _ready(self) -> None:
+        """End a request: report the parameters that have changed, and send ReadyForQuery."""
         database = self._database
         executor = database.executor
         self._is_busy = executor.is_cancelled = False
@@ -149,14 +159,14 @@ class Conversation:
 
     def _query(self, body: bytes) -> None:
         database = self._database
-        found = split(decoded(queries.decode_query(body)))
+        statements = split(decoded(queries.decode_query(body)))
         if database.statements.items or database.portals.items:
             database.statements.remove(b"")
             database.close_portal(b"")
-        if not found:
+        if not statements:
             self._send(queries.EMPTY_QUERY)
-        for offset, sql in found:
-            is_last = offset == found[-1][0]
+        for offset, sql in statements:
+            is_last = offset == statements[-1][0]
             self._start(statement := Statement(sql), is_last=is_last)
             try:
                 tag = self._run(Portal(statement, None), 0)
@@ -169,7 +179,11 @@ class Conversation:
         self._end_implicit_block()
 
     def _run(self, portal: Portal, limit: int) -> bytes:
-        """Send a portal's rows, and return the message that follows them."""
+        """Send up to `limit` rows of a portal, or all for 0, and return the message after them.
+
+        That is PortalSuspended or CommandComplete. A tag that ends in a space still lacks its row
+        count, so the rows are then counted as they pass.
+        """
         database = self._database
         statement = portal.statement
         is_new = portal.output is None
@@ -208,19 +222,23 @@ class Conversation:
 
     def _parse(self, body: bytes) -> None:
         database = self._database
-        known = self._parsed.get(body)
-        if known and database.executor.is_current(known.epoch) and not database.blocks.is_failed:
-            known.is_repeated = True
-            database.statements.items[b""] = known
+        cached_statement = self._parsed.get(body)
+        if (
+            cached_statement
+            and database.executor.is_current(cached_statement.epoch)
+            and not database.blocks.is_failed
+        ):
+            cached_statement.is_repeated = True
+            database.statements.items[b""] = cached_statement
             self._send(queries.PARSE_COMPLETE)
             return
         name, text, types = queries.decode_parse(body)
         if not name:
             database.statements.remove(name)
-        found = split(decoded(text))
-        if len(found) > 1:
+        statements = split(decoded(text))
+        if len(statements) > 1:
             raise SqlError("42601", "cannot insert multiple commands into a prepared statement")
-        offset, sql = found[0] if found else (0, "")
+        offset, sql = statements[0] if statements else (0, "")
         statement = Statement(sql, types, is_named=bool(name))
         self._start(statement, is_last=True)
         try:

@@ -1,6 +1,10 @@
-"""Describes and runs the statements that the planner handles.
+"""Describes and runs the statements that the planner handles. The terms are in `__init__.py`.
 
-A statement for one shard goes there as the client has sent it, and its rows come back undecoded.
+A statement takes the first of these ways that applies:
+
+1. Its text has a route. The shard follows from the key, and the statement is relayed unplanned.
+2. The planner confines it to one shard. It is relayed, and its route is remembered if it has one.
+3. The plan is executed, and its rows are encoded for the client.
 """
 
 from collections.abc import Iterable, Sequence
@@ -49,6 +53,10 @@ class Runner:
         return executor.run(partial(self._signature, statement))
 
     def _signature(self, statement: Statement) -> Signature:
+        """Return the signature under the current schema, asking a shard only if it is not cached.
+
+        As in PostgreSQL, it is an error if the result types of a prepared statement have changed.
+        """
         schema = self._executor.planner.schema()
         old = statement.signature
         if old is not None and statement.epoch is schema:
@@ -134,7 +142,7 @@ class Runner:
                 pass
             else:
                 statement.is_named |= statement.is_repeated
-                return self._pass(shard, statement, bind, writes=route.writes)
+                return self._relay(shard, statement, bind, writes=route.writes)
         return self._plan(statement, bind, schema, key)
 
     def _plan(self, statement: Statement, bind: Bind | None, schema: Schema, key: str) -> Output:
@@ -152,10 +160,10 @@ class Runner:
             if executor.is_serializable and not plan.writes:
                 shard = executor.one_shard.for_query(plan.context, sql, shard)
             executor.release()
-            return self._pass(shard, statement, bind, writes=plan.writes)
-        used = [each.type for each in (parameters or {}).values() if may_differ(each.type)]
-        for name in executor.sessions.map.shards if used else ():
-            executor.translator.between(executor.sessions.map.first_shard, name, used)
+            return self._relay(shard, statement, bind, writes=plan.writes)
+        custom_types = [each.type for each in (parameters or {}).values() if may_differ(each.type)]
+        for name in executor.sessions.map.shards if custom_types else ():
+            executor.translator.between(executor.sessions.map.first_shard, name, custom_types)
         executor.reports.tags.clear()
         try:
             return self._output(statement, bind, plan, self._run(statement, plan, sql, parameters))
@@ -171,10 +179,13 @@ class Runner:
             first = executor.sessions.map.first_shard
             bases = map(executor.translator.between(first, first, types)[0].base_of, types)
         formats = queries.each_format(bind.formats, len(types))
-        found = map(Parameter, types, bind.values, formats, bases)
-        return {str(number): each for number, each in enumerate(found, 1)}
+        parameters = map(Parameter, types, bind.values, formats, bases)
+        return {str(number): each for number, each in enumerate(parameters, 1)}
 
-    def _pass(self, shard: str, statement: Statement, bind: Bind | None, *, writes: bool) -> Output:
+    def _relay(
+        self, shard: str, statement: Statement, bind: Bind | None, *, writes: bool
+    ) -> Output:
+        """Relay the statement, translating OIDs both ways unless `shard` is the first shard."""
         executor = self._executor
         request = Request(statement.sql)
         is_first = shard == executor.sessions.map.first_shard
@@ -184,7 +195,7 @@ class Runner:
             version = executor.sessions.map.schema_version if is_kept else None
             request = Request(statement.sql, signature.types, bind, version)
             if not is_first and any(map(may_differ, signature.types)):
-                request = self._translated(shard, statement, bind, request)
+                request = self._with_shard_oids(shard, statement, bind, request)
         reply = executor.relay(shard, request, write=writes)
         chunks = reply.chunks
         if bind is None:
@@ -198,15 +209,15 @@ class Runner:
             )
         return Output(b"", chunks, b"", reply)
 
-    def _translated(
+    def _with_shard_oids(
         self, shard: str, statement: Statement, bind: Bind, request: Request
     ) -> Request:
         executor = self._executor
         executor.translator.between(executor.sessions.map.first_shard, shard, request.types)
-        given = self._parameters(statement, bind).values()
-        parameters = [executor.translator.for_shard(shard, each) for each in given]
-        own = bind._replace(values=[each.data for each in parameters], encoded=b"")
-        return request._replace(types=tuple(each.type for each in parameters), bind=own)
+        client_parameters = self._parameters(statement, bind).values()
+        parameters = [executor.translator.for_shard(shard, each) for each in client_parameters]
+        shard_bind = bind._replace(values=[each.data for each in parameters], encoded=b"")
+        return request._replace(types=tuple(each.type for each in parameters), bind=shard_bind)
 
     def _run(
         self, statement: Statement, plan: router.Statement, sql: str, parameters: Parameters
@@ -222,25 +233,26 @@ class Runner:
         self, statement: Statement, bind: Bind | None, plan: router.Statement, result: Result
     ) -> Output:
         executor = self._executor
-        described = cast("Sequence[Column] | None", result.description)
-        if isinstance(plan.plan, Explain) and described and not isinstance(described[0][1], Field):
+        columns = cast("Sequence[Column] | None", result.description)
+        if isinstance(plan.plan, Explain) and columns and not isinstance(columns[0][1], Field):
             return _explanation(statement, result)
         tag = self._tag(statement, result)
-        if described is None:
+        if columns is None:
             return Output(tag)
         chunks = encoding.text_chunks(result)
         if bind is not None:
             fields = statement.fields or ()
             return Output(tag, encoding.in_formats(executor, chunks, fields, bind.result_formats))
-        shard = described[0].shard if described else ""
-        fields = encoding.translated_fields(executor, shard, [each.field for each in described])
+        shard = columns[0].shard if columns else ""
+        fields = encoding.translated_fields(executor, shard, [each.field for each in columns])
         return Output(tag, chunks, queries.row_description(fields))
 
     def _tag(self, statement: Statement, result: Result) -> bytes:
+        """Return the command tag. A query's ends in a space, since its row count comes later."""
         verb = statement.verb
         if verb in ("WITH", ""):
-            found = top_level(statement.source, "postgresql")
-            main = found[find(found, "SELECT", "VALUES", "TABLE", *_WRITES) :]
+            tokens = top_level(statement.source, "postgresql")
+            main = tokens[find(tokens, "SELECT", "VALUES", "TABLE", *_WRITES) :]
             verb = main[0].keyword if main else "SELECT"
         if verb in _WRITES:
             return f"{verb} {'0 ' if verb == 'INSERT' else ''}{max(result.rowcount, 0)}".encode()

@@ -1,4 +1,16 @@
-"""A shard session that speaks PostgreSQL's protocol itself, so that rows can pass undecoded."""
+"""A shard session that speaks PostgreSQL's protocol itself, so that rows can pass undecoded.
+
+`PostgresSession` has the logic of transactions, and adds the *fence*: a check that fails a
+statement if the session's shard map is outdated. This subclass replaces its use of psycopg. It
+sends three kinds of request:
+
+- The planner's statements (`_run`), whose rows are decoded.
+- A client's statements (`relay`), whose rows stay DataRow messages.
+- An *early* read (`ask_early`), whose answer stays in the buffer for `shortcut.py` to look at.
+
+One request is outstanding at a time. A server's error is raised only at the next ReadyForQuery, so
+that the connection remains usable.
+"""
 
 import re
 import select
@@ -40,6 +52,10 @@ RESULT_BYTES_MAX = 64 << 20
 COPY_PIECE_BYTES = 16 << 10
 
 _PERCENT = re.compile(r"%(?:%|(?:\(([^)]+)\))?s)")
+_READ_ONLY_TRANSACTION = b"25006"
+_SERIALIZATION_FAILURE = b"40001"
+_DEADLOCK = b"40P01"
+_LOCK_NOT_AVAILABLE = b"55P03"
 _ROWS = (BackendType.DATA_ROW, BackendType.COPY_DATA)
 _REPORTS = (BackendType.ERROR, BackendType.NOTICE, BackendType.PARAMETER_STATUS)
 
@@ -106,7 +122,7 @@ class WireSession(PostgresSession):
         self._prepared: dict[object, bytes] = {}
         self._parsing: tuple[object, bytes] | None = None
         self._numbers = count()
-        self._early = b""
+        self._early_request = b""
         """The request of `ask_early` whose answer has not been read."""
 
     @property
@@ -146,9 +162,10 @@ class WireSession(PostgresSession):
             if not self._is_waiting:
                 connected.sendall(messages.TERMINATE)
         self._is_waiting = False
-        self._early = b""
+        self._early_request = b""
 
     def _was_closed(self) -> bool:
+        """Whether the server has ended this idle connection. It does not wait for a message."""
         link = self._server.link
         if not (link.buffer or is_readable(link.socket.fileno())):
             return False
@@ -177,6 +194,7 @@ class WireSession(PostgresSession):
         self._run("ROLLBACK")
 
     def _translate(self, error: Exception) -> Exception:
+        """Turn an error into the one by which the coordinator decides whether to try again."""
         if isinstance(error, TooLong):
             self.close()
             return SqlError("54000", error.what, "Select the value in parts.")
@@ -184,17 +202,17 @@ class WireSession(PostgresSession):
             return Disconnected(str(error), may_have_run=self._is_connected)
         if not isinstance(error, psycopg.Error) or (fields := given_fields(error)) is None:
             return error
-        state, text = fields[b"C"], str(error)
-        if is_stale(state.decode(), text):
+        sqlstate, text = fields[b"C"], str(error)
+        if is_stale(sqlstate.decode(), text):
             self._fences_read_for = 0
             return StaleMap()
-        if state == b"25006" and self.parameters.get(b"in_hot_standby") == b"on":
+        if sqlstate == _READ_ONLY_TRANSACTION and self.parameters.get(b"in_hot_standby") == b"on":
             return Disconnected(text, may_have_run=False)
         is_own_limit = self.lock_timeout_s and fields.get(b"R") == b"ProcessInterrupts"
         translated: Exception = rejection(error, text)
-        if state == b"40P01" or (state == b"55P03" and is_own_limit):
+        if sqlstate == _DEADLOCK or (sqlstate == _LOCK_NOT_AVAILABLE and is_own_limit):
             translated = LockTimeout(text)
-        elif state == b"40001":
+        elif sqlstate == _SERIALIZATION_FAILURE:
             translated = TransactionConflict(text)
         vars(translated)["fields"] = fields
         return translated
@@ -264,8 +282,8 @@ class WireSession(PostgresSession):
             return b""
         link = self._server.link
         try:
-            self._send(data := self._encoded(sql, request), self._answer)
-            self._early = data
+            self._send(data := self._encode_request(sql, request), self._answer)
+            self._early_request = data
             with self._watching_host():
                 link.peek()
         except (OSError, Corrupt):
@@ -277,15 +295,15 @@ class WireSession(PostgresSession):
         """Call it only if that answer was complete."""
         self._server.link.clear()
         self._is_waiting = False
-        self._early = b""
+        self._early_request = b""
 
     def abandon_early_answer(self) -> None:
-        if self._early:
+        if self._early_request:
             self.close()
 
-    def _encoded(self, sql: str, request: Request) -> bytes:
+    def _encode_request(self, sql: str, request: Request) -> bytes:
         if request.bind is not None:
-            return self._bound(sql, request, request.bind)
+            return self._encode_execution(sql, request, request.bind)
         text = sql.encode()
         if request.is_described:
             return messages.parse(b"", text, request.types) + messages.describe(b"") + messages.SYNC
@@ -293,7 +311,7 @@ class WireSession(PostgresSession):
 
     def _relay(self, sql: str, request: Request) -> Reply:
         """`sql` is the request's statement with the fence."""
-        self._send(self._encoded(sql, request), reply := Reply(is_relayed=True))
+        self._send(self._encode_request(sql, request), reply := Reply(is_relayed=True))
         try:
             first = self._receive()
         except psycopg.Error as error:
@@ -305,7 +323,8 @@ class WireSession(PostgresSession):
             reply.chunks = cast("Iterator[bytes]", self._streamed(cast("list[Row]", first), fetch))
         return reply
 
-    def _bound(self, sql: str, request: Request, bind: Bind) -> bytes:
+    def _encode_execution(self, sql: str, request: Request, bind: Bind) -> bytes:
+        """Encode Bind, Execute and Sync, after a Parse unless the shard has prepared the text."""
         name = preparation = b""
         key = sql, request.types, request.prepare_as
         if request.prepare_as is None:
@@ -354,7 +373,7 @@ class WireSession(PostgresSession):
         self._answer = answer
         self._error = None
         self._is_waiting = True
-        early, self._early = self._early, b""
+        early, self._early_request = self._early_request, b""
         if not early:
             self._server.link.write(request)
         elif early != request:
@@ -376,6 +395,7 @@ class WireSession(PostgresSession):
         return chunks
 
     def _note(self, kind: int, body: bytes) -> None:
+        """Handle a message other than a row. At ReadyForQuery, raise the error of the request."""
         answer = self._answer
         if kind == BackendType.READY_FOR_QUERY:
             self._status = body

@@ -2,6 +2,10 @@
 
 The client's request is only looked at. If the shard answers with anything but a short result,
 `Conversation` handles the request as usual, and finds that answer waiting.
+
+It applies if the buffer holds exactly one request, whose statement has a route (see `__init__.py`).
+Messages are sliced rather than decoded: each begins with a byte for its type and four for its
+length.
 """
 
 from collections.abc import Mapping
@@ -35,7 +39,7 @@ class Shortcut:
         self._client = client
         self._database = database
         self._parsed = parsed
-        self._waiting: WireSession | None = None
+        self._asked_shard: WireSession | None = None
 
     def answer(self) -> bool:
         """Call it when a request starts to arrive. Returns whether it has been answered."""
@@ -49,60 +53,72 @@ class Shortcut:
             reply = read(request, executor.planner.schema())
         except PrimacyError:
             return False
-        if not reply or self._waiting is None:
+        if not reply or self._asked_shard is None:
             return False
-        self._waiting.take_early_answer()
-        self._waiting = None
+        self._asked_shard.take_early_answer()
+        self._asked_shard = None
         self._client.link.clear()
         self._client.flush(reply)
         return True
 
     def end_request(self) -> None:
         """An answer that the request has not used must not be taken for that of a later one."""
-        if self._waiting is not None:
-            self._waiting.abandon_early_answer()
-            self._waiting = None
+        if self._asked_shard is not None:
+            self._asked_shard.abandon_early_answer()
+            self._asked_shard = None
 
     def _simple(self, request: bytes, schema: Schema) -> bytes:
+        """Return the whole reply to a Query, or nothing if the shortcut does not apply."""
         if _end(request, 0) != len(request):
             return b""
-        found = split(decoded(queries.decode_query(request[5:])))
-        key, literals = generalized(sql := found[0][1] if len(found) == 1 else "")
+        statements = split(decoded(queries.decode_query(request[5:])))
+        key, literals = generalized(sql := statements[0][1] if len(statements) == 1 else "")
         if not literals or (route := schema.routes.get(key)) is None:
             return b""
         answer = self._ask(route, literals.get(route.key), Request(sql))
-        if not (answer.startswith(b"T") and _is_result(answer, rows := _end(answer, 0))):
+        if not (answer.startswith(b"T") and _is_result(answer, rows_start := _end(answer, 0))):
             return b""
         self._database.statements.remove(b"")
-        return (description := plain_description(answer[5:rows])) and description + answer[rows:]
+        return (description := plain_description(answer[5:rows_start])) and description + answer[
+            rows_start:
+        ]
 
     def _extended(self, request: bytes, schema: Schema) -> bytes:
-        start = _end(request, 0) if request[0] == FrontendType.PARSE else 0
-        end = _end(request, start)
-        is_described = _ENDINGS.get(request[end:])
-        if is_described is None or request[start] != FrontendType.BIND:
+        """Do the same for Bind, Execute and Sync, with or without a Parse and a Describe."""
+        parse_length = _end(request, 0) if request[0] == FrontendType.PARSE else 0
+        bind_end = _end(request, parse_length)
+        is_described = _ENDINGS.get(request[bind_end:])
+        if is_described is None or request[parse_length] != FrontendType.BIND:
             return b""
-        bind = queries.decode_bind(request[start + 5 : end])
+        bind = queries.decode_bind(request[parse_length + 5 : bind_end])
         statements = self._database.statements.items
-        statement = self._parsed.get(request[5:start]) if start else statements.get(bind.statement)
+        statement = (
+            self._parsed.get(request[5:parse_length])
+            if parse_length
+            else statements.get(bind.statement)
+        )
         if statement is None or statement.epoch is not schema or not statement.is_named:
             return b""
         signature = statement.signature
-        if bind.portal or (start and bind.statement) or not (signature and signature.is_portable):
+        if (
+            bind.portal
+            or (parse_length and bind.statement)
+            or not (signature and signature.is_portable)
+        ):
             return b""
         route = schema.routes.get(statement.template)
         if route is None or len(bind.values) != len(signature.types):
             return b""
         queries.each_format(bind.formats, len(bind.values))
         description = signature.description(bind.result_formats)
-        head = (queries.PARSE_COMPLETE if start else b"") + queries.BIND_COMPLETE
+        head = (queries.PARSE_COMPLETE if parse_length else b"") + queries.BIND_COMPLETE
         version = self._database.executor.sessions.map.schema_version
-        relayed = Request(statement.sql, signature.types, bind, version)
+        shard_request = Request(statement.sql, signature.types, bind, version)
         value = parameter_value(statement, bind, route.key)
-        answer = self._ask(route, value, relayed)
+        answer = self._ask(route, value, shard_request)
         if not (answer.startswith(queries.BIND_COMPLETE) and _is_result(answer, 5)):
             return b""
-        if start:
+        if parse_length:
             statements[b""] = statement
         return head + (description if is_described else b"") + answer[5:]
 
@@ -111,7 +127,7 @@ class Shortcut:
         session = sessions.get(sessions.map.shard_for(route.table, key))
         if route.writes or not isinstance(session, WireSession):
             return b""
-        self._waiting = session
+        self._asked_shard = session
         return session.ask_early(request, sessions.map.version)
 
 

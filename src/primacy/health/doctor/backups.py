@@ -1,4 +1,11 @@
-"""The check `backup`. The limits are those of the alert rules."""
+"""The check `backup`: whether the cluster could be restored from its archive.
+
+It reads only what the nodes have published, above all the primary's `BackupState`. A *proof* is a
+test restore that a replica runs by itself, and a *verification* is that or a run of `primacy backup
+verify`. Their age is reported only if the backups have no other fault.
+
+The limits are those of the alert rules.
+"""
 
 from collections.abc import Iterator
 
@@ -52,17 +59,17 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
             " `primacy config apply`, or restart the agents."
         )
         yield critical("archiving has not started, so nothing can be restored", remedy)
-    elif newer := newer_archive(evidence.archive_access, state, now_s):
+    elif end := newer_archive(evidence.archive_access, state, now_s):
         message = (
-            f"the archive is newer than all nodes: it has the log up to {when(newer.time_s)} UTC"
-            f" ({newer.position}), so their disks have probably been put back to an earlier state"
+            f"the archive is newer than all nodes: it has the log up to {when(end.time_s)} UTC"
+            f" ({end.position}), so their disks have probably been put back to an earlier state"
         )
         yield critical(message, _ROLL_FORWARD, is_problem=True, code=FindingCode.ARCHIVE_NEWER)
     else:
-        found = [*_archiving(state, now_s), *_bases(state, now_s), *_nodes(evidence, state)]
-        found += [*_restore_points(evidence, now_s), *_lost_restore(evidence)]
-        found += _unreplicated(evidence, state)
-        yield from found or [_proof(evidence, state) or _verification(state, now_s)]
+        problems = [*_archiving(state, now_s), *_bases(state, now_s), *_nodes(evidence, state)]
+        problems += [*_restore_points(evidence, now_s), *_lost_restore(evidence)]
+        problems += _unreplicated(evidence, state)
+        yield from problems or [_proof(evidence, state) or _verification(state, now_s)]
         yield from map(_shared_fault, state.faults)
 
 
@@ -128,6 +135,7 @@ def _bases(state: BackupState, now_s: float) -> Iterator[Finding]:
 
 
 def _unreplicated(evidence: Evidence, state: BackupState) -> Iterator[Finding]:
+    """A write that bypassed the log is missing from the archive until the next base backup."""
     for mark in evidence.status.unreplicated:
         if mark.wall_s > (state.last_backup_s or 0):
             message = f"a restore would differ from the data of {mark.node}: {mark.detail}"
@@ -171,20 +179,23 @@ def _lost_restore(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _nodes(evidence: Evidence, state: BackupState) -> Iterator[Finding]:
-    """A node that is down is left out, since other findings are about it."""
+    """Report the nodes that could not continue the archive after a failover.
+
+    A node that is down is left out, since other findings are about it.
+    """
     if state.archived is None or state.failing == "log":
         return
-    proofs = {each.node: each for each in evidence.archive_access if each.url == state.url}
+    access = {each.node: each for each in evidence.archive_access if each.url == state.url}
     running = [each for each in evidence.config.data_nodes if each in evidence.status.nodes]
     remedy = "Give every data node the same storage at backup.url, with the same key and access."
     for node in running:
-        if node in proofs and proofs[node].error:
-            message = f"{node} cannot continue the backups: {proofs[node].error}"
+        if node in access and access[node].error:
+            message = f"{node} cannot continue the backups: {access[node].error}"
             yield critical(
                 message, remedy, is_problem=True, code=FindingCode.ARCHIVE_INACCESSIBLE, node=node
             )
-    if unproven := [each for each in running if each not in proofs]:
-        message = f"access to the archive has not been checked by {', '.join(unproven)}"
+    if unchecked_nodes := [each for each in running if each not in access]:
+        message = f"access to the archive has not been checked by {', '.join(unchecked_nodes)}"
         yield warning(message, "If this lasts, upgrade or restart their agents.")
 
 

@@ -1,4 +1,8 @@
-"""The check `versions`: which version of the database server each node runs."""
+"""The check `versions`: which version of the database server each node runs.
+
+It reports a server whose programs a package update has *replaced* while it runs, replicas that are
+too old to follow the primary, mixed or untested versions, and changed collations.
+"""
 
 import shlex
 from collections.abc import Iterator
@@ -35,24 +39,24 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
         job.kind == "upgrade" and job.state == "running" and job.group != UPDATE_GROUP
         for job in evidence.jobs
     )
-    replaced = [status for status in nodes.values() if _is_replaced(status)]
+    replaced_nodes = [status for status in nodes.values() if _is_replaced(status)]
     if not is_upgrading:
-        yield from (_of_replaced(evidence, status) for status in replaced)
+        yield from (_of_replaced(evidence, status) for status in replaced_nodes)
     versions = {status.version for status in nodes.values()}
     primary = snapshot.primary and snapshot.primary.node
-    if primary in nodes and (older := unable_to_follow(nodes, primary)):
-        last = snapshot.last
-        is_forced = last is not None and last.kind == "failover" and last.node == primary
+    if primary in nodes and (older_nodes := unable_to_follow(nodes, primary)):
+        change = snapshot.last
+        is_forced = change is not None and change.kind == "failover" and change.node == primary
         why = "was the only node that was safe to promote, and " if is_forced else ""
         message = (
-            f"{primary} {why}runs version {nodes[primary].version}, which {', '.join(older)}"
+            f"{primary} {why}runs version {nodes[primary].version}, which {', '.join(older_nodes)}"
             " cannot follow reliably"
         )
         remedy = "Wait: the upgrade in progress continues with them." if is_upgrading else _UPGRADE
         yield warning(
             message, remedy, is_problem=True, code=FindingCode.VERSION_TOO_NEW, node=primary
         )
-    elif len(versions) > 1 and not (is_upgrading or replaced):
+    elif len(versions) > 1 and not (is_upgrading or replaced_nodes):
         remedy = _UPGRADE
         if evidence.config.cluster.minor_updates == "automatic":
             is_minor = len(set(map(series_of, versions))) == 1
@@ -81,6 +85,13 @@ def _is_replaced(status: NodeStatus) -> bool:
 
 
 def _of_replaced(evidence: Evidence, status: NodeStatus) -> Finding:
+    """Report replaced programs, with the first remedy that applies.
+
+    - Another major version: put the old one back, or upgrade if the engine can do so node by node.
+    - An automatic minor update: wait for it, or remove what delays it.
+    - The only node that can be primary: restart it by hand.
+    - A newer version: upgrade. Any other: restart the servers in turn.
+    """
     running, installed = status.version, status.installed_version
     successor = "another build of it" if installed == running else f"version {installed}"
     message = (

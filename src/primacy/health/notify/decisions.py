@@ -1,4 +1,15 @@
-"""Decides which messages to send, and when to try a delivery again. No I/O and no clock."""
+"""Decides which messages to send, and when to try a delivery again. No I/O and no clock.
+
+The owner should hear of each problem once, and not of those that pass by themselves. The *ledger*
+remembers what has been seen and sent. It is kept in the store, so that another node can continue.
+
+- A *fault* lasts, like a replica that is down. It opens an *incident*, which is announced after
+  `LASTING_S`, again when it changes or worsens, daily as a reminder, and when it is resolved. Time
+  that planned work *excuses* does not count.
+- An *occurrence* is over when it is seen, like a failover. It is announced once.
+
+A *subject* says what either is about. Each channel has an *outbox*, and delivers from it in order.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -65,30 +76,34 @@ def _assign(ledger: Ledger, faults: Sequence[Fault]) -> dict[str, Fault]:
     A fault that takes the place of another, of the same check and node, continues its incident. A
     node that is down, then starts and then catches up is therefore one incident.
     """
-    left = {fault.subject.key: fault for fault in faults}
-    assigned = {}
+    unassigned_faults = {fault.subject.key: fault for fault in faults}
+    by_incident = {}
     for incident in ledger.incidents:
-        if incident.subject.key in left:
-            assigned[incident.id] = left.pop(incident.subject.key)
-    for incident in (each for each in ledger.incidents if each.id not in assigned):
-        same = (key for key, fault in left.items() if _has_gained_code(incident, fault.subject))
-        if key := next(same, None):
-            assigned[incident.id] = left.pop(key)
-    for fault in left.values():
+        if incident.subject.key in unassigned_faults:
+            by_incident[incident.id] = unassigned_faults.pop(incident.subject.key)
+    for incident in (each for each in ledger.incidents if each.id not in by_incident):
+        keys = (
+            key
+            for key, fault in unassigned_faults.items()
+            if _has_gained_code(incident, fault.subject)
+        )
+        if key := next(keys, None):
+            by_incident[incident.id] = unassigned_faults.pop(key)
+    for fault in unassigned_faults.values():
         subject = fault.subject
-        vacated = [
+        predecessors = [
             each
             for each in ledger.incidents
-            if each.id not in assigned
+            if each.id not in by_incident
             and (each.subject.check, each.subject.node) == (subject.check, subject.node)
         ]
-        if vacated and not fault.is_certain:
-            assigned[vacated[0].id] = fault
+        if predecessors and not fault.is_certain:
+            by_incident[predecessors[0].id] = fault
         elif len(ledger.incidents) < INCIDENTS_MAX:
             incident = Incident(id=_new_id(ledger), subject=subject, since_wall_s=ledger.wall_s)
             ledger.incidents.append(incident)
-            assigned[incident.id] = fault
-    return assigned
+            by_incident[incident.id] = fault
+    return by_incident
 
 
 def _has_gained_code(incident: Incident, subject: Subject) -> bool:
@@ -120,6 +135,7 @@ def _note_presence(ledger: Ledger, incident: Incident, fault: Fault, elapsed_s: 
 
 
 def _news(incident: Incident) -> Kind | None:
+    """Return the kind of message that the incident calls for, or None if it has been sent."""
     if incident.announced is None:
         return "problem"
     if incident.subject.rank > incident.announced_rank:
@@ -207,7 +223,8 @@ def _queue(
         # A channel would deliver the news of its own failure only after its repair.
         is_about_itself = (subject.code, subject.item) == (FindingCode.DELIVERIES_FAILING, channel)
         if channel != "heartbeat" and not is_about_itself:
-            outbox.dropped += len(outbox.messages) >= QUEUED_MAX
+            if len(outbox.messages) >= QUEUED_MAX:
+                outbox.dropped += 1
             outbox.messages = [*outbox.messages, message][-QUEUED_MAX:]
 
 

@@ -1,4 +1,8 @@
-"""Selects from the doctor's results and the history what the owner should hear. No I/O."""
+"""Selects from the doctor's results and the history what the owner should hear. No I/O.
+
+Findings become `Fault`s. Failovers, restarts and repairs become `Occurrence`s. Each gets a
+`Subject`, by which `decisions.py` recognises it in later rounds and decides when to send it.
+"""
 
 import math
 import re
@@ -98,13 +102,13 @@ class Activity:
 
 def observe(evidence: Evidence, activity: Activity) -> Observation:
     status = evidence.status
-    checked = results(evidence)
-    wanted = list(filter(_is_wanted, findings(checked)))
+    check_results = results(evidence)
+    selection = list(filter(_is_wanted, findings(check_results)))
     if not status.has_majority:
         # The first finding names the missing nodes, and the others come from a stale copy.
-        wanted = [replace(wanted[0], remedy=f"{_MAY_BE_CUT_OFF} {wanted[0].remedy}")]
+        selection = [replace(selection[0], remedy=f"{_MAY_BE_CUT_OFF} {selection[0].remedy}")]
     faults: dict[str, Fault] = {}
-    for finding in wanted:
+    for finding in selection:
         subject = _subject(finding, evidence)
         is_certain = finding.code == FindingCode.BACKUP_UNPROVEN
         excused_s = EXCUSED_S[finding.status] if _is_planned(subject, evidence, activity) else 0.0
@@ -113,14 +117,14 @@ def observe(evidence: Evidence, activity: Activity) -> Observation:
         faults.setdefault(subject.key, Fault(subject, excused_s, is_certain))
     return Observation(
         wall_s=status.read_at_s,
-        is_healthy=not any(each.is_problem for each in wanted),
+        is_healthy=not any(each.is_problem for each in selection),
         faults=list(faults.values()),
         occurrences=[
             *_failovers(evidence, activity),
             *_restarts(evidence),
             *_repairs(evidence, activity),
         ],
-        unknown_checks={each.name for each in checked if each.status == "unknown"},
+        unknown_checks={each.name for each in check_results if each.status == "unknown"},
         silent_nodes={node for node in status.members if node not in status.stores},
     )
 
@@ -150,6 +154,10 @@ def _subject(finding: Finding, evidence: Evidence) -> Subject:
 
 
 def _is_planned(subject: Subject, evidence: Evidence, activity: Activity) -> bool:
+    """Whether an operator's request, a running job or the first start explains the finding.
+
+    Other work than a change of that very node does not explain why a node is down.
+    """
     status = evidence.status
     if not evidence.has_store or subject.check not in _DISTURBED_BY_JOBS:
         return False

@@ -1,4 +1,9 @@
-"""What an engine implements to support adoption, and the address of a source."""
+"""What an engine implements to support adoption, and the address of a source.
+
+Adoption moves a running server, the `Source`, into a new cluster. Each node runs a `Replica` of it.
+At the *cutover*, the source is fenced against writes, the replicas catch up, and their data becomes
+the cluster's.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

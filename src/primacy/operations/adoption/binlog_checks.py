@@ -1,4 +1,9 @@
-"""Checks whether a MariaDB or MySQL server can be adopted. They only read from the server."""
+"""Checks whether a MariaDB or MySQL server can be adopted. They only read from the server.
+
+The nodes copy the server's files and then follow its binary log. So the versions and file formats
+must match, and the log must carry every write. A finding blocks the adoption unless it says
+otherwise. A wrong engine, version or account is reported alone.
+"""
 
 import json
 import re
@@ -55,20 +60,20 @@ def findings(
     connection: Connection, engine: str, installed: Version | None, configured: Mapping[str, str]
 ) -> Iterator[Finding]:
     """`installed` is the version of the cluster's server, and `configured` its variables."""
-    found = rows(connection, "SHOW GLOBAL VARIABLES")
-    variables = {str(row["Variable_name"]): str(row["Value"]) for row in found}
+    variable_rows = rows(connection, "SHOW GLOBAL VARIABLES")
+    variables = {str(row["Variable_name"]): str(row["Value"]) for row in variable_rows}
     version = variables["version"]
-    actual = "mariadb" if "MariaDB" in version else "mysql"
+    source_engine = "mariadb" if "MariaDB" in version else "mysql"
     grants = " ".join(each for each in column(connection, "SHOW GRANTS") if " ON *.* " in each)
-    has_all = engine == "mysql" and all(each in grants for each in _MYSQL_PRIVILEGES)
-    if actual != engine:
-        yield Finding(f"the source is version {version}", f"Begin its URL with {actual}://.")
+    has_privileges = engine == "mysql" and all(each in grants for each in _MYSQL_PRIVILEGES)
+    if source_engine != engine:
+        yield Finding(f"the source is version {version}", f"Begin its URL with {source_engine}://.")
     elif installed and (parse_version(version) or ())[:2] != installed[:2]:
         yield Finding(
             f"the source is version {version}, and this host has {installed[0]}.{installed[1]}",
             f"Upgrade the source, or set {engine}.server to a program of the same series.",
         )
-    elif not has_all and "ALL PRIVILEGES" not in grants:
+    elif not has_privileges and "ALL PRIVILEGES" not in grants:
         yield Finding("the account lacks privileges", "Use an account that has ALL ON *.*.")
     else:
         yield from _replication(connection, engine, variables)
@@ -104,9 +109,9 @@ def _mariadb(connection: Connection) -> Iterator[Finding]:
         " FROM mysql.global_priv WHERE CAST(JSON_VALUE(Priv, '$.access') AS UNSIGNED) & %s"
         " AND User NOT RLIKE %s AND User <> %s"
     )
-    own = str(value(connection, "SELECT CURRENT_USER()")).rpartition("@")[0]
+    own_user = str(value(connection, "SELECT CURRENT_USER()")).rpartition("@")[0]
     yield from about(
-        column(connection, query, read_only_admin, _SYSTEM_USERS, own),
+        column(connection, query, read_only_admin, _SYSTEM_USERS, own_user),
         "these accounts could still write to the source after the cutover",
         "Run REVOKE READ_ONLY ADMIN ON *.* FROM each of them.",
     )
@@ -151,9 +156,9 @@ def _contents(connection: Connection) -> Iterator[Finding]:
     accounts = rows(
         connection, "SELECT User, Host FROM mysql.user WHERE User NOT RLIKE %s", _SYSTEM_USERS
     )
-    named = [row for row in accounts if re.fullmatch(r"[^:]*[a-z][^:]*", str(row["Host"]))]
+    by_host_name = [row for row in accounts if re.fullmatch(r"[^:]*[a-z][^:]*", str(row["Host"]))]
     yield from about(
-        [f"{row['User']}@{row['Host']}" for row in named],
+        [f"{row['User']}@{row['Host']}" for row in by_host_name],
         "the cluster does not resolve host names, so these accounts cannot log in over TCP",
         "Create accounts for an address pattern or for '%'.",
         is_blocking=False,

@@ -1,4 +1,12 @@
-"""Each data node's proof that it could continue the archive if it became the primary."""
+"""Each data node's check that it could continue the archive if it became the primary.
+
+A missing mount or a wrong key on a replica would otherwise show only after a failover. So each node
+opens the archive, looks for the newest log, and now and then writes an object. It publishes the
+result for the doctor, but a failure only once it has happened twice in a row.
+
+While archiving is stalled, the node also checks whether the archive is newer than the cluster's
+data. Test restores are another matter; see `prover.py`.
+"""
 
 import asyncio
 import io
@@ -61,7 +69,7 @@ class AccessProof:
             return
         is_stalled = state.is_stalled(self._parts.clock.wall_s())
         is_calm = not is_stalled and not (self._published and self._published.newer)
-        files = self._files()
+        files = self._file_versions()
         is_rare = is_calm and files == self._checked_files and parse_location(url).bucket
         every_s = BUCKET_EVERY_S if is_rare else EVERY_S
         is_due = now_s - self._checked_s >= every_s or is_stalled != self._was_stalled
@@ -88,7 +96,7 @@ class AccessProof:
                 return await newer_end(self._store, archive)
         return None
 
-    def _files(self) -> list[tuple[int, int]]:
+    def _file_versions(self) -> list[tuple[int, int]]:
         """Changes whenever the key or the credentials do."""
         config, versions = self._parts.config, []
         for name in filter(None, (config.backup.key_file, config.backup.credentials_file)):
@@ -98,6 +106,7 @@ class AccessProof:
         return versions
 
     async def _error(self, state: BackupState, owner: str) -> str:
+        """Return why the check failed, or nothing. A check that hangs is awaited again."""
         if self._check is None:
             work = in_thread(self._prove, state, owner)
             self._check = asyncio.get_running_loop().create_task(work)

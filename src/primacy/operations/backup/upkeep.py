@@ -1,4 +1,13 @@
-"""The primary's periodic look at the whole archive: the schedule, spot checks and retention."""
+"""The primary's periodic look at the whole archive: the schedule, spot checks and retention.
+
+Two tasks share each listing of the archive, which is called a *catalog*:
+
+- `schedule` makes the listing, publishes what can be restored, and requests base backups.
+- `maintain` removes abandoned uploads, checks some objects, merges log objects and prunes.
+
+The archive is listed at intervals, and whenever a process announces a change under `CHANGED_KEY`. A
+backup's *donor* is the node from which it was taken.
+"""
 
 import asyncio
 from collections.abc import Mapping
@@ -64,10 +73,10 @@ class Upkeep:
         self._log = log
         self._jobs = Jobs(store, parts.clock)
         self._listings: asyncio.Queue[Catalog] = asyncio.Queue(1)
-        self._newest = (0.0, self._clock.now_s())
+        self._newest_backup_times = (0.0, self._clock.now_s())
         """The time of the newest base backup, and when it was first seen."""
         self._catalog: Catalog | None = None
-        self._doubted: tuple[str, ...] = ()
+        self._suspect_nodes: tuple[str, ...] = ()
         """If the newest base backup does not count, the nodes that may be to blame for that."""
         self._replay_gap = ""
         """Describes log that cannot be replayed, until a base backup follows it."""
@@ -77,7 +86,12 @@ class Upkeep:
         """Whether newly archived log extends the newest recoverable range."""
 
     async def schedule(self) -> None:
-        seen, listed_s, busy_count = None, 0.0, 0
+        """Run until cancelled.
+
+        A base backup is requested if the newest one is too old or in doubt, or if a restore cannot
+        reach the end of the log from any backup.
+        """
+        listed_version, listed_s, busy_count = None, 0.0, 0
         while True:
             # Read the job first, because it announces its backup before it ends.
             job = await base_job.active_job(self._jobs)
@@ -85,28 +99,30 @@ class Upkeep:
             version = (changes.items, self._log.head.restarts)
             is_idle = self._log.head.write_within_s and self._log.busy_count == busy_count
             every_s = IDLE_EVERY_S if is_idle else EVERY_S
-            if version != seen or self._clock.now_s() - listed_s >= every_s:
-                if version != seen or not is_idle:
+            if version != listed_version or self._clock.now_s() - listed_s >= every_s:
+                if version != listed_version or not is_idle:
                     self._spot_check_at_s = 0.0
                 listed_s, busy_count = self._clock.now_s(), self._log.busy_count
                 catalog = await in_thread(self._archive.catalog)
                 url = self._publisher.state.url
                 self._publisher.update(proofs=await read_proofs(self._store, url))
                 await self._publish_faults(catalog)
-                self._consider(catalog)
+                self._take_listing(catalog)
                 await self._publish_listing(catalog)
-                seen = version
-            found = await read_prefix(self._store, NODES_PREFIX, NodeStatus, is_serializable=True)
-            statuses = {each.node: each for each in found.values()}
+                listed_version = version
+            records = await read_prefix(self._store, NODES_PREFIX, NodeStatus, is_serializable=True)
+            statuses = {each.node: each for each in records.values()}
             # While a mismatch is open, no copy is known to be right.
             is_undecided = self._replay_gap and any(each.mismatch for each in statuses.values())
             is_old = self._age_s() >= self._settings.every_s
             is_due = is_old or not (self.is_range_open or is_undecided)
             if await self._mark_damaged_donors() or await self._mark_unreplayable(statuses):
                 await announce_change(self._store)
-            elif job is None and (is_due or self._doubted):
-                is_new = await cluster_level(self._store) >= Level.V5
-                await base_job.request_backup(self._jobs, self._doubted if is_new else ())
+            elif job is None and (is_due or self._suspect_nodes):
+                has_level_5 = await cluster_level(self._store) >= Level.V5
+                await base_job.request_backup(
+                    self._jobs, self._suspect_nodes if has_level_5 else ()
+                )
             failure = base_job.lasting_failure(job) if job else ""
             self._publisher.report("schedule", "; ".join(filter(None, (self._replay_gap, failure))))
             if self.is_range_open:
@@ -118,11 +134,15 @@ class Upkeep:
         """Nobody knows since when a node has been damaged, unless a backup of it was verified."""
         catalog = self._catalog
         marks = await read_prefix(self._store, SUSPECTS_PREFIX, SuspectRecord, is_serializable=True)
-        wrong = {(each.node, each.incarnation) for each in marks.values() if each.is_wrong}
-        if catalog is None or not wrong:
+        damaged_members = {
+            (each.node, each.incarnation) for each in marks.values() if each.is_wrong
+        }
+        if catalog is None or not damaged_members:
             return False
-        copies = [each for each in catalog.sound_bases if (each.node, each.incarnation) in wrong]
-        unverified = takewhile(lambda each: not catalog.verified_s(each), reversed(copies))
+        backups = [
+            each for each in catalog.sound_bases if (each.node, each.incarnation) in damaged_members
+        ]
+        unverified = takewhile(lambda each: not catalog.verified_s(each), reversed(backups))
         names = [VERIFIED + each.id + DONOR for each in unverified]
         await in_thread(self._archive.mark, names)
         return bool(names)
@@ -143,9 +163,11 @@ class Upkeep:
     def _age_s(self) -> float:
         """The age of the newest base backup. A time in the future does not delay the next one."""
         taken_s = self._publisher.state.last_backup_s or 0
-        if taken_s != self._newest[0]:
-            self._newest = taken_s, self._clock.now_s()
-        return max(self._clock.wall_s() - taken_s, self._clock.now_s() - self._newest[1])
+        if taken_s != self._newest_backup_times[0]:
+            self._newest_backup_times = taken_s, self._clock.now_s()
+        return max(
+            self._clock.wall_s() - taken_s, self._clock.now_s() - self._newest_backup_times[1]
+        )
 
     async def _publish_faults(self, catalog: Catalog) -> None:
         stored = catalog.objects.get(faults.FAULTS)
@@ -171,24 +193,25 @@ class Upkeep:
         listing = encoded(Listing(self._publisher.state.url, backups))
         await self._store.txn(Txn(then=(Put(LISTING_KEY, listing),)))
 
-    def _consider(self, catalog: Catalog) -> None:
+    def _take_listing(self, catalog: Catalog) -> None:
+        """Publish what a new listing shows, and hand it to `maintain` in place of any older one."""
         self._log.check_newest(catalog.head)
         problems = catalog.problems
         if (head_error := catalog.unreadable.get(catalog.head.name)) is not None:
             self._log.is_head_lost = True  # It is written again at once.
             problems.remove(head_error)
         self._catalog = catalog
-        self._doubted = ()
+        self._suspect_nodes = ()
         if catalog.whole_bases and (newest := catalog.whole_bases[-1]).id in catalog.doubts:
             attempt = self._publisher.state.proofs.attempt
             compared = (attempt.node,) if attempt and attempt.backup == newest.id else ()
-            self._doubted = (newest.node, *compared)
-        failed = catalog.failed_verifications
-        problems = [each for each in problems if each not in failed]
-        self._publisher.report("proof", "".join(failed[-1:]))
+            self._suspect_nodes = (newest.node, *compared)
+        failures = catalog.failed_verifications
+        problems = [each for each in problems if each not in failures]
+        self._publisher.report("proof", "".join(failures[-1:]))
         bases = catalog.sound_bases
         ranges = catalog.ranges
-        verified = [self._publisher.state.last_verified_s, *map(catalog.verified_s, bases)]
+        verified_s = [self._publisher.state.last_verified_s, *map(catalog.verified_s, bases)]
         self.is_range_open = catalog.reaches_end
         self._replay_gap = catalog.unreplayable_after(ranges[-1].last) if ranges else ""
         self._publisher.report("contents", "; ".join(problems[:3]))
@@ -196,12 +219,12 @@ class Upkeep:
             recoverable_from_s=ranges[-1].base.time_s if ranges else None,
             recoverable_to_s=ranges[-1].last_s if ranges else None,
             backups=len(bases),
-            failed_verification="".join(failed[-1:]),
-            newest_backup=bases[-1].id if bases and not self._doubted else "",
+            failed_verification="".join(failures[-1:]),
+            newest_backup=bases[-1].id if bases and not self._suspect_nodes else "",
             newest_backup_node=bases[-1].node if bases else "",
             stored_bytes=catalog.stored_bytes,
             last_backup_s=bases[-1].time_s if bases else None,
-            last_verified_s=max(filter(None, verified), default=None) if bases else None,
+            last_verified_s=max(filter(None, verified_s), default=None) if bases else None,
         )
         with suppress(asyncio.QueueEmpty):
             self._listings.get_nowait()

@@ -83,7 +83,8 @@ class LinkSupervisor:
                 await self._step(site, revision)
                 reported = ""
             except PrimacyError as error:
-                if reported != (reported := str(error)):
+                if str(error) != reported:
+                    reported = str(error)
                     fields = {"service": "links", "reason": reported}
                     self._parts.events(Event("service-failed", dict(fields)))
             await self._parts.clock.sleep(CHECK_EVERY_S)
@@ -113,6 +114,11 @@ class LinkSupervisor:
             self._site_revision = Revision(0)
 
     async def _step(self, site: SiteRecord, revision: Revision) -> None:
+        """Apply the site's record to the database, and on the primary run and report the links.
+
+        An election stops all links. `_primary_revision` advances only if this node has won it, so a
+        replica returns early each time.
+        """
         parts = self._parts
         if self._refusal != "":
             await self._check_settings()
@@ -124,33 +130,38 @@ class LinkSupervisor:
             self._engine.url = site_engine(self._config, own_url).url
             await asyncio.to_thread(self._engine.configure, parts.node, site)
             self._site_revision = revision
-        primary, elected = await read(self._store, PRIMARY_KEY, PrimaryRecord)
-        if elected != self._primary_revision:
+        primary, primary_revision = await read(self._store, PRIMARY_KEY, PrimaryRecord)
+        if primary_revision != self._primary_revision:
             self._stop_all()
             if primary is None or primary.node != parts.node:
                 return
             lineage = await current_lineage(self._store, parts.config.cluster.id)
             await asyncio.to_thread(self._engine.begin_epoch, site.name, lineage)
-            self._primary_revision = elected
+            self._primary_revision = primary_revision
         if primary is not None:
             await self._adjust(site)
             await self._publish(site)
 
     async def _adjust(self, site: SiteRecord) -> None:
-        failing = [name for name, run in self._runs.items() if run.error is not None]
-        wanted = sources(site, failing)
-        kept = sources(site, site.links)  # All that may be needed: a ring has them stand by.
+        """Start and stop threads to match the topology. A failing link may activate a spare one."""
+        failing_links = [name for name, run in self._runs.items() if run.error is not None]
+        active_links = sources(site, failing_links)
+        possible_links = sources(
+            site, site.links
+        )  # All that may be needed: a ring has them stand by.
         for name, run in self._runs.items():
-            if name not in kept or self._link_ids[name] != site.links[name].id:
+            if name not in possible_links or self._link_ids[name] != site.links[name].id:
                 run.stop.set()
-        for name in kept:
+        for name in possible_links:
             if name not in self._runs or self._runs[name].stop.is_set():
                 url = await stored_url(self._records, name, self._scratch)
-                run = self._runs[name] = LinkRun(peer=name, url=url, is_standby=name not in wanted)
+                run = self._runs[name] = LinkRun(
+                    peer=name, url=url, is_standby=name not in active_links
+                )
                 self._link_ids[name] = site.links[name].id
                 work = partial(_keep_running, self._engine, run, self._parts)
                 threading.Thread(target=work, name=f"link-{name}", daemon=True).start()
-            self._runs[name].is_standby = name not in wanted
+            self._runs[name].is_standby = name not in active_links
 
     async def _publish(self, site: SiteRecord) -> None:
         before = self._report
@@ -168,15 +179,15 @@ class LinkSupervisor:
         with suppress(PrimacyError):  # The links show why the database does not answer.
             summary = await asyncio.to_thread(self._engine.summary)
         report = replace(report, wall_s=wall_s, **summary._asdict())
-        current = (
+        compares = (
             unchanged(PRIMARY_KEY, self._primary_revision),
             unchanged(SITE_KEY, self._site_revision),
         )
-        await self._store.txn(Txn(current, (Put(REPORT_KEY, encoded(report)),)))
+        await self._store.txn(Txn(compares, (Put(REPORT_KEY, encoded(report)),)))
         self._report = report
-        known = {each.name: each.state for each in before.links}
+        old_states = {each.name: each.state for each in before.links}
         for each in links:
-            if known.get(each.name) != each.state:
+            if old_states.get(each.name) != each.state:
                 fields = {"link": each.name, "state": each.state, "reason": each.error}
                 self._parts.events(Event("link-state", dict(fields)))
 

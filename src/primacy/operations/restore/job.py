@@ -3,6 +3,11 @@
 Each step polls the store and derives its next transaction from what it reads, so any process can
 continue it. A step waits for as long as the cluster may still get there. It fails only if the data
 cannot be restored or started. docs/contributors/protocols/restore.md explains why they are safe.
+
+`job_steps` lists them. One node *stages* the data beside its server, on an order in the store. The
+*switch* then makes that data the cluster's, and gives the record its `first_epoch`. Each *attempt*
+belongs to one node, and another begins if that node fails. A cluster is *stranded* if it has lost
+the only copy of its restored data.
 """
 
 import secrets
@@ -76,12 +81,12 @@ class _Steps:
         self._store = store
         self._goal = goal
         self._clock = SystemClock()
-        self._changed: dict[str, tuple[Revision, float]] = {}
+        self._revisions: dict[str, tuple[Revision, float]] = {}
         """The last revision of each watched key, and when it was first seen."""
-        self._renewed: set[str] = set()
+        self._changed_keys: set[str] = set()
         """The watched keys that have been seen to change."""
         self._alive_s: dict[NodeId, float] = {}
-        self._rounds: set[tuple[object, float]] = set()
+        self._archiver_reports: set[tuple[object, float]] = set()
         self._starts = 0
 
     async def stop(self, run: JobRun) -> Outcome:
@@ -126,9 +131,9 @@ class _Steps:
             return Waiting("waiting for the archiver to start")
         if state.archived.epoch == end.epoch:
             # PostgreSQL's end can lie within a record of its own, which is never archived in part.
-            self._rounds = {each for each in self._rounds if each[0] == end}
-            self._rounds.add((end, state.current_at_s))
-        if state.has_archived(end) or len(self._rounds) >= ARCHIVER_ROUNDS:
+            self._archiver_reports = {each for each in self._archiver_reports if each[0] == end}
+            self._archiver_reports.add((end, state.current_at_s))
+        if state.has_archived(end) or len(self._archiver_reports) >= ARCHIVER_ROUNDS:
             return DONE
         error = f": {state.error}" if state.error else ""
         return Waiting(f"archived up to {state.archived} of {end}{error}")
@@ -176,7 +181,10 @@ class _Steps:
         return Txn(txn.compares, (*txn.then, put_claim(epoch, claim)))
 
     async def _prepare(self, run: JobRun, view: StoreView, record: RestoreRecord) -> Waiting | None:
-        """Get the restored data onto a live node, beginning another attempt if necessary."""
+        """Get the restored data onto a live node, beginning another attempt if necessary.
+
+        Return None once the data is staged and its node is known to be alive.
+        """
         order, mod = await read_order(self._store, record.attempt)
         if order is None:
             is_archived = run.job.can_cancel and record.stopped_at is not None
@@ -206,7 +214,9 @@ class _Steps:
             await self._save_result(run, order.id, order.staged)
         # Do not discard anything for the sake of a node that may have just failed.
         is_alive = silent_s < ALIVE_S and record.node in self._alive()
-        is_sure = record.first_epoch or (is_alive and (order.key in self._renewed or not confirms))
+        is_sure = record.first_epoch or (
+            is_alive and (order.key in self._changed_keys or not confirms)
+        )
         return None if is_sure else Waiting(f"waiting for {record.node}")
 
     async def _after_failure(
@@ -280,7 +290,7 @@ class _Steps:
         now_s = self._clock.now_s()
         for item in (await self._store.range(NODES_PREFIX, is_prefix=True)).items:
             name = NodeId(item.key.removeprefix(NODES_PREFIX))
-            if item.key in self._changed and self._changed[item.key][0] != item.mod:
+            if item.key in self._revisions and self._revisions[item.key][0] != item.mod:
                 self._alive_s[name] = now_s
             self._silent_s(item.key, item.mod)
         able = set(self._alive()) & set(self._config.candidates) - {node}
@@ -293,14 +303,14 @@ class _Steps:
 
     def _status_age_s(self, node: NodeId) -> float:
         key = NODES_PREFIX + node
-        return self._silent_s(key, self._changed.get(key, (Revision(0),))[0])
+        return self._silent_s(key, self._revisions.get(key, (Revision(0),))[0])
 
     def _silent_s(self, key: str, mod: Revision) -> float:
         """How long `key` has been seen at this revision."""
-        if key not in self._changed or self._changed[key][0] != mod:
-            self._renewed |= {key} & self._changed.keys()
-            self._changed[key] = mod, self._clock.now_s()
-        return self._clock.now_s() - self._changed[key][1]
+        if key not in self._revisions or self._revisions[key][0] != mod:
+            self._changed_keys |= {key} & self._revisions.keys()
+            self._revisions[key] = mod, self._clock.now_s()
+        return self._clock.now_s() - self._revisions[key][1]
 
 
 def _remedy(job: Job) -> str:

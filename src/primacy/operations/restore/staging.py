@@ -1,4 +1,14 @@
-"""Checks, previews and restores a target on a data node, beside its running server. Blocks."""
+"""Checks, previews and restores a target on a data node, beside its running server. Blocks.
+
+To *stage* a restore in place is to build the restored data in a separate directory, while the
+cluster's own data is untouched. The *preview* counts the transactions that the restore would
+discard. Each earlier restore began a new *history* in the archive, so these transactions can lie in
+several *stretches* of log.
+
+A restore that discards data is refused unless the archive could bring the present state back. A
+*forward* restore, to an archive that is newer than the nodes, is refused while another cluster may
+be writing to that archive.
+"""
 
 import math
 import shutil
@@ -63,7 +73,7 @@ class Staging:
     def preview(self) -> Preview:
         if self.order.is_rollback:  # It goes back to the data from which this history began.
             current = self.archive.catalog()
-            return self._counted(current, [Stretch(current, 0, math.inf)], None)
+            return self._summarise(current, [Stretch(current, 0, math.inf)], None)
         is_running = self.order.is_discarding or self.order.goal.is_forward
         if is_running and self._adapter.is_shard(self.config, self.order.node):
             raise shard_refusal()
@@ -73,20 +83,21 @@ class Staging:
         target = plan.target
         sequence = target.timed_after if target.sequence is None else target.sequence
         if target == Target():
-            return self._counted(current, [], plan)
+            return self._summarise(current, [], plan)
         stretches = discarded_stretches(histories, self.order.origins, plan.catalog, sequence)
-        return self._counted(current, stretches, plan)
+        return self._summarise(current, stretches, plan)
 
-    def _counted(
+    def _summarise(
         self, current: Catalog, stretches: list[Stretch], plan: restoring.Plan | None
     ) -> Preview:
+        """Summarise what is discarded. After `COUNT_WITHIN_S`, the preview is marked incomplete."""
         emptied = self._emptied_tables()
         count = 0
         first_s = None
         is_complete = False
         statements = Discards(self.config.cluster.engine)
         with suppress(_OutOfTime):
-            for each in self._discarded(stretches, plan):
+            for each in self._discarded_transactions(stretches, plan):
                 count = count + 1
                 first_s = first_s or each.time_s
                 statements.add(each.statements)
@@ -115,18 +126,18 @@ class Staging:
         for path in (output, companion(output)):  # A result that was never reported.
             shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
         engine = self._adapter.in_place_restorer(self.config)
-        done = restoring.restore_target(
+        result = restoring.restore_target(
             self.archive, plan.catalog, goal.target, engine, output, self.report, goal.base_id
         )
         if goal.is_forward:
             self._check_abandoned(current, self.archive.tail())
         if self.order.is_discarding:
-            self._check_present_state(current, done.base)
+            self._check_present_state(current, result.base)
         return Staged(
-            backup=done.base.id,
-            position=done.point.position,
-            time_s=done.point.time_s or 0.0,
-            warnings=[encodable(each) for each in done.point.warnings],
+            backup=result.base.id,
+            position=result.point.position,
+            time_s=result.point.time_s or 0.0,
+            warnings=[encodable(each) for each in result.point.warnings],
             end=current.end,
             end_s=current.end_s,
             head_epoch=current.head.epoch,
@@ -142,6 +153,7 @@ class Staging:
         return adapter
 
     def _plan(self) -> tuple[Catalog, restoring.Plan]:
+        """Return the current history's catalog, and the plan, which may use an earlier history."""
         goal = self.order.goal
         current = self.archive.catalog()
         current = self.archive.with_parts(current, current.bases)
@@ -207,7 +219,7 @@ class Staging:
                 hint="Free some space. The present data is kept until the restore is complete.",
             )
 
-    def _discarded(
+    def _discarded_transactions(
         self, stretches: list[Stretch], plan: restoring.Plan | None
     ) -> Iterator[LoggedTransaction]:
         """Yield the transactions that the present data has and the restored data will lack."""
@@ -221,7 +233,9 @@ class Staging:
         for stretch in stretches:
             # On PostgreSQL, a transaction can begin to take effect long before it commits.
             is_timed = plan and plan.catalog.head.first_epoch == stretch.history.head.first_epoch
-            timed = plan.target if plan and is_timed and not steps_in(plan.catalog) else Target()
+            time_target = (
+                plan.target if plan and is_timed and not steps_in(plan.catalog) else Target()
+            )
             is_after = False
             for each in self._transactions(stretch, report):
                 start = each.before.sequence
@@ -231,7 +245,7 @@ class Staging:
                     continue
                 if start >= stretch.until:
                     break
-                is_late = timed.is_past(stretch.after + 1, each.time_s)
+                is_late = time_target.is_past(stretch.after + 1, each.time_s)
                 if is_after := is_after or start >= stretch.after or is_late:
                     yield each
 
@@ -239,16 +253,16 @@ class Staging:
         """Begin at a base backup if there is one before, since it tells the names of the tables."""
         history = stretch.history
         engine = self._adapter.in_place_restorer(self.config)
-        earlier = [each for each in history.bases if each.sequence <= stretch.after]
-        done = earlier[-1].sequence if earlier else 0
+        earlier_bases = [each for each in history.bases if each.sequence <= stretch.after]
+        read_until = earlier_bases[-1].sequence if earlier_bases else 0
         for log in history.logs if history.bases else ():
-            if log.last.sequence > done and log.after.sequence < stretch.until:
-                start = max(done, log.after.sequence)
+            if log.last.sequence > read_until and log.after.sequence < stretch.until:
+                start = max(read_until, log.after.sequence)
                 logs = history.logs_after(start, stretch.until)
                 bases = [each for each in history.bases if each.sequence >= start]
                 chunks = restoring.read_chunks(self.archive, logs, start, report)
                 yield from engine.transactions((bases or history.bases[-1:])[0].info, chunks)
-                done = logs[-1].last.sequence
+                read_until = logs[-1].last.sequence
 
 
 def _is_readable(stretch: Stretch) -> bool:

@@ -1,6 +1,15 @@
 """Leads the comparisons that are due after schema changes, in the primary's side process.
 
 A round compares what it can, definitions and small tables first. `migration_schedule` starts it.
+
+A schema change can have different results on different nodes. So each leaves a `Due` record in the
+store for a definition or for a table's rows. It holds the nodes that have been compared, those in
+progress, and how far they have come. `OBJECTS` is a pseudo-table whose rows are the definitions.
+
+1. Find the replicas that can take part. The reason why one cannot is an *obstacle*.
+2. Hash a batch on the primary, and compare it with those replicas.
+3. Confirm each difference, and report it as a write that did not replicate.
+4. Save each record's progress, or delete it once all nodes have been compared.
 """
 
 from collections import Counter, deque
@@ -76,8 +85,8 @@ class MigrationRound:
         self._node = primary.node
         self._fence = fence
         self._replicas = StoreReplicas(store, (fence,))
-        self._own = Copy(reader_for(parts.config, parts.node))
-        self._ready: dict[NodeId, Incarnation | None] = {}
+        self._own_copy = Copy(reader_for(parts.config, parts.node))
+        self._ready_replicas: dict[NodeId, Incarnation | None] = {}
         self._obstacles: list[str] = []
         self._revision = Revision(0)
         self._queue: deque[_Entry] = deque()
@@ -96,7 +105,7 @@ class MigrationRound:
     async def _compare_all(self) -> bool:
         """Return False if the round has given way to further schema changes."""
         async with TURN:
-            self._ready = await self._participants(self._config.data_nodes)
+            self._ready_replicas = await self._participants(self._config.data_nodes)
             self._queue = deque(await self._entries())
         until_s = self._clock.now_s() + ROUND_MIN_S
         while entries := await self._next_entries():
@@ -110,20 +119,23 @@ class MigrationRound:
         return True
 
     async def _conclude(self, migration: Migration) -> None:
-        left = len((await read_all(self._store, DUE_PREFIX)).items)
+        """Record whether comparisons remain due and why, unless the schema has changed again."""
+        due_count = len((await read_all(self._store, DUE_PREFIX)).items)
         changes: list[Op] = []
-        if left > WAITING_MAX:
+        if due_count > WAITING_MAX:
             changes.append(Delete(DUE_PREFIX, is_prefix=True))
-            reason = f"{left} comparisons after schema changes were given up; run `primacy verify`"
+            reason = (
+                f"{due_count} comparisons after schema changes were given up; run `primacy verify`"
+            )
             self._events(Event("comparison-failed", {"reason": reason}))
         reasons = list(dict.fromkeys(self._obstacles))[:OBSTACLES_SHOWN]
-        is_due = 0 < left <= WAITING_MAX
+        is_due = 0 < due_count <= WAITING_MAX
         obstacle = ("; ".join(reasons) or "it was interrupted") if is_due else ""
         changes.append(
             Put(MIGRATION_KEY, encoded(replace(migration, is_due=is_due, obstacle=obstacle)))
         )
         fences = (self._fence, unchanged(MIGRATION_KEY, self._revision))
-        if (await self._store.txn(Txn(fences, tuple(changes)))).is_success and not left:
+        if (await self._store.txn(Txn(fences, tuple(changes)))).is_success and not due_count:
             self._events(Event("migration-compared", {}))
 
     async def _participants(self, among: Collection[NodeId]) -> dict[NodeId, Incarnation | None]:
@@ -136,23 +148,25 @@ class MigrationRound:
             if mark.is_wrong and node in reasons:
                 reasons[node] = "its data is to be replaced"
         order = Order(kind="version")
-        own = await COMPARING.run(partial(self._own.carry_out, order))
-        if own.error:
-            raise NodeFailed(self._node, own.error)
-        asked = [node for node, reason in reasons.items() if not reason and node in among]
-        for node, answer in (await self._replicas.ask(asked, order) if asked else {}).items():
-            is_alike = answer.knows_objects and answer.text == own.text
+        own_answer = await COMPARING.run(partial(self._own_copy.carry_out, order))
+        if own_answer.error:
+            raise NodeFailed(self._node, own_answer.error)
+        candidates = [node for node, reason in reasons.items() if not reason and node in among]
+        for node, answer in (
+            await self._replicas.ask(candidates, order) if candidates else {}
+        ).items():
+            is_alike = answer.knows_objects and answer.text == own_answer.text
             reasons[node] = answer.error or ("" if is_alike else "it runs another release")
         self._obstacles += [f"{node}: {reason}" for node, reason in reasons.items() if reason]
-        return {node: statuses[node].incarnation for node in asked if not reasons[node]}
+        return {node: statuses[node].incarnation for node in candidates if not reasons[node]}
 
     async def _entries(self) -> list[_Entry]:
         items = (await read_all(self._store, DUE_PREFIX)).items
         dues = [decoded(Due, item.value) for item in items]
         listed: list[Table] = []
         if any(due.target.table != OBJECTS for due in dues):
-            listing = COMPARING.run(self._own.reader.tables)
-            _ = COMPARING.run(self._own.release)
+            listing = COMPARING.run(self._own_copy.reader.tables)
+            _ = COMPARING.run(self._own_copy.release)
             listed = await listing
         tables = {each.name: each for each in (Table(OBJECTS), *listed)}
         entries = []
@@ -167,22 +181,22 @@ class MigrationRound:
 
     async def _next_entries(self) -> list[_Entry]:
         """Take entries from the queue that need the same nodes, and remove those that need none."""
-        taken: list[_Entry] = []
+        entries: list[_Entry] = []
         needless: list[_Entry] = []
-        while self._queue and len(taken) < CHANGES_AT_ONCE:
+        while self._queue and len(entries) < CHANGES_AT_ONCE:
             entry = self._queue[0]
-            due = entry.due.next_attempt(self._node, self._ready)
+            due = entry.due.next_attempt(self._node, self._ready_replicas)
             if entry.table.obstacle or self._is_done(entry.due):
                 needless.append(entry)
             elif due is not None:
-                if taken and not _go_together(taken[0].due, due):
+                if entries and not _go_together(entries[0].due, due):
                     break
                 entry.due = due
-                taken.append(entry)
+                entries.append(entry)
             self._queue.popleft()
         for start in range(0, len(needless), CHANGES_AT_ONCE):
             await self._save(needless[start : start + CHANGES_AT_ONCE])
-        return taken
+        return entries
 
     def _is_done(self, due: Due) -> bool:
         nodes = compared_nodes(self._config)
@@ -195,18 +209,18 @@ class MigrationRound:
         try:
             read_entries = await COMPARING.run(partial(self._hash, entries, batch))
             comparison = Comparison(
-                self._node, self._own, COMPARING, self._replicas, nodes, Counter()
+                self._node, self._own_copy, COMPARING, self._replicas, nodes, Counter()
             )
             findings = await comparison.compare(batch.hashed)
         except NodeFailed as failure:
             if failure.node == self._node:
                 raise
-            del self._ready[failure.node]
+            del self._ready_replicas[failure.node]
             self._obstacles.append(failure.what)
             self._queue.extendleft(reversed(entries))
             return batch.size_bytes
         finally:
-            _ = COMPARING.run(self._own.release)
+            _ = COMPARING.run(self._own_copy.release)
         self._queue.extendleft(reversed(entries[len(read_entries) :]))
         if findings.differences and not await self._confirm(read_entries, findings):
             return batch.size_bytes
@@ -222,10 +236,11 @@ class MigrationRound:
             due, hashed, unchecked = entry.due, len(batch.hashed), len(batch.unchecked)
             rest = due.target if due.is_one_definition else Range(entry.table.name, due.after)
             batch.cursor, batch.units = rest, due.units
-            entry.has_ended = add_range(self._own.reader, batch, rest, self._clock)
+            entry.has_ended = add_range(self._own_copy.reader, batch, rest, self._clock)
             entry.error = "".join(each.reason for each in batch.unchecked[unchecked:])
             if not entry.has_ended:
-                return [*entries[: count + (len(batch.hashed) > hashed)]]
+                has_begun = len(batch.hashed) > hashed
+                return [*entries[: count + 1 if has_begun else count]]
         return [*entries]
 
     async def _confirm(self, entries: Sequence[_Entry], findings: Findings) -> bool:
@@ -244,14 +259,20 @@ class MigrationRound:
                 is_found = any(map(entry.has_difference, findings.differences))
                 if is_found and await self._has_changed(*watched):
                     changed.append(entry)
-        before, self._ready = self._ready, await self._participants(self._ready)
+        before, self._ready_replicas = (
+            self._ready_replicas,
+            await self._participants(self._ready_replicas),
+        )
         nodes = entries[0].due.comparing - {self._node}
-        if not changed and all(self._ready.get(node, "") == before[node] for node in nodes):
+        if not changed and all(
+            self._ready_replicas.get(node, "") == before[node] for node in nodes
+        ):
             return True
         self._queue.extendleft(each for each in reversed(entries) if each not in changed)
         return False
 
     async def _has_changed(self, key: str, mod: Revision | None = None) -> bool:
+        """Whether `key` has left revision `mod`, by default that of the round's `Migration`."""
         items = (await self._store.range(key)).items
         return [each.mod for each in items] != [mod or self._revision]
 
@@ -259,22 +280,26 @@ class MigrationRound:
         """Report the entry's differences, and note how far each node has come."""
         due = entry.due
         errors = [entry.error, *(why for part, why in findings.unchecked if entry.has_part(part))]
-        differing: set[NodeId] = set()
+        differing_nodes: set[NodeId] = set()
         for difference in filter(entry.has_difference, findings.differences):
             errors += [f"{node}: {error}" for node, error in difference.damaged.items()]
             if difference.groups:
                 await self._report(entry, difference)
-                differing.update(*(each for each in difference.groups if self._node not in each))
+                differing_nodes.update(
+                    *(each for each in difference.groups if self._node not in each)
+                )
         error = next(filter(None, errors), "")
         if error:
             self._obstacles.append(f"{entry.table.name} could not be compared: {error}")
-        done = due.comparing if entry.has_ended and not error else differing
-        compared = due.compared.union(done, [self._node]) if done else due.compared
-        left = due.comparing - done - {self._node}
-        if error or not left or batch.cursor is None:
+        finished_nodes = due.comparing if entry.has_ended and not error else differing_nodes
+        compared = (
+            due.compared.union(finished_nodes, [self._node]) if finished_nodes else due.compared
+        )
+        remaining_nodes = due.comparing - finished_nodes - {self._node}
+        if error or not remaining_nodes or batch.cursor is None:
             entry.due = replace(due, compared=compared, comparing=frozenset(), after=None, units=0)
         else:
-            comparing, after = left | {self._node}, batch.cursor.after
+            comparing, after = remaining_nodes | {self._node}, batch.cursor.after
             entry.due = replace(
                 due, compared=compared, comparing=comparing, after=after, units=batch.units
             )

@@ -1,4 +1,13 @@
-"""Leads a comparison on the primary: batch after batch, at a limited rate, saving its progress."""
+"""Leads a comparison on the primary: batch after batch, at a limited rate, saving its progress.
+
+For each batch, the primary hashes the next ranges of rows, and orders the replicas through the
+store to hash the same ones. The definitions come first, as a pseudo-table. A replica that cannot
+take part in a batch is recorded as having *missed* it.
+
+A difference counts only if, after the batch, the replicas still follow this primary and have the
+same *incarnation*, which changes when a node's data is replaced. Otherwise the batch is repeated.
+`verdicts.py` reports the differences to the cluster.
+"""
 
 import asyncio
 import os
@@ -72,7 +81,7 @@ class Runner:
         self._run = run
         self._primary = primary
         self._replicas = StoreReplicas(store, (run.fence, fence))
-        self._own = Copy(reader_for(parts.config, parts.node))
+        self._own_copy = Copy(reader_for(parts.config, parts.node))
         self._thread = COMPARING
         self._has_objects = parts.config.engine.capabilities.replicas_share_mistakes
         self._progress = saved_progress(run, parts.clock.wall_s())
@@ -87,7 +96,7 @@ class Runner:
         try:
             await self._run.progress("listing the tables", None)
             tables = await self._tables()
-            own = await self._thread.run(partial(self._own.carry_out, Order(kind="version")))
+            own = await self._thread.run(partial(self._own_copy.carry_out, Order(kind="version")))
             self._versions[self._primary.node] = own.text
             while not self._progress.is_scanned:
                 async with TURN:
@@ -95,22 +104,22 @@ class Runner:
                 await self._clock.sleep(pause_s)
             await self._save(is_final=True)
         finally:
-            _ = self._thread.run(self._own.release)  # A cancelled read may still be running.
+            _ = self._thread.run(self._own_copy.release)  # A cancelled read may still be running.
 
     async def _tables(self) -> list[Table]:
         """A primary that cannot even list its tables is marked, so that another node takes over."""
         with suppress(Corrupt):
-            return await self._thread.run(self._own.reader.tables)
+            return await self._thread.run(self._own_copy.reader.tables)
         try:
-            await self._thread.run(self._own.release)
-            return await self._thread.run(self._own.reader.tables)
+            await self._thread.run(self._own_copy.release)
+            return await self._thread.run(self._own_copy.reader.tables)
         except Corrupt as error:
             member = Member(self._primary.node, self._primary.incarnation)
             detail = f"its tables cannot be listed: {error.what}"
             await mark_suspect(self._store, member, "damaged", detail, wall_s=self._clock.wall_s())
             raise
 
-    async def _step(self, listed: Sequence[Table]) -> float:
+    async def _step(self, own_tables: Sequence[Table]) -> float:
         """Compare one batch, and return how long to pause."""
         nodes = await self._participants()
         progress = self._progress
@@ -118,17 +127,19 @@ class Runner:
             progress.missed.setdefault(self._primary.node, "no replica could be compared with it")
             progress.is_scanned = True
             return 0
-        tables = [self._definitions_for(nodes, listed[0]), *listed[1:]]
+        tables = [self._definitions_for(nodes, own_tables[0]), *own_tables[1:]]
         began_s = self._clock.now_s()
         cursor = progress.cursor or Range(DEFINITIONS)
-        if tables[0].name != listed[0].name:
+        if tables[0].name != own_tables[0].name:
             cursor = _renamed(cursor, DEFINITIONS, OBJECTS)
-        scan = partial(next_batch, self._own.reader, tables, cursor, progress.units, self._clock)
+        scan = partial(
+            next_batch, self._own_copy.reader, tables, cursor, progress.units, self._clock
+        )
         counts = self._counts.copy()
         try:
             batch = await self._thread.run(scan)
             comparison = Comparison(
-                self._primary.node, self._own, self._thread, self._replicas, nodes, counts
+                self._primary.node, self._own_copy, self._thread, self._replicas, nodes, counts
             )
             findings = await comparison.compare(batch.hashed)
         except NodeFailed as failure:
@@ -137,13 +148,13 @@ class Runner:
             self._note_failure(failure)
             return 0
         finally:
-            _ = self._thread.run(self._own.release)
+            _ = self._thread.run(self._own_copy.release)
         if findings.differences and not await self._are_unchanged(nodes):
             return 0
         self._counts = counts
         self._failures.clear()
         self._add(batch, findings)
-        await self._report(listed)
+        await self._report(own_tables)
         if progress.is_scanned:
             return 0
         return await self._pause_s(batch, self._clock.now_s() - began_s)
@@ -214,19 +225,22 @@ class Runner:
         self._progress = Progress(started_at_s=self._clock.wall_s())
 
     async def _check_versions(self, reasons: dict[NodeId, str]) -> None:
-        unknown = [n for n, reason in reasons.items() if not reason and n not in self._versions]
-        if unknown:
-            for node, answer in (await self._replicas.ask(unknown, Order(kind="version"))).items():
+        """Add to `reasons` each replica that cannot be asked, or runs another version."""
+        new_nodes = [n for n, reason in reasons.items() if not reason and n not in self._versions]
+        if new_nodes:
+            for node, answer in (
+                await self._replicas.ask(new_nodes, Order(kind="version"))
+            ).items():
                 if answer.error:
                     reasons[node] = answer.error
                     self._left_out[node] = (self._clock.now_s() + LEFT_OUT_FOR_S, answer.error)
                 else:
                     self._versions[node] = answer.text
                     self._answers[node] = answer
-        own = self._versions[self._primary.node]
+        own_version = self._versions[self._primary.node]
         for node, version in self._versions.items():
-            if version != own and node in reasons:
-                reasons[node] = f"it runs version {version}, and the primary runs {own}"
+            if version != own_version and node in reasons:
+                reasons[node] = f"it runs version {version}, and the primary runs {own_version}"
 
     def _note_failure(self, failure: NodeFailed) -> None:
         self._failures[failure.node] += 1

@@ -1,4 +1,8 @@
-"""Reports the results of a comparison to the cluster, which acts on them."""
+"""Reports the results of a comparison to the cluster, which acts on them.
+
+A `Difference` groups the nodes by the data that they have. Differences that divide the nodes in the
+same way share one verdict.
+"""
 
 from msgspec.structs import replace
 
@@ -31,6 +35,13 @@ async def judge_differences(
 async def _judge(
     config: Config, store: Store, progress: Progress, difference: Difference, wall_s: float
 ) -> tuple[NodeId, ...]:
+    """Record one difference, and return the nodes that are wrong.
+
+    - If some nodes could not read the range, those are wrong.
+    - If no vote can decide, none is, and the dispute is left to the operator.
+    - Otherwise, every group without a node that is taken to be intact is wrong.
+    """
+
     def member(node: NodeId) -> Member:
         return Member(node, progress.incarnations[node])
 
@@ -53,13 +64,13 @@ async def _judge(
     if judgement.disputed:
         return ()
     if judgement.outvoted:
-        intact = {each.node for each in judgement.majority}
+        intact_nodes = {each.node for each in judgement.majority}
     else:  # All but one side were known to be wrong, and may have been replaced since.
-        known = {node for node, each in (await read_suspects(store)).items() if each.is_wrong}
-        known.update(node for each in progress.differences for node in each.wrong or ())
-        intact = {node for group in difference.groups for node in group} - known
-    losing = [group for group in difference.groups if intact.isdisjoint(group)]
-    return tuple(node for group in losing for node in group)
+        wrong_nodes = {node for node, each in (await read_suspects(store)).items() if each.is_wrong}
+        wrong_nodes.update(node for each in progress.differences for node in each.wrong or ())
+        intact_nodes = {node for group in difference.groups for node in group} - wrong_nodes
+    losing_groups = [group for group in difference.groups if intact_nodes.isdisjoint(group)]
+    return tuple(node for group in losing_groups for node in group)
 
 
 async def record_equal(store: Store, progress: Progress, results: dict[NodeId, NodeResult]) -> None:

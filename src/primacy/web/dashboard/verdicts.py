@@ -1,4 +1,8 @@
-"""Answer the overview's two questions from a status: can I write, and is my data safe?"""
+"""Answer the overview's two questions from a status: can I write, and is my data safe?
+
+Each answer is that of the first condition that holds, so the order of the tests decides which of
+several problems the page shows.
+"""
 
 from typing import Literal
 
@@ -58,24 +62,24 @@ def can_write(status: ClusterAnswer) -> Verdict:
 
 
 def is_data_safe(status: ClusterAnswer) -> Verdict:
-    record = status.durability
-    last = status.last_change
-    if not status.store.has_majority or record is None:
+    durability = status.durability
+    last_change = status.last_change
+    if not status.store.has_majority or durability is None:
         reason = "The current durability state is not available."
         return Verdict("warn", "Unknown", reason, "Keep every node's data directory as it is.")
-    if record.is_degraded:
-        reason = f"No replica acknowledges, so recent writes exist only on {record.primary}."
-        advice = degraded_remedy(record.primary, has_primary=status.primary is not None)
+    if durability.is_degraded:
+        reason = f"No replica acknowledges, so recent writes exist only on {durability.primary}."
+        advice = degraded_remedy(durability.primary, has_primary=status.primary is not None)
         return Verdict("bad", "At risk", reason, advice)
     for each in status.findings:
         if each.name in ("backup", "writers") and each.is_problem:
             return Verdict("bad", "At risk", _sentence(each.message), each.remedy)
-    if record.acks == 0:
+    if durability.acks == 0:
         reason = "Writes do not wait for a replica, so losing the primary can lose recent ones."
         advice = "With a replica running, use `primacy durability set --acks 1`."
         return Verdict("warn", "Not guaranteed", reason, advice)
-    if last is not None and (last.may_have_lost or last.accepted_loss):
-        reason = f"The change to epoch {last.epoch} may have lost acknowledged writes."
+    if last_change is not None and (last_change.may_have_lost or last_change.accepted_loss):
+        reason = f"The change to epoch {last_change.epoch} may have lost acknowledged writes."
         advice = "See `primacy history` and `primacy diverged list`."
         return Verdict("warn", "Check the last failover", reason, advice)
     if status.diverged:
@@ -88,7 +92,7 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
     if risk := next(filter(_is_risk_to_data, status.findings), None):
         answer = "Not every write" if risk.name == "writers" else "Not fully backed up"
         return Verdict("warn", answer, _sentence(risk.message), risk.remedy)
-    return _replicated(status, record.acks)
+    return _replicated(status, durability.acks)
 
 
 def _replicated(status: ClusterAnswer, acks: int) -> Verdict:

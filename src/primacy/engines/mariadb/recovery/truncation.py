@@ -49,8 +49,8 @@ class CutLimit(msgspec.Struct, frozen=True):
         path, files = data / self.file, binary_logs(data)
         if files and log_number(path) < log_number(files[0]):
             return False
-        found = next(transactions([path], start=Place(path, self.offset)), None)
-        return found is None or str(found.gtid) != self.gtid
+        transaction = next(transactions([path], start=Place(path, self.offset)), None)
+        return transaction is None or str(transaction.gtid) != self.gtid
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +71,10 @@ def plan_truncation(data: Path) -> Truncation:
     """
     groups = list(islice(_groups_newest_first(data), GROUPS_MAX))
     for group in groups:
-        if lasting := [each for each in group if not _can_be_rolled_back(each)]:
+        if lasting_statements := [each for each in group if not _can_be_rolled_back(each)]:
             if group is groups[0]:
                 return Truncation(is_allowed=False)
-            return Truncation(is_allowed=True, limit=_limit_at(lasting[-1]))
+            return Truncation(is_allowed=True, limit=_limit_at(lasting_statements[-1]))
     is_whole_log = len(groups) < GROUPS_MAX
     return Truncation(is_allowed=True, limit=None if is_whole_log else _limit_at(groups[-1][0]))
 

@@ -1,4 +1,8 @@
-"""Reads the assignments of one SET statement. No I/O."""
+"""Reads the assignments of one SET statement. No I/O.
+
+The router uses them to know which variables a session has set, and whether repeating an assignment
+on another server would give the same value. Text is decoded as latin-1, which keeps every byte.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -57,17 +61,21 @@ def assignments_of(statement: bytes, syntax: lexer.Syntax) -> tuple[Assignment, 
     words = [each.keyword for each in tokens[1:]] + ["", ""]
     if words[0] in _OTHER_STATEMENTS:
         return None
-    if words[words[0] in _SCOPES] == "TRANSACTION":
+    if words[1 if words[0] in _SCOPES else 0] == "TRANSACTION":
         prefix = b"tx_" if syntax.engine == "mariadb" else b"transaction_"
         modes = {b"isolation": ("ISOLATION",), b"read_only": ("ONLY", "WRITE")}
         scope = _SCOPES.get(words[0], Scope.NEXT_TRANSACTION)
-        given = (mode for mode, signs in modes.items() if any(each in words for each in signs))
-        return tuple(Assignment(scope, prefix + mode, b"", is_constant=True) for mode in given)
+        named_modes = (
+            mode for mode, signs in modes.items() if any(each in words for each in signs)
+        )
+        return tuple(
+            Assignment(scope, prefix + mode, b"", is_constant=True) for mode in named_modes
+        )
     assignments, scope = [], Scope.SESSION
     for clause in _clauses(tokens[1:]):
         has_scope = clause[0].keyword in _SCOPES and len(clause) > 1
         scope = _SCOPES[clause[0].keyword] if has_scope else scope
-        assignments.append(_assignment(clause[has_scope:], scope))
+        assignments.append(_assignment(clause[1:] if has_scope else clause, scope))
     return tuple(assignments)
 
 
@@ -86,11 +94,15 @@ def _clauses(tokens: list[Token]) -> Iterator[list[Token]]:
 
 
 def _assignment(clause: list[Token], scope: Scope) -> Assignment:
+    """Read `NAMES ...`, `@name = ...`, `@@[scope.]name = ...` or `name = ...`.
+
+    Only the last form takes `scope`, which comes from the latest keyword such as GLOBAL.
+    """
     if clause[0].keyword in ("NAMES", "CHARSET", "CHARACTER", "CHAR"):
         return Assignment(Scope.SESSION, NAMES, _joined(clause), is_constant=True)
-    at = next((i for i, token in enumerate(clause) if token.text == "="), len(clause))
-    target = [token.text for token in clause[:at] if token.text != ":"] or [""]
-    value = clause[at + 1 :]
+    equals_at = next((i for i, token in enumerate(clause) if token.text == "="), len(clause))
+    target = [token.text for token in clause[:equals_at] if token.text != ":"] or [""]
+    value = clause[equals_at + 1 :]
     if target[0] == "@" and target[1:2] != ["@"]:
         name = "".join(target[1:]).encode("latin-1").strip(b"`'\"").lower()
         return Assignment(Scope.USER, name, _joined(value), _is_literal(value))
@@ -109,14 +121,16 @@ def _computed(scope: Scope, name: bytes, value: list[Token]) -> Assignment:
     parts: list[bytes] = []
     is_constant, reads_itself, index = True, False, 0
     while index < len(value):
-        ahead = [token.text.upper() for token in value[index : index + 5]]
-        size = 5 if ahead[2:4] == ["SESSION", "."] else 3
-        own = ahead[size - 1] if ahead[:2] == ["@", "@"] and len(ahead) >= size else ""
-        if own in _LISTS and own.lower().encode() == name:
+        next_words = [token.text.upper() for token in value[index : index + 5]]
+        size = 5 if next_words[2:4] == ["SESSION", "."] else 3
+        variable = (
+            next_words[size - 1] if next_words[:2] == ["@", "@"] and len(next_words) >= size else ""
+        )
+        if variable in _LISTS and variable.lower().encode() == name:
             parts.append(b"@@" + name)
             reads_itself, index = True, index + size
             continue
-        is_known = ahead[0] in ("CONCAT", "REPLACE", "(", ")", ",", "-", "+")
+        is_known = next_words[0] in ("CONCAT", "REPLACE", "(", ")", ",", "-", "+")
         is_constant &= is_known or _is_literal(value[index : index + 1])
         parts.append(_joined(value[index : index + 1]))
         index += 1

@@ -1,4 +1,15 @@
-"""Interprets a MySQL client's commands and their outcomes, and maps statement IDs. No I/O."""
+"""Interprets a MySQL client's commands and their outcomes, and maps statement IDs. No I/O.
+
+`tracker.py` finds the packets, and calls this module for each command and each end of a result. A
+command that expects an answer joins the queue of `Awaited`. Its outcome updates `facts`, the
+session's lasting state, and `previous`, the values that a statement leaves for the next.
+
+A command that needs I/O first yields an `Errand`, which the session carries out. After a move, for
+example, a *postponed* statement is prepared again only when it is needed. The client keeps its ID,
+which is from then on replaced with the new server's in each command.
+
+An unknown command makes the session *opaque*: its bytes pass unread, and it never moves.
+"""
 
 from collections import deque
 from dataclasses import dataclass
@@ -202,7 +213,8 @@ class Commands:
         elif kind == Command.SET_OPTION:
             self.option = payload[1:3]
             self.facts.explained[b"set_option"] += 1
-        self.previous.follow_ups += kind == Command.PING and self.previous.has_new_warnings
+        if kind == Command.PING and self.previous.has_new_warnings:
+            self.previous.follow_ups += 1
         self.previous.lost.discard(Value.ROW_COUNT)
         self._awaited.append(Awaited(Shape.RESULTS, payload=payload))
         return payload
@@ -225,7 +237,7 @@ class Commands:
                 )
         if is_whole and not request.is_ordinary and self._may_kill_hard(request, payload):
             payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
-        return self._run(request, None, payload) or payload
+        return self._admit(request, None, payload) or payload
 
     def _may_skip_unique_checks(self, request: Request) -> bool:
         is_mariadb = self.facts.origin.engine == "mariadb"
@@ -238,17 +250,20 @@ class Commands:
             return b"kill" in payload.lower()
         return any(step.kind == b"kill" for step in request.steps)
 
-    def _run(self, request: Request, statement: Statement | None, payload: bytes) -> Errand | None:
+    def _admit(
+        self, request: Request, statement: Statement | None, payload: bytes
+    ) -> Errand | None:
+        """Return an errand that has to come first, or else record the request as sent."""
         facts, previous = self.facts, self.previous
-        actual = request if request.is_ordinary else facts.resolved(request)
-        if self.has_moved and (errand := self._errand_before(actual)):
+        resolved_request = request if request.is_ordinary else facts.resolved(request)
+        if self.has_moved and (errand := self._errand_before(resolved_request)):
             self._unread = None
             return errand
-        if self.guard is not None and not self.guard.lets_pass(actual):
+        if self.guard is not None and not self.guard.lets_pass(resolved_request):
             self._unread = None
-            return Review(actual, statement, payload)
-        previous.on_request(actual)
-        facts.on_sent(actual)
+            return Review(resolved_request, statement, payload)
+        previous.on_request(resolved_request)
+        facts.on_sent(resolved_request)
         if Value.INSERT_ID not in previous.lost:
             payload = b""
         elif statement is not None:
@@ -257,6 +272,7 @@ class Commands:
         return None
 
     def _errand_before(self, request: Request) -> Errand | None:
+        """Return what a moved session must restore or check before this request, if anything."""
         previous, postponed = self.previous, self.facts.statements.postponed
         if postponed and not request.is_ordinary and _may_affect_preparing(request):
             return PrepareAgain(tuple(postponed))
@@ -274,6 +290,7 @@ class Commands:
         return self.facts.statements.by_id.get(client_id)
 
     def _on_statement(self, kind: int, payload: bytes) -> bytes | Errand:
+        """Handle a command about a prepared statement, whose ID is in bytes 1 to 4."""
         statements, statement = self.facts.statements, self._statement_of(payload)
         client_id = number(payload, 1, 4)
         is_answered = statement is None or statement.parameter_count is not None
@@ -295,7 +312,7 @@ class Commands:
             statements.with_long_data -= set() if is_fetch else {statement}
             self._awaited.append(Awaited(Shape.RESULTS, statement=statement, ends_left=is_fetch))
         else:
-            if errand := self._run(statement.request, statement, payload):
+            if errand := self._admit(statement.request, statement, payload):
                 return errand
             statements.with_long_data.discard(statement)
             if statement.has_other_columns:

@@ -2,6 +2,10 @@
 
 The result tells the router what to ask the server about. Where the text is ambiguous, it names too
 much rather than too little.
+
+The SQL is not parsed. `code.py` reduces it to *terms*: names and keywords, each with the sign
+before it (`prefix`, such as `@@`) and after it (`follower`, such as `=`). The functions that take a
+set of `traits` add to it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -175,14 +179,14 @@ def effects_of(terms: Sequence[Term], *, may_call_by_name: bool = False) -> Effe
     traits = {Trait.WRITES} if writes else set()
     if b"get_lock" + CALLED in names:
         traits.add(Trait.LOCKS)
-    settings, variables = _assigned(terms, words, traits)
+    settings, variables = _assigned_variables(terms, words, traits)
     read, drawn = _sequences(terms)
     return Effects(
         names=frozenset(names),
         settings=frozenset(settings),
         variables=frozenset(variables),
-        tables=frozenset(_tables(terms, words, traits)),
-        prepared=frozenset(_prepared(terms, words, traits)),
+        tables=frozenset(_temporary_tables(terms, words, traits)),
+        prepared=frozenset(_statement_names(terms, words, traits)),
         sequences_read=frozenset(read),
         sequences_drawn=frozenset(drawn),
         traits=frozenset(traits),
@@ -228,9 +232,14 @@ def name_at(terms: Sequence[Term], index: int) -> Name:
     return Name(first.name, second.name) if second.prefix == b"." else Name(b"", first.name)
 
 
-def _assigned(
+def _assigned_variables(
     terms: Sequence[Term], words: list[bytes], traits: set[Trait]
 ) -> tuple[set[bytes], set[bytes]]:
+    """Return the system variables and the user variables that the statement may assign.
+
+    `=` assigns in a SET statement, but not in the SET clause of a write. `:=` always does. A user
+    variable can also receive output, as in SELECT ... INTO or CALL.
+    """
     settings: set[bytes] = set()
     variables = set()
     has_set_clause = is_in_set = is_output = False
@@ -271,7 +280,9 @@ def _set_by_keyword(following: Sequence[Term], traits: set[Trait]) -> frozenset[
     return _TRANSACTION_MODES if second.keyword == b"transaction" else frozenset()
 
 
-def _tables(terms: Sequence[Term], words: list[bytes], traits: set[Trait]) -> Iterable[Name]:
+def _temporary_tables(
+    terms: Sequence[Term], words: list[bytes], traits: set[Trait]
+) -> Iterable[Name]:
     is_renaming = b"rename" in words
     for index, word in enumerate(words):
         if word == b"temporary" and words[index - 1 : index] in ([b"create"], [b"replace"]):
@@ -282,7 +293,9 @@ def _tables(terms: Sequence[Term], words: list[bytes], traits: set[Trait]) -> It
             yield name_at(terms, index + 1)
 
 
-def _prepared(terms: Sequence[Term], words: list[bytes], traits: set[Trait]) -> Iterable[bytes]:
+def _statement_names(
+    terms: Sequence[Term], words: list[bytes], traits: set[Trait]
+) -> Iterable[bytes]:
     for index, word in enumerate(words):
         is_preparing = word == b"prepare" and term_at(terms, index + 2).keyword == b"from"
         if is_preparing or (word == b"prepare" and words[index - 1] in (b"drop", b"deallocate")):
@@ -297,6 +310,11 @@ def _begins_statement(terms: Sequence[Term], index: int) -> bool:
 
 
 def _sequences(terms: Sequence[Term]) -> tuple[set[Name], set[Name]]:
+    """Return `Effects.sequences_read` and `Effects.sequences_drawn`.
+
+    The forms are `s.NEXTVAL`, `NEXTVAL(s)` and `NEXT VALUE FOR s`, and their counterparts for the
+    previous value.
+    """
     read: set[Name] = set()
     drawn: set[Name] = set()
     for index, term in enumerate(terms):

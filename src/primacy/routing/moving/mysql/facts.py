@@ -1,4 +1,15 @@
-"""What a MySQL session's own requests have shown about its state. No I/O."""
+"""What a MySQL session's own requests have shown about its state. No I/O.
+
+A server cannot list all of a session's state, so the router keeps two kinds of knowledge:
+
+- What has certainly happened, from statements that it has seen succeed.
+- What is *possible*, from *unseen* statements: those that may or may not have run, as in a compound
+  statement or in a request that failed partway. `reading.py` asks the server about these.
+
+The server counts each session's statements by kind. The router counts those that it has
+*explained*, so a surplus on the server shows that other code has run. `sql_text.py` defines
+requests and steps.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -167,6 +178,7 @@ class Facts:
         return None
 
     def on_failure(self, request: Request, code: int) -> None:
+        """Take a failed request. It may have assigned variables, taken locks or been counted."""
         if len(request.steps) > 1 or request.is_block:
             return self.on_unseen(request)
         step = request.steps[0]
@@ -199,8 +211,8 @@ class Facts:
             self._add_possible(step, is_seen=False)
             if step.kind in (b"use", b"execute"):
                 self.possible.traits.add(Trait.DYNAMIC)
-        changed = request.effects.settings - catalog.READ_AT_EXECUTION
-        for name in sorted(changed | (request.effects.names & {DATABASE})):
+        changed_settings = request.effects.settings - catalog.READ_AT_EXECUTION
+        for name in sorted(changed_settings | (request.effects.names & {DATABASE})):
             self.statements.context = self.statements.context.forgetting(name)
         self.has_unseen_tables |= bool(request.effects.tables)
         self.has_next_transaction |= Trait.SETS_TRANSACTION in request.effects.traits
@@ -232,8 +244,8 @@ class Facts:
         if is_seen:
             traits = effects.traits - {Trait.SETS_TRANSACTION, Trait.LOCKS}
             effects = Effects(traits=traits, variables=effects.variables, tables=effects.tables)
-        spelled = (*effects.variables, *effects.prepared, *map(bytes, effects.tables))
-        if self._charset != b"utf8" and not all(map(bytes.isascii, spelled)):
+        names = (*effects.variables, *effects.prepared, *map(bytes, effects.tables))
+        if self._charset != b"utf8" and not all(map(bytes.isascii, names)):
             effects = structs.replace(effects, traits=effects.traits | {Trait.DYNAMIC})
         self.possible.add(effects, self.database)
 
@@ -319,6 +331,7 @@ class Facts:
             self.on_use(b"")
 
     def _on_holding(self, step: Step) -> None:
+        """Follow the statements that take or release table locks, backup locks and handlers."""
         words = [term.keyword for term in step.terms]
         counter = _holding_counter(step)
         self.explained[counter] += 1

@@ -2,6 +2,11 @@
 
 A hazard says what would have to be true for that. `refusals/` asks the server whether it is.
 Names keep the bytes that the client sent, as latin-1.
+
+Schema changes are logged as statements, which each replica runs by itself. `Kind` lists how that
+can go wrong. The patterns here match the form that `spelled` gives: `alter table t comment 'x'`
+becomes `ALTER TABLE T COMMENT ? `. Each token is one word, so the number of spaces before a match
+is its index among the tokens.
 """
 
 import re
@@ -157,16 +162,16 @@ def code_of(text: bytes, syntax: lexer.Syntax) -> list[Token]:
 
 def hazards_in(normalised: bytes, reader: Reader) -> tuple[Hazard, ...]:
     """What follows the definition of stored code is left out, since it may be its body."""
-    walk, found = _Walk(reader.syntax), list[Hazard]()
+    walk, hazards = _Walk(reader.syntax), list[Hazard]()
     for piece in reader.pieces(normalised):
         if _DATA.match(piece):
             continue
         code = walk.statement_in(piece)
         if _STORED.match(words := spelled(code)):
             break
-        found += walk.hazards_of(code, words)
+        hazards += walk.hazards_of(code, words)
     is_mariadb = reader.syntax.engine == "mariadb"
-    return tuple(each for each in found if is_mariadb or each.kind not in _ONLY_ON_MARIADB)
+    return tuple(each for each in hazards if is_mariadb or each.kind not in _ONLY_ON_MARIADB)
 
 
 @dataclass(slots=True)
@@ -256,13 +261,13 @@ class _Walk:
         return Hazard(Kind.TEMPORARY, table, is_certain=table in self.temporary)
 
     def _of_creation(self, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
-        own, source = spelled(rest), None
-        if like := re.match(r"(IF NOT EXISTS )?\S+ (\. \S+ )?(\( )?LIKE ", own):
+        rest_words, source = spelled(rest), None
+        if like := re.match(r"(IF NOT EXISTS )?\S+ (\. \S+ )?(\( )?LIKE ", rest_words):
             source = self._names(rest[like[0].count(" ") :])[0]
             yield self._of_temporary(source)
         yield self._of_settings(source, words)
-        if query := re.search(r"\b(SELECT|WITH \S+ AS|VALUES \() ", own):
-            yield from _of_query(rest[own.count(" ", 0, query.start()) :], self.database)
+        if query := re.search(r"\b(SELECT|WITH \S+ AS|VALUES \() ", rest_words):
+            yield from _of_query(rest[rest_words.count(" ", 0, query.start()) :], self.database)
 
 
 def _of_query(code: Sequence[Token], database: str) -> Iterator[Hazard]:
@@ -279,12 +284,12 @@ def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterat
     if re.match(r"ALTER (ONLINE )?IGNORE .* (UNIQUE|PRIMARY) ", words):  # The first row is kept.
         yield Hazard(Kind.ROW_ORDER, table)
     for clause in split_at_commas(rest):
-        own = spelled(clause)
-        if not (action := _COLUMN_CHANGE.search(own)):
+        clause_words = spelled(clause)
+        if not (action := _COLUMN_CHANGE.search(clause_words)):
             continue
-        column = clause[own.count(" ", 0, action.end()) :]
+        column = clause[clause_words.count(" ", 0, action.end()) :]
         type_at = 2 if action[1] == "CHANGE" else 1
-        if _NUMBERED.search(own) or spelled(column[type_at : type_at + 1]) == "SERIAL ":
+        if _NUMBERED.search(clause_words) or spelled(column[type_at : type_at + 1]) == "SERIAL ":
             existing = "" if action[1] == "ADD" else leading_name(column[:1]).name
             yield Hazard(Kind.ROW_ORDER, table, existing)
     if " DROP PRIMARY KEY " in words:

@@ -1,6 +1,14 @@
 """Reads a client's request into steps, one for each statement. No I/O.
 
-Requests that differ only in their strings, numbers and comments share one result.
+The router needs to know what a request may do to the session (`effects.py`), and whether it may
+fail to replicate (`hazards.py`). Most requests are *ordinary*: queries, writes and transaction
+control that leave no state behind.
+
+This runs for every request, so results are cached by the request's *code*, which is its text
+without strings, numbers and comments. Where those matter, as in SET, the whole text is the key.
+
+`with_soft_kills` and `with_unique_checks` rewrite two kinds of statement that are unsafe on
+MariaDB.
 """
 
 import re
@@ -186,14 +194,20 @@ def _bulk(code: bytes, reader: Reader) -> Request | None:
 
 
 def _request(code: bytes, normalised: bytes, reader: Reader) -> Request:
+    """Divide a request into steps.
+
+    - The definition of a view or of stored code is one step, since its body does not run.
+    - A compound statement is one step, with the effects of all its parts.
+    - Otherwise each statement is a step, and its literals are read only if they can matter.
+    """
     parts = [terms for piece in reader.pieces(code) if (terms := reader.terms(piece))] or [[]]
-    defined, verb = _kind_defined(parts[0]), term_at(parts[0], 0).keyword
-    if defined == b"view" and len(parts) == 1:
+    defined_kind, verb = _kind_defined(parts[0]), term_at(parts[0], 0).keyword
+    if defined_kind == b"view" and len(parts) == 1:
         # `read` searches for hazards only if the verb is among the names of the effects.
         return of_steps(
             [Step(verb, Effects(names=frozenset({verb})), frozenset(), uses_table=False)]
         )
-    if defined and defined != b"view":  # What follows may be its body.
+    if defined_kind and defined_kind != b"view":  # What follows may be its body.
         request = of_steps([Step(verb, Effects(), frozenset(), uses_table=False)])
         return replace(request, after_definition=_block(parts[1:]) if parts[1:] else None)
     if any(map(_opens_block, parts)):
@@ -213,13 +227,13 @@ def of_steps(steps: list[Step]) -> Request:
     effects = steps[0].effects if len(steps) == 1 else merged(step.effects for step in steps)
     asks = frozenset(value for step in steps for value in step.asks)
     is_ordinary = all(step.kind in _ORDINARY for step in steps) and not effects.leaves_state
-    has_such_step = any(
+    has_unsafe_step = any(
         it.skips_log or it.has_volatile_default or it.replaces_table or it.may_skip_unique_checks
         for it in steps
     )
     has_hazards = any(step.hazards or step.kind == b"xa" for step in steps)
     has_setting = LOG_SWITCH in effects.settings or effects.settings & UNLOGGED_SETTINGS.keys()
-    may_bypass_log = has_such_step or has_hazards or bool(has_setting)
+    may_bypass_log = has_unsafe_step or has_hazards or bool(has_setting)
     return Request(tuple(steps), effects, asks, is_ordinary, may_bypass_log=may_bypass_log)
 
 
@@ -253,12 +267,12 @@ def _step(terms: list[Term]) -> Step:
     words = [term.keyword for term in terms]
     has_table = words.count(b"from") > sum(word in _WITH_FROM for word in words)
     uses_table = kind in _WRITES or (kind in _QUERIES and has_table)
-    kept, target = () if kind in _ORDINARY else terms, None
+    kept_terms, target = () if kind in _ORDINARY else terms, None
     if kind in _WRITES:
         target = name_at(
             terms, next((i for i, w in enumerate(words) if w not in _BEFORE_TARGET), 0)
         )
-    return Step(kind, effects, values_read(terms), uses_table, kept, target=target)
+    return Step(kind, effects, values_read(terms), uses_table, kept_terms, target=target)
 
 
 def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
@@ -331,11 +345,11 @@ def with_soft_kills(text: bytes, reader: Reader) -> bytes:
     sets or that the lexer lacks. What follows one is left alone, because it could be data.
     """
     tokens = code_of(reader.normalised(text), reader.syntax)
-    certain = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
+    certain_until = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
     for index in reversed(range(len(tokens) - 1)):
         word, following = tokens[index : index + 2]
         is_name = following.text == "." or (index and tokens[index - 1].text in (".", "@"))
-        if word.keyword != "KILL" or is_name or word.start > certain:
+        if word.keyword != "KILL" or is_name or word.start > certain_until:
             continue
         if following.keyword == "HARD":
             text = b"%bSOFT%b" % (text[: following.start], text[following.end :])
@@ -352,13 +366,13 @@ def with_unique_checks(text: bytes, reader: Reader) -> bytes:
 
     As in `with_soft_kills`, what follows a backslash or a bracket is left alone.
     """
-    certain = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
+    certain_until = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
     normalised, changed, offset = reader.normalised(text), bytearray(text), 0
     for piece in reader.pieces(normalised):
         start = normalised.index(piece, offset)
         offset = start + len(piece)
         for begin, end in _values_turning_checks_off(piece, reader):
-            if start + end <= certain:
+            if start + end <= certain_until:
                 changed[start + begin : start + end] = b"1".ljust(end - begin)
     return bytes(changed)
 

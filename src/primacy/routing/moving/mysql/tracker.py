@@ -3,6 +3,10 @@
 Rows and long values are only counted. `commands.py` interprets what the client asks. After a
 command that is not known, the session always appears busy, and so is never moved. Invalid framing
 raises `Corrupt`.
+
+A packet has three bytes of length and a sequence number, and one of the greatest length is
+continued by the next. Data arrives in arbitrary chunks, so each direction keeps a `head`, which is
+the start of a packet that cannot be judged yet, and the bytes `left` of a packet that is passing.
 """
 
 from collections import deque
@@ -82,6 +86,11 @@ class Tracker:
         return head
 
     def from_client(self, data: bytes, *, is_draining: bool = False) -> bytes:
+        """Take a chunk, and return what may be sent to the server.
+
+        It stops at a command that needs an `errand`, or that a drain holds back. The caller must
+        offer the last `held_bytes` of the chunk again later.
+        """
         self.held_bytes, self.errand = 0, None
         if not is_draining and self._is_one_command(data):
             return self._pass_one_command(data)
@@ -158,12 +167,12 @@ class Tracker:
             self._client_left, self._client_continues = length, length == PAYLOAD_BYTES_MAX
             return data[:HEADER_BYTES] + self._stream(payload)
         try:
-            changed = self.commands.on_command(payload, is_whole=length == len(payload))
+            outcome = self.commands.on_command(payload, is_whole=length == len(payload))
         except Unmovable as obstacle:
             self.refuse(obstacle.with_traceback(None))
             return b""
-        if not isinstance(changed, bytes):
-            self.errand = changed
+        if not isinstance(outcome, bytes):
+            self.errand = outcome
             return b""
         self._client_left, self._client_continues = (
             length - len(payload),
@@ -172,16 +181,17 @@ class Tracker:
         self.commands.is_opaque |= len(self._awaited) > PIPELINE_MAX
         if payload[:1] == b"\x01":
             self.has_quit = self.is_over = True
-        if changed is payload:
+        if outcome is payload:
             return data
-        length += len(changed) - len(payload)
-        if length >= PAYLOAD_BYTES_MAX and len(changed) != len(payload):
+        length += len(outcome) - len(payload)
+        if length >= PAYLOAD_BYTES_MAX and len(outcome) != len(payload):
             raise packets.violation("the parameter types do not fit into the packet")
-        return length.to_bytes(3, "little") + data[3:4] + changed
+        return length.to_bytes(3, "little") + data[3:4] + outcome
 
     # ---- from the server
 
     def from_server(self, data: bytes) -> bytes:
+        """Take a chunk, and return what may be sent to the client. Check `alarm` afterwards."""
         if self._server_head:
             data, self._server_head = self._server_head + data, b""
         size, offset, is_opaque = len(data), self._server_left, self.commands.is_opaque
@@ -220,6 +230,11 @@ class Tracker:
         return True
 
     def _on_answer(self, awaited: Awaited, head: bytes) -> bytes:
+        """Take the first packet of a result, an EOF or an error, and return what to send for it.
+
+        A result set has two EOF packets, after its columns and after its rows. The answer to
+        PREPARE has one after its parameters and one after its columns, if it has any.
+        """
         first = head[0]
         if first == ERROR:
             self.commands.on_error(self._awaited.popleft(), number(head, 1, 2))

@@ -2,6 +2,14 @@
 
 A request is a Query, or the messages up to a Sync. Each has a number, by which whatever still
 awaits an answer when the request ends is known to have failed or to have been skipped.
+
+Three records are kept: the `book` of prepared statements, the session's `activity`, and the
+settings that decide how `literals` are read. A `Usage` says what one statement may do
+(`sql_text.py`).
+
+After a move, a prepared statement is *missing* until the router has prepared it on the new server.
+A message that needs one waits, and `wanted` tells the session what to prepare. `is_alone` means
+that no earlier message is still in progress.
 """
 
 from collections import deque
@@ -69,9 +77,9 @@ class Requests:
         """The same for PREPARE and DEALLOCATE, with the tag as the answer."""
         self.reader = sql_text.STANDARD
         self._codec: str | None = None
-        self._bound: tuple[bytes, Prepared | None] = (b"", None)
+        self._last_bind: tuple[bytes, Prepared | None] = (b"", None)
         """The portal and the statement of the last Bind."""
-        self._long: tuple[bytes, Prepared | None] = (b"", None)
+        self._long_text: tuple[bytes, Prepared | None] = (b"", None)
         """What has to precede the next piece of a long text, and the statement of its Parse."""
         self.last_query = b""
         self.last_role = Role.OTHER
@@ -141,7 +149,7 @@ class Requests:
                 return False
             self.last_query = statement.text
             self._run(statement.usage, request, body)
-        self._bound = (portal, statement)
+        self._last_bind = (portal, statement)
         return True
 
     def on_describe(self, body: bytes, request: int, *, is_alone: bool) -> bool:
@@ -151,7 +159,7 @@ class Requests:
             if statement and is_needed and self._waits_for(statement, request, is_alone=is_alone):
                 return False
         else:
-            statement = self._bound[1] if body[1:-1] == self._bound[0] else None
+            statement = self._last_bind[1] if body[1:-1] == self._last_bind[0] else None
         self.awaited.append((request, DESCRIBED, b"", statement))
         return True
 
@@ -160,7 +168,7 @@ class Requests:
 
         Its answer cannot be mistaken for a later one, so it is awaited only if it is news.
         """
-        portal, statement = self._bound
+        portal, statement = self._last_bind
         if not portal and statement is not None and statement.description is None:
             self.awaited.append((request, DESCRIBED, b"", statement))
 
@@ -191,17 +199,17 @@ class Requests:
         else:
             self.book.unnamed, self.last_query = None, b""
             self._run(usage, request, None)
-        self._long = (carried, statement)
+        self._long_text = (carried, statement)
         return True
 
     def on_piece(self, text: bytes, request: int, *, is_last: bool) -> None:
-        carried, statement = self._long
+        carried, statement = self._long_text
         text = carried + self.in_utf8(text)
         if is_last:
-            usage, self._long = self.reader.read(text.partition(b"\0")[0]), (b"", None)
+            usage, self._long_text = self.reader.read(text.partition(b"\0")[0]), (b"", None)
         else:
             usage, carried = self.reader.read_piece(text)
-            self._long = (carried, statement)
+            self._long_text = (carried, statement)
         if statement is None:
             self._run(usage, request, None)
         else:
@@ -236,7 +244,10 @@ class Requests:
         usage: Usage,
         is_alone: bool,  # noqa: FBT001 - private.
     ) -> bool:
-        """A function can execute what PREPARE has made, so those are offered to any request."""
+        """Return whether statements have to be prepared first, and if so set `wanted`.
+
+        A function can execute what PREPARE has made, so those are offered to any request.
+        """
         book = self.book
         if is_alone and (book.is_new_server or usage.lists_statements):
             offered = book.confirmed.values()
@@ -254,6 +265,7 @@ class Requests:
         return bool(needs)
 
     def _run(self, usage: Usage, request: int, bind: bytes | None, *, depth: int = 0) -> None:
+        """Record that a statement runs. `depth` counts the EXECUTE commands that led to it."""
         activity = self.activity
         if not usage.is_special:
             self.last_role = _OTHER
@@ -379,6 +391,7 @@ class Requests:
         self.has_cursor &= tag not in _CLOSING_CURSORS
 
     def on_ready(self, request: int, *, is_last: bool, is_idle: bool) -> None:
+        """End a request, and forget whatever the server has left unanswered in it."""
         while self.awaited and self.awaited[0][0] <= request:
             _, kind, _, statement = self.awaited.popleft()
             if kind == PARSED and statement is self.book.unnamed:

@@ -2,6 +2,13 @@
 
 That is which objects the code names, and which custom settings, since PostgreSQL does not list
 those. Comments never count, and a string counts only where it is run or names a setting.
+
+The patterns match a `Skeleton`: the code in lower case, with a number in the place of each string.
+`ANY` stands for text that is computed when the code runs. The `Findings` have two parts:
+
+- *Nodes* are the objects that the code uses, each with the way of using it, such as a call or an
+  insert. `code_graph.py` follows them to the functions and triggers that may run.
+- *Traits* are what the code itself may do to the session.
 """
 
 import re
@@ -170,6 +177,10 @@ class Reader:
         return True
 
     def _read_names(self, code: bytes, way_of_writing_all: bytes | None) -> None:
+        """Take every name for a relation that is read, and for a call if a parenthesis follows.
+
+        The targets of writes count as written. With `way_of_writing_all`, every name does.
+        """
         findings, name_of = self._findings, self._text.name
         is_upsert = _UPSERT.search(code) is not None
         for verb, other_verb, target in set(_TARGETS.findall(code)):
@@ -204,25 +215,26 @@ class Reader:
             self._findings.traits |= {traits.CHANGES, Trait(Kind.WEAK_COMMIT)}
 
     def _read_calls(self, name: bytes, code: bytes) -> None:
+        """Read the arguments of a built-in function that takes a setting, a relation or SQL."""
         findings = self._findings
         budget_bytes = 2 * len(code)  # Nested calls would otherwise take quadratic time.
         for call in re.finditer(rb"%b%b\s*\(" % (_EDGE, name), code):
-            given = list(arguments(code, call.end()))
-            budget_bytes -= len(code) if given[-1] == ANY else sum(map(len, given))
+            operands = list(arguments(code, call.end()))
+            budget_bytes -= len(code) if operands[-1] == ANY else sum(map(len, operands))
             if budget_bytes < 0:
                 return findings.add_unknown_code()
             if name == b"set_config":
-                self._read_set_config(given)
+                self._read_set_config(operands)
             elif known.FUNCTIONS.get(name) is Effect.RUNS_CODE:
-                if name != b"ts_rewrite" or len(given) == 2:
-                    self._read_dynamic(given[-1 if name == b"ts_rewrite" else 0])
+                if name != b"ts_rewrite" or len(operands) == 2:
+                    self._read_dynamic(operands[-1 if name == b"ts_rewrite" else 0])
             elif name in known.TABLE_READERS:
-                table = self._relation(given[0]) if name.startswith(b"table") else None
+                table = self._relation(operands[0]) if name.startswith(b"table") else None
                 findings.nodes.add(table or traits.READ + ANY)
-            elif name in _SEQUENCE_FUNCTIONS and (sequence := self._relation(given[0])):
+            elif name in _SEQUENCE_FUNCTIONS and (sequence := self._relation(operands[0])):
                 findings.nodes.add(sequence)
             elif name == b"current_setting" and b"." in (
-                read := self._text.literal(given[0]) or b""
+                read := self._text.literal(operands[0]) or b""
             ):
                 findings.traits.add(Trait(Kind.MENTIONS, read.lower()))
         return None
@@ -232,25 +244,29 @@ class Reader:
         name = self._text.literal(argument)
         return name and node(traits.READ, name.rpartition(b".")[2].strip(b'"'))
 
-    def _read_set_config(self, given: list[bytes]) -> None:
-        first, second, third = (*given, ANY, ANY)[:3]
-        is_local = third == b"true" or self._text.literal(third) in (b"t", b"true")
-        name = self._text.literal(first)
+    def _read_set_config(self, operands: list[bytes]) -> None:
+        """Record the assignment, or leave it in `bound` if it needs the parameters of a Bind."""
+        name_code, value_code, is_local_code = (*operands, ANY, ANY)[:3]
+        is_local = is_local_code == b"true" or self._text.literal(is_local_code) in (b"t", b"true")
+        name = self._text.literal(name_code)
         name = name and name.lower()
         value = ANY
         if name and b"." not in name:  # The value of a custom setting does not matter here.
-            value = self._text.literal(second) or ANY
-        numbers = [
-            None if self._is_stored else _PARAMETER.fullmatch(each) for each in (first, second)
+            value = self._text.literal(value_code) or ANY
+        parameters = [
+            None if self._is_stored else _PARAMETER.fullmatch(each)
+            for each in (name_code, value_code)
         ]
-        if numbers[0] or (numbers[1] and name and b"." not in name):
-            bound_name = int(numbers[0][1]) - 1 if numbers[0] else name or ANY
-            bound_value = int(numbers[1][1]) - 1 if numbers[1] else self._text.literal(second)
+        if parameters[0] or (parameters[1] and name and b"." not in name):
+            bound_name = int(parameters[0][1]) - 1 if parameters[0] else name or ANY
+            bound_value = (
+                int(parameters[1][1]) - 1 if parameters[1] else self._text.literal(value_code)
+            )
             self.bound.append(
                 BoundAssignment(bound_name, ANY if bound_value is None else bound_value, is_local)
             )
         else:
-            self._assign(name, None if second == b"null" else value, is_local=is_local)
+            self._assign(name, None if value_code == b"null" else value, is_local=is_local)
 
     def _assign(self, name: bytes | None, value: bytes | None, *, is_local: bool) -> None:
         self._findings.add_setting(name, value, is_local=is_local)

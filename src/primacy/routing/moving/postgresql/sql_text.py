@@ -1,7 +1,11 @@
 """Reads what a client's statement may do to its session. No I/O.
 
-This runs for every request. Statements that differ only in their numbers and strings share one
-result, so that most cost a look-up.
+The result is a `Usage`, whose nodes and traits `sql_code.py` explains. This runs for every request,
+so there are three caches, which are tried in this order:
+
+1. By the text with every digit made zero, for statements that differ only in their numbers.
+2. By the exact text, for those in which a digit or a string matters.
+3. By the *shape*, which is the text without its numbers, strings and comments.
 """
 
 import re
@@ -139,10 +143,10 @@ class Statements:
             return usage
         usage, shape = self._read_shape(text)
         is_general = shape is not None and not _DIGIT_IN_NAME.search(shape)
-        remembered = self._by_digits if is_general else self._by_text
-        if len(remembered) >= REMEMBERED_MAX:
-            remembered.clear()
-        remembered[zeroed if is_general else text] = usage
+        cache = self._by_digits if is_general else self._by_text
+        if len(cache) >= REMEMBERED_MAX:
+            cache.clear()
+        cache[zeroed if is_general else text] = usage
         return usage
 
     def _read_shape(self, text: bytes) -> tuple[Usage, bytes | None]:
@@ -263,13 +267,13 @@ def _read_commands(skeleton: Skeleton, commands: list[bytes]) -> Usage:
         reader.assignments.clear()
         if (function := _FUNCTION.match(code)) and (body := _BODY.search(code)):
             language = _LANGUAGE.search(code)
-            defined = Findings()
-            read_body(skeleton.string(body[1]), language[1] if language else b"sql", defined)
-            functions.append((traits.node(traits.CALL, skeleton.name(function[1])), defined))
+            body_findings = Findings()
+            read_body(skeleton.string(body[1]), language[1] if language else b"sql", body_findings)
+            functions.append((traits.node(traits.CALL, skeleton.name(function[1])), body_findings))
         if _QUERY.match(code) and b"into" in code and _NEW_TABLE.search(b" ".join(code.split())):
             findings.traits |= {traits.CHANGES, traits.WRITES}
-    is_plain = len(commands) == 1 and commands[0].lstrip().startswith(b"execute")
-    only = steps[0] if is_plain and steps else None
+    is_one_execute = len(commands) == 1 and commands[0].lstrip().startswith(b"execute")
+    only_step = steps[0] if is_one_execute and steps else None
     role = _role(commands[-1] if commands else b"")
     asks = not _ASKS_FOR_SEQUENCE.isdisjoint(findings.nodes)
     undoes = any(traits.CALL + name in findings.nodes for name in known.UNDOING_FUNCTIONS)
@@ -280,7 +284,9 @@ def _read_commands(skeleton: Skeleton, commands: list[bytes]) -> Usage:
         steps=tuple(steps),
         bound=tuple(reader.bound),
         functions=tuple(functions),
-        executes=only.name if isinstance(only, Command) and only.verb is Verb.EXECUTE else b"",
+        executes=only_step.name
+        if isinstance(only_step, Command) and only_step.verb is Verb.EXECUTE
+        else b"",
         role=role,
         asks_for_sequence=asks,
         lists_statements=ALL_STATEMENTS in findings.nodes,
@@ -291,6 +297,7 @@ def _read_commands(skeleton: Skeleton, commands: list[bytes]) -> Usage:
 
 
 def _command(skeleton: Skeleton, code: bytes) -> Command | None:
+    """Recognise PREPARE, EXECUTE, DEALLOCATE and DISCARD ALL. Return None for anything else."""
     if (match := _PREPARE.match(code)) and not match[2].lstrip().startswith(b"prepare"):
         usage = _read_commands(skeleton, [match[2]])
         if usage.bound:  # The arguments of EXECUTE are not read.

@@ -1,4 +1,12 @@
-"""Reads what a PostgreSQL server can list of a session's state."""
+"""Reads what a PostgreSQL server can list of a session's state.
+
+The router sends one batch of queries on the session's own connection. Each row of the listings has
+five columns: its kind, a name, a value, and two whose meaning depends on the kind. They give the
+settings, the prepared statements, and the *obstacles*: state that cannot move, such as a LISTEN.
+
+PostgreSQL does not list *custom* settings, such as `app.user_id`, so the caller names those that
+the session may have set.
+"""
 
 import struct
 from collections.abc import Hashable, Mapping, Set
@@ -109,13 +117,13 @@ class State:
 async def read_state(server: Probe, custom: Set[bytes], requests: Requests) -> State:
     """Also bring the record of prepared statements up to date. Raises `ProbeFailed`."""
     names = (name for name in custom if not name.startswith(b"primacy."))
-    unkept = (name for name, each in requests.book.confirmed.items() if not each.is_complete)
+    without_text = (name for name, each in requests.book.confirmed.items() if not each.is_complete)
     batch = b"".join(query(b"SHOW " + name) + probe.switched_off(name) for name in server.timeouts)
     batch += b"".join(query(b"SHOW " + name) for name in _SHOWN)
     batch += (
         server.own_encoding + query(_USER) + server.login_role + query(_SETTINGS) + probe.SHIELD
     )
-    batch += query(_REST, b"\1".join(names), b"\1".join(unkept), b",".join(server.timeouts))
+    batch += query(_REST, b"\1".join(names), b"\1".join(without_text), b",".join(server.timeouts))
     rows = await server.unshielded_rows(batch, last=_note(requests.last_query))
     shown = {name: row[0] for name, row in zip((*server.timeouts, *_SHOWN), rows, strict=False)}
     rows = rows[len(shown) :]
@@ -147,9 +155,11 @@ def decode_state(shown: Mapping[bytes, bytes], rows: Rows, chosen: Set[bytes]) -
             elif source in _DEFAULT_SOURCES and context == b"user":
                 settings.append(Setting(key, value, Origin.LOGIN))
         elif kind in (b"custom", b"timeout"):
-            own = shown.get(name, value)
-            is_own = own != source or name in chosen
-            settings.append(Setting(name, own, Origin.SESSION if is_own else Origin.ELSEWHERE))
+            session_value = shown.get(name, value)
+            is_own = session_value != source or name in chosen
+            settings.append(
+                Setting(name, session_value, Origin.SESSION if is_own else Origin.ELSEWHERE)
+            )
     obstacles += [each for kind, each in _OBSTACLES.items() if kind in values]
     return State(
         settings=tuple(settings),
@@ -159,21 +169,24 @@ def decode_state(shown: Mapping[bytes, bytes], rows: Rows, chosen: Set[bytes]) -
         user=values[b"user"][0],
         user_oid=values[b"user"][1],
         commits_wait=traits.commits_wait(values[b"synchronous_commit"][1]),
-        baseline=_shared(values[b"baseline"][1]),
-        listed=_shared(frozenset(listed)),
+        baseline=_interned(values[b"baseline"][1]),
+        listed=_interned(frozenset(listed)),
         obstacle=obstacles[0] if obstacles else None,
     )
 
 
 def _reconcile(requests: Requests, rows: Rows, encoding: bytes) -> None:
-    """A function can prepare and deallocate statements too, which no message shows."""
+    """Make the router's record of prepared statements agree with the server's list.
+
+    A function can prepare and deallocate statements too, which no message shows.
+    """
     book = requests.book
-    listed = {row[1]: row for row in rows if row[0] in (b"sql", b"protocol")}
-    listed.pop(probe.NAME, None)
+    server_rows = {row[1]: row for row in rows if row[0] in (b"sql", b"protocol")}
+    server_rows.pop(probe.NAME, None)
     for name in [name for name, each in book.confirmed.items() if not each.is_missing]:
-        if name not in listed and name.isascii():
+        if name not in server_rows and name.isascii():
             book.remove(name)
-    for name, (kind, _, source, oids, _) in listed.items():
+    for name, (kind, _, source, oids, _) in server_rows.items():
         statement = book.confirmed.get(name)
         if statement is not None and statement.is_missing and not source.strip():
             continue
@@ -188,10 +201,10 @@ def _reconcile(requests: Requests, rows: Rows, encoding: bytes) -> None:
             if statement.types is None and (statement.text in source or not source.isascii()):
                 continue
         if source:
-            book.add(name, _adopted(requests, name, source, types, encoding))
+            book.add(name, _statement_from_server(requests, name, source, types, encoding))
 
 
-def _adopted(
+def _statement_from_server(
     requests: Requests, name: bytes, source: bytes, types: bytes | None, encoding: bytes
 ) -> Prepared:
     """The server remembers the whole query string, whose other commands must not run again."""
@@ -219,5 +232,5 @@ def _first_of(value: Hashable) -> Hashable:
     return value
 
 
-def _shared(value: H) -> H:
+def _interned(value: H) -> H:
     return cast(H, _first_of(value))

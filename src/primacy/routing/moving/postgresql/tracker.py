@@ -3,6 +3,11 @@
 Rows and COPY data are only counted, so memory does not grow with their size. If the count of
 requests is in doubt, the session appears busy, and so is never moved with a request outstanding.
 Invalid framing raises `Corrupt`.
+
+A *request* is a Query, a function call, or a *batch* of extended-protocol messages up to a Sync.
+The server ends each with ReadyForQuery. `requests.py` interprets their contents. To run its own
+statements within a client's batch, the router first sends a *barrier*: a Close, whose answer shows
+that the server has dealt with everything before it.
 """
 
 from enum import Enum, auto
@@ -176,10 +181,15 @@ class Tracker:
         return True
 
     def _keep(self, data: bytes, offset: int, wanted_bytes: int) -> bytes:
+        """Buffer the message at `offset` until it has `wanted_bytes`. Return what precedes it."""
         self._partial, self._wanted_bytes = bytearray(data[offset:]), wanted_bytes
         return data[:offset]
 
     def _hold(self, data: bytes, offset: int, kept: int) -> bytes:
+        """Stop at `offset`, and leave the last `held_bytes` for the caller to offer again.
+
+        The first `kept` bytes of `data` came from earlier chunks, so they stay in the buffer.
+        """
         self._partial, self._wanted_bytes = bytearray(data[offset:kept]), 0
         self.held_bytes = len(data) - max(offset, kept)
         return data[:offset]
