@@ -2,6 +2,8 @@ site_name: primacy
 theme:
   name: readthedocs
   highlightjs: false
+extra_css:
+  - site.css
 validation:
   omitted_files: warn
   anchors: warn
