@@ -89,6 +89,8 @@ class RunningTime:
     """A clock that starts with the log, and advances only as the log's times do so steadily.
 
     Retention uses it, so that neither a wrong time of day nor an outage makes a backup look old.
+
+    It leaves out the clock's steps, and any silence of over 21 minutes.
     """
 
     def __init__(self, catalog: Catalog) -> None:

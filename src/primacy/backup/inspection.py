@@ -1,4 +1,12 @@
-"""Verifies an archive and searches its log. All calls block."""
+"""Verifies an archive and searches its log. All calls block.
+
+- `verify` reads every object, restores a backup and runs the engine's checks on it.
+- `spot_check` is the cheap, regular version, which tests whether some of the backups' parts exist.
+- `find` lists the logged transactions that contain a text, to choose a restore's target.
+
+Both checks *mark* what is damaged, with a note under `damaged/` in the archive, so that restores,
+pruning and `status` learn of it. They remove the mark once the object is intact again.
+"""
 
 import random
 import re

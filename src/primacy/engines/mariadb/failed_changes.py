@@ -2,6 +2,9 @@
 
 Such a statement logs nothing, but can leave a part of its work behind. `ALTER TABLE` can lose a
 foreign key, and `CREATE OR REPLACE USER` the old account. The server counts each attempt.
+
+The attempts minus the statements in the binary log are therefore the failures, once none is
+running. `have_grown` reports when that number has risen.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,17 @@
-"""The job that takes a base backup. Anyone creates it, and the most suitable node runs it."""
+"""The job that takes a base backup. Anyone creates it, and the most suitable node runs it.
+
+1. Choose the node: a replica with `purpose = "backup"`, otherwise another current replica, and only
+   then the primary. A failed attempt moves to the next one. A node whose data is suspected takes a
+   backup only if no other can, and one that is known to be damaged takes none.
+2. Upload the copy. SQLite first checks its integrity, unless an index needs the user's own
+   functions.
+3. Wait until the archived log has reached the copy, since a failover could still discard its end.
+4. Publish the manifest, from when the backup counts.
+
+The parts of a failed attempt are deleted at once, or when the archive can be reached again. If a
+node is found damaged later, its backups since the last verified one stop counting, and a new one is
+taken (`upkeep.py`).
+"""
 
 import asyncio
 import math

@@ -1,4 +1,12 @@
-"""Parses PostgreSQL's COPY statement, in its current and its older syntax."""
+"""Parses PostgreSQL's COPY statement, in its current and its older syntax.
+
+    COPY t (a, b) FROM STDIN WITH (FORMAT csv, DELIMITER ';', FORCE_NULL (b))
+    COPY t (a, b) FROM STDIN WITH DELIMITER AS ';' CSV FORCE NULL b
+
+The client has to find each row's shard key in the data, so it must read the format exactly as the
+server will. An option that it does not know is therefore refused. Among the tokens, anything in
+parentheses is a single one of the kind `group`.
+"""
 
 import re
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,10 @@
-"""Tells what would become of one statement, by asking the planner and the connection."""
+"""Tells what would become of one statement, by asking the planner and the connection.
+
+`primacy shard check` uses this to show how an application's SQL would fare before it is sharded.
+The real planner runs against `ImaginedShards`, and the verdict comes from the shards that its
+explained plan names. `WouldRun` means that a statement was accepted and was about to be sent. A
+statement is "unchecked" if it fails for another reason than sharding, such as a missing table.
+"""
 
 import re
 from contextlib import suppress

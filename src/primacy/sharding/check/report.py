@@ -1,4 +1,10 @@
-"""Counts the verdicts on an application's statements, by the statements' shapes. No I/O."""
+"""Counts the verdicts on an application's statements, by the statements' shapes. No I/O.
+
+A *shape* is a statement with `?` in place of each value, and a *verdict* says whether it would be
+refused or how many shards it would need. A log repeats few shapes many times, so verdicts are
+cached. The report lists each troublesome shape once, with its count. Refusals matter most, so they
+are still added when the list is full, up to twice `FINDINGS_MAX`.
+"""
 
 import re
 from collections import Counter

@@ -2,6 +2,16 @@
 
 The input is read in blocks. While one thread divides a block among the shards, another sends the
 previous one. Input that has to reach a shard as one statement waits in a temporary file.
+
+The input can be read only once, so `Loader.begin` first does all that may need a retry. Each block
+of rows then takes these steps:
+
+1. Append the *supplied* columns, such as ids, whose defaults cannot be left to the shards.
+2. Divide the rows by their keys. A reference table's rows go to every shard.
+3. Send each shard a COPY of its part. A `CopyInput` has that data, and a function that turns the
+   line number in a shard's error into that of the whole input.
+
+Both threads use the same sessions, so the reader waits for `sent` before any query of its own.
 """
 
 import re

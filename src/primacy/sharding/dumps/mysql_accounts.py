@@ -1,4 +1,10 @@
-"""The accounts of a MariaDB or MySQL shard, from SHOW CREATE USER and SHOW GRANTS."""
+"""The accounts of a MariaDB or MySQL shard, from SHOW CREATE USER and SHOW GRANTS.
+
+Every shard must admit the same users with the same rights. Each account, and each line of its
+grants, becomes one `Entry` (`base.py`), with a text that is compared between shards and the SQL
+that creates it. An account's text has only its options, such as `REQUIRE SSL`. Its password hash is
+kept apart, so that it is neither compared nor shown.
+"""
 
 import re
 from collections.abc import Iterator
@@ -88,6 +94,10 @@ def _right(account: str, line: str, database: str) -> Entry | None:
 
 
 def _concerns(privileges: str, database: str) -> bool:
+    """Whether a grant applies to the database: a role, a global privilege, or one that names it.
+
+    In a grant on a whole database, the name can have the wildcards of LIKE.
+    """
     if " ON " not in privileges:  # A role.
         return True
     if privileges.endswith(" ON *.*"):

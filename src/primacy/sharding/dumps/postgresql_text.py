@@ -1,4 +1,11 @@
-"""Reads the output of pg_dump, and derives statements from it. No I/O."""
+"""Reads the output of pg_dump, and derives statements from it. No I/O.
+
+Shards must have equal schemas, so their dumps are compared, and a new shard is given what it lacks.
+pg_dump puts a comment with a name and a type before each object. `parse` cuts the dump at those
+comments into *entries*, each with a label, a text to compare, and the statements that create it. An
+object's owner, privileges and comment are entries of their own, so that they can be corrected
+without creating the object again.
+"""
 
 import re
 from collections.abc import Iterator
@@ -136,6 +143,7 @@ def new_owner(sql: str) -> tuple[str, str] | None:
 
 
 def removal(entry: Entry) -> list[str]:
+    """Return the statements that undo an entry. There are none for some kinds, such as tables."""
     if entry.kind == "ACL":
         return list(map(_inverse_grant, reversed(entry.create)))
     if not entry.create:

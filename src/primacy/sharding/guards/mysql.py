@@ -1,4 +1,4 @@
-"""Guards on MariaDB and MySQL.
+"""Makes MariaDB and MySQL refuse the use of an unsharded table on the shards that lack its rows.
 
 These servers cannot make a table unreadable while it can still be altered, truncated and dumped. A
 trigger therefore refuses inserts, and each routine that names the table gets a SIGNAL in front of

@@ -1,7 +1,13 @@
 """The entry point of the query layer: plans statements for one connection and caches the plans.
 
-The engine's own placeholders, `?` on SQLite and `%s` on the others, are slightly faster than the
-other styles.
+`Router.plan` turns the SQL into a `Template`, whose placeholders have one common form, and finds
+its `Plan`. The caller then asks `Statement.route` for a shard that can run the statement unchanged,
+and otherwise calls `Statement.run`. If one parameter alone decides the shard, it is the plan's
+*pin*, and routing is a single look-up. The cache ends when the schema or a table's placement
+changes.
+
+A template is *native* if it has the engine's own placeholders, `?` on SQLite and `%s` on the
+others. These are slightly faster than the other styles, which have to be rewritten.
 """
 
 import re

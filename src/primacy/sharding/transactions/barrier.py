@@ -3,6 +3,16 @@
 It locks the gate of every shard, so that no transaction can be decided, and waits until the decided
 ones have committed everywhere. Snapshots or log positions that are taken before the gates open
 again agree. See docs/contributors/protocols/two-phase-commit.md.
+
+A transaction is *decided* once its commit row is visible, and a *gate* is the lock that every
+commit row must pass on its shard. A `Branch` names a prepared transaction and the shard that
+decides it. A gate's *stamp* changes whenever a commit row passes.
+
+`Barrier.run` calls `lock`, the caller's work with its `settle`, and `unlock`. All of a
+transaction's other shards prepare before it is decided, so one that is only partly committed
+appears in some shard's list of prepared transactions, where `settle` finds it. Transactions that
+are prepared but undecided are visible nowhere, and need no waiting. `unlock` proves that no gate
+has opened early.
 """
 
 import os
@@ -63,7 +73,12 @@ class Barrier:
     def run(
         self, work: Callable[[], T], deadline_s: float, stopped: threading.Event | None = None
     ) -> T:
-        """Call `work` with the gates locked, and again until that succeeds. It must `settle`."""
+        """Call `work` with the gates locked, and again until that succeeds. It must `settle`.
+
+        `BarrierLost` leads to another attempt, and is raised only after the deadline or once
+        `stopped` is set. Any other error is raised at once. The gates are open afterwards in every
+        case.
+        """
         lost: BarrierLost | None = None
         while True:
             try:

@@ -4,6 +4,10 @@ A shard joins when a statement first goes to it. The first shard holds the decis
 
 No shard can see a deadlock that spans shards. But any such cycle contains a transaction that waits
 on one shard while holding locks on a shard with a later name, so only those waits are cut short.
+
+A *participant* is a shard that has joined, and a *voter* is one that takes part in the commit
+because it has written or decides. A *receipt* identifies a transaction across the application's
+retries, so that a retry can ask whether the earlier attempt has committed.
 """
 
 import itertools

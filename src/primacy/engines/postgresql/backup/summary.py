@@ -1,4 +1,18 @@
-"""Describes the transactions in archived WAL, which contains no SQL text."""
+"""Describes the transactions in archived WAL, which contains no SQL text.
+
+`primacy backup find` uses this to locate a mistake, so that a restore can stop just before it.
+
+1. Each record is added to the `_Changes` of its transaction. Row changes are counted by file. An
+   insert into `pg_class` stands for CREATE, and a delete for DROP. `Names` follows those rows, to
+   know which table a file belongs to.
+2. At the commit, the changes of the transaction and its subtransactions become lines such as
+   `DELETE FROM orders (3 rows)`. A table that was locked exclusively while a catalog changed is
+   taken to be altered.
+3. The reported position is normally that before the commit. It is earlier for statements that take
+   effect without it, such as DROP DATABASE (`early_effects.py`).
+
+The numbers and `struct` formats are those of PostgreSQL's WAL records and system catalogs.
+"""
 
 import math
 import struct
@@ -143,6 +157,11 @@ class Summariser:
     def _first_effect(
         self, parts: list[_Changes], invalidated: set[tuple[int, int]], commit: int
     ) -> int:
+        """Return the LSN at which a restore must stop to have no effect of this transaction.
+
+        DROP INDEX CONCURRENTLY and DETACH PARTITION CONCURRENTLY take several transactions, so what
+        may be their first one is remembered here.
+        """
         early = self._early
         lsn = int(min(commit, *(each.first_effect for each in parts)))
         changed = {(verb, file) for part in parts for verb, _, file in part.rows}

@@ -5,11 +5,16 @@ raises `ApplyFailed` and leaves the file unchanged. The position is stored in th
 data, and records at or before it are skipped. The records of an overruled epoch, whose author's
 data was wrong, are applied as far as they fit.
 
-Triggers and foreign keys are off for row changes, since their effects are in the log. Virtual
-tables are written through their shadow tables and must not be queried on this connection.
+A record consists of *steps*, for which the connection switches between two modes:
 
-CHECK constraints are off too. A promotion opens a new connection for the writer, because this one
-has stale caches of virtual tables.
+- Row changes run without triggers, foreign keys and CHECK constraints, since their effects are in
+  the log. Changes with the same SQL are queued, and `_flush` runs them together. After a mismatch,
+  the batch runs again row by row, only to name the row in the error.
+- A logged statement is *repeated* with all of these on, and with the primary's time and random
+  seed.
+
+Virtual tables are written through their shadow tables, so this connection's caches of them are
+stale. They must not be queried here, and a promotion opens a new connection for the writer.
 """
 
 from collections.abc import Iterator, Sequence

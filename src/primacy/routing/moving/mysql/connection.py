@@ -1,4 +1,8 @@
-"""The part of a MySQL session that logs in, and that puts questions to other routers."""
+"""The part of a MySQL session that logs in, and that puts questions to other routers.
+
+A session gets a new ID on each server. Before a `KILL` with a literal ID, the router therefore asks
+the routers of all nodes what that ID means now.
+"""
 
 import asyncio
 import re

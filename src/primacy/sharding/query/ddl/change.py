@@ -1,8 +1,18 @@
 """Runs one schema change on all shards, and resumes one that was interrupted.
 
-On PostgreSQL it commits in two phases. SQLite cannot prepare it, but no shard commits until all
-have accepted it, and its schema shows every change. Otherwise the first shard goes first, so that
-most mistakes change nothing, and the journal records each shard's start and completion.
+A client can die when only some shards have the change. Repeating the statement blindly could then
+destroy rows, as a second `TRUNCATE` would. A change therefore takes these steps:
+
+1. Take the schema lock in the store, and record the change in the *journal*.
+2. Run it, and check its effect by reading the catalog before and after.
+3. *Publish* it, so that every router reads the catalog again, and clear the journal.
+
+On PostgreSQL, step 2 commits in two phases. SQLite cannot prepare a schema change, but no shard
+commits until all have accepted it, and the text of a shard's schema shows whether it has. For any
+other change, the first shard goes first, so that most mistakes change nothing, and the journal
+records each shard's start and completion. On MariaDB and MySQL, the connection holds a user lock
+meanwhile, so a client that finishes the change later must wait for any statement that is still
+running.
 """
 
 import threading
@@ -107,6 +117,17 @@ class SchemaChanger:
 
         A client that has a change of its own gives that as `again`. Otherwise the user has asked
         for the recorded one.
+
+        The outcomes are tested in this order:
+
+        1. Nothing is recorded, and it returns None.
+        2. The change commits atomically, so it is only published.
+        3. It has left a half-built index, which is dropped. It returns None.
+        4. Its author has sent it again, and it empties a table. It runs on all shards again.
+        5. Nobody asks for it and no shard has it, so it is forgotten. It returns None.
+        6. Some shards may lack it, but it is not asked for or not safe to run now. This raises an
+           error.
+        7. Otherwise it runs on the shards that lack it.
         """
         if (pending := self._shards.with_store(read_pending)) is None:
             return None
@@ -156,6 +177,12 @@ class SchemaChanger:
         self._shards.with_store(self._journal.clear)
 
     def _finish(self, pending: Pending, lacking: dict[str, Catalog]) -> None:
+        """Record the change, run it on the shards in `lacking`, and publish it.
+
+        If it fails before any shard can have changed, the record is removed and the error is raised
+        as it is. If only some shards may have changed, the record stays and the error is
+        `OutcomeUnknown`.
+        """
         sql = pending.sql
         before = pending.before | {name: fingerprint(each) for name, each in lacking.items()}
         done = frozenset(self._sessions.keys() - lacking.keys())

@@ -1,4 +1,19 @@
-"""Rewrites a statement to read gathered rows, leaving as much work as possible to the shards."""
+"""Rewrites a statement to read gathered rows, leaving as much work as possible to the shards.
+
+This is the last resort for a query whose shards' results cannot just be merged, such as a join on
+something other than the shard key. To *gather* is to fetch rows from the shards into the client. An
+`Input` is one query that does so, and the *last step* is the original statement with placeholders
+for its inputs.
+
+1. A SELECT that the shards can compute in parts is *split*, so that only its rows or partial
+   aggregates are gathered.
+2. In any other SELECT, each table that is not complete where the last step runs becomes an input,
+   with only the needed columns and with the conditions that concern it alone.
+3. The inputs are gathered, and the transport of the engine (`intermediate/`) runs the last step.
+
+Sorting by a `FLOAT` of MariaDB or MySQL needs gathering, as sorting by their text does. A `LIMIT`
+on ungrouped rows is still applied by each shard first.
+"""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -126,6 +141,7 @@ class Rewriter:
             HashTables(self._run, self._placement, scope, editor).apply(gathered)
 
     def _split(self, node: exp.Select) -> tuple[Input, str] | None:
+        """Return the shards' part of a SELECT and the SQL that completes it, if it can be split."""
         select = SelectParts(self._run, self._placement, node)
         if not has_span(node) or not self._names.is_self_contained(node):
             return None
@@ -156,6 +172,7 @@ class Rewriter:
             )
 
     def gather_table(self, scope: Scope, source: Source, editor: Editor) -> None:
+        """Replace a table with an input, unless it is complete where the last step runs."""
         function = source.node.this
         if isinstance(function, exp.Anonymous) and function.name.lower().startswith("pragma_"):
             raise refused(

@@ -1,4 +1,10 @@
-"""Splits a SELECT whose rows the shards compute, leaving DISTINCT, ORDER BY and LIMIT."""
+"""Splits a SELECT whose rows the shards compute, leaving DISTINCT, ORDER BY and LIMIT.
+
+This applies if each row of the result comes from a single shard. For `SELECT name FROM t ORDER BY
+age LIMIT 10 OFFSET 5`, each shard returns its first 15 rows, with `age` as a *hidden* column that
+serves only for sorting. `merge` then finishes the query in Python, and `gather` writes SQL that
+does.
+"""
 
 from functools import cached_property
 

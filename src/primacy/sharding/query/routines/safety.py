@@ -2,6 +2,12 @@
 
 Code may read reference tables anywhere, and use unsharded tables on the first shard. It may use a
 sharded table only for one key: that of its row, or one that the user has declared.
+
+The router cannot rewrite stored code, so a function that sums a sharded table would silently sum
+one shard's rows. `_Checker` walks everything that a statement can reach: routines, views, and the
+policies, defaults and triggers of its tables. A `Site` carries what is known about the place where
+each piece runs. Code is *confined* if it uses only one key, which `confinement.py` proves or the
+user *declares* with `primacy shard function`.
 """
 
 from dataclasses import dataclass, replace

@@ -1,4 +1,17 @@
-"""Routes each row of an INSERT to its shard, after filling in ids and computed keys."""
+"""Routes each row of an INSERT to its shard, after filling in ids and computed keys.
+
+If all rows belong to one shard and nothing has to be filled in, that shard gets the statement as it
+is (`single_shard`). Otherwise it is taken apart into *cells*, one for each row and column:
+
+1. Add the columns whose defaults the router must *supply*, such as the shard key and ids.
+2. Evaluate the *computed* cells once. They are the expressions on which the row's shard depends,
+   and those that could give different results on different shards.
+3. Generate the missing ids.
+4. Send each shard an INSERT with its own rows, all in one transaction.
+
+`INSERT ... SELECT` and `executemany` do this in batches. SQLite's `INSERT OR FAIL` sends its rows
+singly, and keeps those before the failing one.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -183,6 +196,7 @@ class InsertPlan(Plan):
         return not is_alone and bool(clock_reads(cell, context.engine))
 
     def _checked_conflict(self) -> Hoisted:
+        """Return the upsert clause, after refusing what one shard could not evaluate alone."""
         context = self._context
         table = self._table
         conflict = self._insert.conflict
@@ -335,6 +349,7 @@ class InsertPlan(Plan):
         return self._store(run, list(map(rebound, executions)), computed)
 
     def _store(self, run: Run, rows: list[list[Cell]], computed: list[tuple[int, int]]) -> Result:
+        """Complete the rows and send them. `computed` has the places of the cells to evaluate."""
         ctes = self._insert.ctes
         expressions = [
             f"({ctes} SELECT {rows[r][c]})" if ctes else str(rows[r][c]) for r, c in computed

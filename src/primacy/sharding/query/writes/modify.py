@@ -1,4 +1,13 @@
-"""Routes UPDATE and DELETE."""
+"""Routes UPDATE and DELETE.
+
+The statement runs in one transaction on the shards that can match. Two things are prepared first,
+so that all of them see the same values. The rows of other tables that are not local are gathered
+and sent along. Readings of the clock and of sequences are *hoisted*: they are evaluated once, and
+become parameters.
+
+A write to a reference table continues in `reference.py`. An UPDATE that assigns to the shard key is
+first tried in place (`kept_key.py`), and otherwise moves its rows (`key_change.py`).
+"""
 
 from functools import cached_property, partial
 
