@@ -63,6 +63,7 @@ from primacy.runtime import kept_listeners, loops
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import make_open_folder
+from primacy.runtime.log_rotation import keep_logs_bounded
 from primacy.runtime.page import reset_page
 from primacy.runtime.priority import raise_priority
 from primacy.runtime.release import installed_release
@@ -161,7 +162,8 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
     causes = CauseRecorder(
         parts.node, counted, snapshots=window, clock=parts.clock, ttl_s=parts.config.lease_ttl_s
     )
-    gate = FeatureGate(parts.config.state_dir(parts.node))
+    state_dir = parts.config.state_dir(parts.node)
+    gate = FeatureGate(state_dir)
     monitor = Monitor(replace(parts, events=causes), window)
     parts = replace(parts, events=monitor)
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
@@ -170,11 +172,9 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
         )
         await stack.enter_async_context(reporting_host_errors(store, window))
         server = await _start_store(parts, store, window, tasks)
-        await asyncio.to_thread(mark_users_outdated, parts.config.state_dir(parts.node))
+        await asyncio.to_thread(mark_users_outdated, state_dir)
         nodes = await _follow_configuration(parts, lifecycle, store, server, tasks)
-        tasks.create_task(sync_feature_level(parts, store, lifecycle.name), name="feature-level")
-        tasks.create_task(resume_jobs(parts, store), name="jobs")
-        tasks.create_task(_sync_security(parts, store), name="security")
+        _start_upkeep(parts, lifecycle, store, tasks)
         tasks.create_task(monitor.run(store, gate), name="doctor")
         tasks.create_task(monitor.start_watch.run(), name="start-check")
         tasks.create_task(supervise_services(parts, store, monitor.kept_services), name="services")
@@ -211,6 +211,16 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
             lifecycle.stop_first(api)
         else:
             kept_listeners.release("api")
+
+
+def _start_upkeep(
+    parts: Components, lifecycle: ProcessLifecycle, store: Store, tasks: asyncio.TaskGroup
+) -> None:
+    state_dir = parts.config.state_dir(parts.node)
+    tasks.create_task(sync_feature_level(parts, store, lifecycle.name), name="feature-level")
+    tasks.create_task(resume_jobs(parts, store), name="jobs")
+    tasks.create_task(_sync_security(parts, store), name="security")
+    tasks.create_task(keep_logs_bounded(state_dir, parts.clock), name="logs")
 
 
 async def _start_store(

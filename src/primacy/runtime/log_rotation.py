@@ -1,4 +1,4 @@
-"""Rotates the logs of a node's database and guard, keeping one older file of each.
+"""Rotates the logs in a node's state directory, keeping one older file of each.
 
 A log is copied and then truncated. It keeps its inode, so that neither its writer, which appends,
 nor its readers have to open it again. Lines that are written between those two steps are lost.
@@ -7,16 +7,27 @@ Every rotation then appends a line that no other rotation has written. The route
 even if the log has grown back to its former size, it cannot have its former contents.
 """
 
+import asyncio
 import os
 import stat
 import time
 from contextlib import suppress
 from pathlib import Path
 
+from primacy.clock import Clock
 from primacy.runtime.files import new_file
 
 LOG_BYTES_MAX = 64 << 20
-ROTATED_LOGS = ("guard/server.out", "guard/guard.log", "server.log")
+ROTATED_LOGS = ("guard/server.out", "guard/guard.log", "server.log", "agent.log")
+"""`agent.log` gets this large only as standard error. Otherwise its writers rename it earlier."""
+CHECK_EVERY_S = 5.0
+
+
+async def keep_logs_bounded(state_dir: Path, clock: Clock) -> None:
+    """Run until cancelled."""
+    while True:
+        await asyncio.to_thread(rotate_logs, state_dir)
+        await clock.sleep(CHECK_EVERY_S)
 
 
 def rotate_logs(state_dir: Path) -> None:

@@ -12,7 +12,7 @@ def small_logs(tmp_path, monkeypatch):
     (tmp_path / "guard").mkdir()
 
 
-@pytest.mark.parametrize("name", ["server.log", "guard/server.out", "guard/guard.log"])
+@pytest.mark.parametrize("name", ["server.log", "guard/server.out", "guard/guard.log", "agent.log"])
 def test_open_log_goes_on_after_a_unique_line(tmp_path, name):
     log, markers = tmp_path / name, set()
     with log.open("ab", buffering=0) as writer:

@@ -21,7 +21,6 @@ from primacy.engines.postgresql.unlogged_survey import survey_unlogged
 from primacy.errors import PrimacyError
 from primacy.model import Finding
 from primacy.replication.records import SYSTEM_SETTING, UNLOGGED_CONTENTS, LocalObject
-from primacy.runtime.log_rotation import rotate_logs
 
 UNUSED_SLOT_S = 60.0
 """How long a slot that no node needs here may stand still before it is dropped."""
@@ -75,7 +74,6 @@ class Maintenance:
     async def run_once(self) -> None:
         """Run the steps that are due, and then raise the first failure."""
         server = self._server
-        await asyncio.to_thread(rotate_logs, server.layout.root)
         await self._reconcile_files()
         sample = await server.sample()
         if sample.startup.wait == "RecoveryPause" and await self._restart_for_limits():

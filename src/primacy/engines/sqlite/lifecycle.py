@@ -32,8 +32,6 @@ from primacy.runtime.temporary import spare_variables
 from primacy.runtime.threads import to_its_end
 
 OUTPUT_TAIL_BYTES = 4096
-OUTPUT_BYTES_MAX = 16 << 20
-"""Above this size, the server's output file is rotated at the next start. One old file is kept."""
 PROGRAM = "primacy.engines.sqlite.server"
 
 
@@ -133,7 +131,6 @@ class Lifecycle:
             settings.tls_files.install()
         if settings.account is not None:
             _chown_files(settings, settings.account)
-        keep_short(self._output)
 
     def _write_pid(self) -> None:
         guarded = self._process.guarded
@@ -155,12 +152,6 @@ class Lifecycle:
         except FileNotFoundError:
             return "it wrote nothing"
         return next((line for line in reversed(lines) if line.strip()), "it wrote nothing")
-
-
-def keep_short(path: Path, *, bytes_max: int = OUTPUT_BYTES_MAX) -> None:
-    """Rotate a file that exceeds `bytes_max`, replacing the previously rotated one."""
-    if path.exists() and path.stat().st_size > bytes_max:
-        path.replace(path.with_name(f"{path.name}.1"))
 
 
 def spec_of(settings: SqliteSettings) -> Spec:

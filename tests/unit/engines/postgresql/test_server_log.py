@@ -1,16 +1,11 @@
 """Rotation of the server's log file."""
 
-import asyncio
-from unittest.mock import AsyncMock
-
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.engines.postgresql.maintenance import Maintenance
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.server_log import is_about_data
 from primacy.engines.postgresql.settings import PostgresSettings
-from primacy.errors import Unavailable
 from primacy.model import Address
 from primacy.runtime.log_rotation import rotate_logs
 
@@ -24,13 +19,6 @@ def server(tmp_path, monkeypatch):
     made.layout.log.parent.mkdir(parents=True)
     made.layout.log.write_text("FATAL:  too many clients\n" * 10)
     return made
-
-
-def test_log_is_rotated_while_the_server_refuses_connections(server):
-    server.sample = AsyncMock(side_effect=Unavailable("too many clients", hint="Wait."))
-    with pytest.raises(Unavailable):
-        asyncio.run(Maintenance(server).run_once())
-    assert server.layout.log.read_text().startswith("primacy rotated")
 
 
 def test_error_after_a_rotation_is_reported(server):

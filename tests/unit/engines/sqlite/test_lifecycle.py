@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 
-from primacy.engines.sqlite.lifecycle import keep_short, spec_of
+from primacy.engines.sqlite.lifecycle import spec_of
 from primacy.engines.sqlite.server.spec import read_spec
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.model import Address, NodeId
@@ -37,14 +37,3 @@ def test_server_specification_has_its_ports_and_files_and_parses(tmp_path: Path)
     assert spec.page_path == str(settings.page)
     assert spec.epoch == 0  # The agent assigns the role later.
     assert bytes(range(32)).hex() not in written.read_text()
-
-
-def test_server_output_is_bounded(tmp_path: Path) -> None:
-    output = tmp_path / "server.out"
-    keep_short(output, bytes_max=10)
-    assert not output.exists()
-    for text in ("short", "longer than that", "longer than that, again"):
-        output.write_text(text)
-        keep_short(output, bytes_max=10)
-    assert not output.exists()
-    assert (tmp_path / "server.out.1").read_text() == "longer than that, again"
