@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 
-from primacy.coordination.api import KeyValue, Range, RangeResult, Store, Txn
+from primacy.coordination.api import RANGE_ITEMS_MAX, KeyValue, Range, RangeResult, Store, Txn
 from primacy.errors import InvariantBroken
 from primacy.model import Revision
 
@@ -20,8 +20,7 @@ async def read_all(store: Store, prefix: str) -> RangeResult:
     items = list(found.items)
     page = found
     while page.is_cut:
-        answer = await store.txn(Txn(then=(Range(prefix, is_prefix=True, after=items[-1].key),)))
-        page = _page_in(answer.results)
+        page = await read_page(store, prefix, after=items[-1].key)
         items += page.items
     return RangeResult(tuple(items), found.revision)
 
@@ -54,8 +53,12 @@ async def _with_concurrent_changes(store: Store, prefix: str, found: RangeResult
     return RangeResult(tuple(item for key in sorted(items) if (item := items[key])), revision)
 
 
-def _page_in(results: tuple[object, ...]) -> RangeResult:
-    match results:
+async def read_page(
+    store: Store, prefix: str, *, after: str, limit: int = RANGE_ITEMS_MAX
+) -> RangeResult:
+    """Read the next keys after `after`. Large values can make a page shorter than `limit`."""
+    answer = await store.txn(Txn(then=(Range(prefix, is_prefix=True, limit=limit, after=after),)))
+    match answer.results:
         case (RangeResult() as page,):
             return page
         case other:

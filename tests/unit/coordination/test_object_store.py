@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from tests.unit.coordination.virtual_time import VirtualTime
 
-from primacy.coordination.api import Delete, Put, Txn, absent
+from primacy.coordination.api import Delete, Put, Range, Txn, absent
 from primacy.coordination.backends import object_log, object_store
 from primacy.errors import LeaseLost, OutcomeUnknown, Rejected, Unavailable
 
@@ -128,6 +128,14 @@ def test_full_store_still_serves_the_cluster_and_can_be_emptied():
             with pytest.raises(Rejected, match="full"):
                 await fill(store, prefix)
         assert await store.renew(lease.lease) == lease
+        for key in ("epoch", "primary", "seals/a", "branches/7", "durability", "history/7"):
+            assert (await store.txn(Txn(then=(Put(f"cluster/{key}", b"7"),)))).is_success
+        with pytest.raises(Rejected, match="full"):
+            await store.txn(Txn(then=(Put("cluster/epoch", b"8"), Put("app/more", b""))))
+        stored = register.data
+        page = await store.txn(Txn(then=(Range("app/", is_prefix=True, limit=1, after="app/0"),)))
+        assert [each.key for each in page.results[0].items] == ["app/1"]
+        assert register.data == stored
         await store.txn(Txn(then=(Delete("", is_prefix=True),)))
         assert (await store.txn(Txn(then=(Put("app/again", b""),)))).is_success
 

@@ -214,6 +214,38 @@ async def test_action_runs_once_until_its_record_expires(store):
     assert await once.run("k", action) == b"2"
 
 
+async def store_results(once, keys):
+    for key in keys:
+        await once.run(str(key), lambda: asyncio.sleep(0))
+
+
+async def count_results(store):
+    return len((await store.range("primacy/idempotency/x/records/", is_prefix=True)).items)
+
+
+@in_loop
+async def test_each_call_purges_one_sample_even_in_a_full_store(store, monkeypatch):
+    clock = ManualClock()
+    once = recipes.IdempotencyStore(store, "x", keep_s=100, clock=clock)
+    await store_results(once, range(150))
+    clock.time_s = 200
+    monkeypatch.setattr("primacy.coordination.embedded.kv.STORE_BYTES_MAX", 0)
+    for left in (86, 22, 0):
+        with pytest.raises(Rejected, match="the store holds"):
+            await store_results(once, ["new"])
+        assert await count_results(store) == left
+
+
+@in_loop
+async def test_purge_keeps_up_with_concurrent_callers(store):
+    clock = ManualClock()
+    once = recipes.IdempotencyStore(store, "x", keep_s=20, clock=clock)
+    for second in range(60):
+        clock.time_s = second
+        await asyncio.gather(*(store_results(once, [(second, each)]) for each in range(30)))
+    assert 600 <= await count_results(store) < 900
+
+
 @in_loop
 async def test_interrupted_action_is_not_repeated_but_a_refused_one_is(store):
     async def refuse():

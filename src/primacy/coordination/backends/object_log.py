@@ -4,6 +4,7 @@ Each client applies the commands to its own copy of the embedded store's state m
 does no I/O. See docs/contributors/formats/object-store.md.
 """
 
+import re
 import zlib
 from collections.abc import Sequence
 
@@ -34,6 +35,16 @@ CLUSTER_BYTES_MAX = 256 << 10
 """Compressed snapshot sizes above which puts are refused. The value stays below 512 KiB."""
 EXPANDED_BYTES_MAX = 16 << 20
 ENTRY_OVERHEAD_BYTES = 100
+
+ALWAYS_ADMITTED = re.compile(
+    r"cluster/(epoch|primary|durability|switchover|handover|failover|pause|policy|stopped"
+    r"|forgotten|node-numbers|(agents|configs|features|nodes|reached|seals|drained|tasks|copies"
+    r"|suspects|branches|history|outcomes|diverged|audit)/.+)"
+)
+"""The keys that are needed to start an agent, change the primary, rejoin and remove old records.
+
+They are small, and limited in number by the nodes, by `cluster.retention` or by a fixed count.
+"""
 
 Request = Body | Renew | Expire
 Entry = tuple[bytes, bytes]
@@ -108,9 +119,11 @@ class ObjectLog:
         return None if has_gap else replies
 
     def has_space_for(self, request: Request) -> bool:
-        """Renewals and deletions always fit, and applications cannot crowd out a cluster."""
+        """Renewals, deletions and elections always fit. Applications cannot crowd out a cluster."""
         ops = (*request.txn.then, *request.txn.otherwise) if isinstance(request, Commit) else ()
-        keys = [op.key for op in ops if isinstance(op, Put)]
+        keys = [
+            op.key for op in ops if isinstance(op, Put) and not ALWAYS_ADMITTED.fullmatch(op.key)
+        ]
         is_cluster = all(key.startswith(CLUSTER_PREFIX) for key in keys)
         limit = CLUSTER_BYTES_MAX if is_cluster else APPLICATION_BYTES_MAX
         if keys and len(self._snapshot) > limit and self._snapshot_index < self.kv.index:

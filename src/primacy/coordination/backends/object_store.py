@@ -120,6 +120,11 @@ class ObjectStore:
 
     async def txn(self, txn: Txn) -> TxnResult:
         check_request(Commit(txn))
+        match txn:
+            case Txn((), (Range() as page,), ()):  # In the log, its reply would enlarge the object.
+                await self._call(None)
+                found = self._log.kv.range(page)
+                return TxnResult(is_success=True, revision=found.revision, results=(found,))
         return cast(Committed, await self._call(Commit(txn))).result
 
     async def grant(self, ttl_s: float) -> Lease:

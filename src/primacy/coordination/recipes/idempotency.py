@@ -2,10 +2,16 @@
 
 Callers with the same key take turns under a lock. A record is written before the action starts, so
 an interrupted action is reported as `OutcomeUnknown` instead of being run again.
+
+Callers also remove the expired records. Every few calls, one of them reads a small sample, which
+starts at a random key, and deletes those that have expired. The more it finds, the sooner the next
+sample is taken. A purge thus takes constant time and has no state to lose when it is cancelled. It
+only deletes, so it works in a full store.
 """
 
 import hashlib
 import inspect
+import secrets
 import traceback
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -15,7 +21,7 @@ import msgspec
 from primacy.clock import Clock
 from primacy.coordination.api import Delete, KeyValue, Put, Store, Txn, unchanged
 from primacy.coordination.contention import line_prefix
-from primacy.coordination.pagination import read_all
+from primacy.coordination.pagination import read_page
 from primacy.coordination.recipes.keys import DEFAULT_TTL_S
 from primacy.coordination.recipes.operations import CLOCK, get
 from primacy.coordination.recipes.shared_locks import in_turn
@@ -24,7 +30,12 @@ from primacy.runtime.decoding import from_msgpack
 from primacy.runtime.timeofday import TimeOfDay
 
 PURGES_PER_RETENTION = 10
-PURGE_BATCH = 64
+SAMPLE_RECORDS = 64
+SAMPLE_PAGES_MAX = 4
+"""With results of a megabyte, a page has only one record."""
+LIVE_RECORDS_PER_CALL = 8
+"""How many unexpired records are read for each call, on average. A call adds at most one record, so
+under steady use about one record in nine has expired."""
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -52,6 +63,9 @@ class IdempotencyStore:
         self._ttl_s = ttl_s
         self._time = TimeOfDay(clock.wall_s, clock.now_s)
         self._prefix = line_prefix("idempotency", name)
+        self._clock = clock
+        self._calls_until_purge = 0
+        self._purge_due_s = clock.now_s()
 
     async def run(
         self, key: str, action: Callable[[], Awaitable[bytes | None]], *, request: bytes = b""
@@ -73,7 +87,7 @@ class IdempotencyStore:
                     hint = "Check whether it took effect. forget() allows another attempt."
                     raise OutcomeUnknown(f"an earlier attempt of {key!r} did not finish", hint=hint)
                 return record.result
-            await held.write(self._put(record_key, self._keep_s, digest))
+            await held.write(self._put(record_key, digest))
             try:
                 result = await action()
             except (Unavailable, Rejected) as error:
@@ -81,7 +95,7 @@ class IdempotencyStore:
                     await held.write(Delete(record_key))
                 raise
             result = _as_bytes(key, result)
-            finished = self._put(record_key, self._keep_s, digest, result)
+            finished = self._put(record_key, digest, result)
             try:
                 await held.write(finished)
             except Rejected as error:  # The caller would take this to mean that nothing happened.
@@ -96,8 +110,10 @@ class IdempotencyStore:
     def _key(self, kind: str, key: str) -> str:
         return f"{self._prefix}{kind}/{hashlib.sha256(key.encode()).hexdigest()}"
 
-    def _put(self, key: str, keep_s: float, *fields: bytes) -> Put:
-        return Put(key, msgspec.msgpack.encode(_Record(self._time.latest_s() + keep_s, *fields)))
+    def _put(self, key: str, *fields: bytes) -> Put:
+        return Put(
+            key, msgspec.msgpack.encode(_Record(self._time.latest_s() + self._keep_s, *fields))
+        )
 
     async def _read(self, key: str, digest: bytes) -> _Record | None:
         if (item := await get(self._store, self._key("records", key))) is None:
@@ -107,20 +123,32 @@ class IdempotencyStore:
         return record
 
     async def _purge_if_due(self) -> None:
-        store = self._store
-        due_key = self._prefix + "next-purge"
-        now_s = self._time.earliest_s()
-        due = await get(store, due_key)
-        # A time further ahead than any caller would set comes from a clock that was wrong.
-        if due and now_s < _decoded(due).expires_s <= self._time.latest_s() + self._keep_s:
+        self._calls_until_purge -= 1
+        if self._calls_until_purge > 0 and self._clock.now_s() < self._purge_due_s:
             return
-        await store.txn(Txn(then=(self._put(due_key, self._keep_s / PURGES_PER_RETENTION),)))
-        records = (await read_all(store, self._prefix + "records/")).items
-        expired = [item for item in records if _decoded(item).expires_s <= now_s]
-        for start in range(0, len(expired), PURGE_BATCH):
-            batch = expired[start : start + PURGE_BATCH]
-            guards = tuple(unchanged(item.key, item.mod) for item in batch)
-            await store.txn(Txn(guards, tuple(Delete(item.key) for item in batch)))
+        self._calls_until_purge = SAMPLE_RECORDS // LIVE_RECORDS_PER_CALL  # For concurrent calls.
+        self._purge_due_s = self._clock.now_s() + self._keep_s / PURGES_PER_RETENTION
+        sample = await self._sample()
+        now_s = self._time.earliest_s()
+        if expired := [item for item in sample if _decoded(item).expires_s <= now_s]:
+            guards = tuple(unchanged(item.key, item.mod) for item in expired)
+            await self._store.txn(Txn(guards, tuple(Delete(item.key) for item in expired)))
+        self._calls_until_purge = (len(sample) - len(expired)) // LIVE_RECORDS_PER_CALL
+
+    async def _sample(self) -> list[KeyValue]:
+        """Read the records after a random key, and go on with the first when the last is read."""
+        prefix = self._prefix + "records/"
+        after = prefix + secrets.token_hex()
+        sample: dict[str, KeyValue] = {}
+        for _ in range(SAMPLE_PAGES_MAX):
+            limit = SAMPLE_RECORDS - len(sample)
+            page = await read_page(self._store, prefix, after=after, limit=limit)
+            sample.update((item.key, item) for item in page.items)
+            has_read_all = not after and not page.is_cut
+            if has_read_all or len(sample) >= SAMPLE_RECORDS:
+                break
+            after = page.items[-1].key if page.is_cut else ""
+        return list(sample.values())
 
 
 def _as_bytes(key: str, result: Any) -> bytes:

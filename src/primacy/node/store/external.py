@@ -58,8 +58,9 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
     owners: list[bytes] = []
     while not owners:
         try:
-            await store.txn(Txn((absent(OWNER_KEY),), (Put(OWNER_KEY, mark),)))
             owners = [each.value for each in (await store.range(OWNER_KEY)).items]
+            if not owners:  # A full store would refuse the put even if its condition is false.
+                await store.txn(Txn((absent(OWNER_KEY),), (Put(OWNER_KEY, mark),)))
         except (Unavailable, OutcomeUnknown) as error:
             events(Event("store-unconfirmed", {"reason": error.what}))
             await clock.sleep(RETRY_S)
