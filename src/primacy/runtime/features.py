@@ -18,7 +18,7 @@ from primacy.runtime.files import new_file, replace_file
 FIRST_LEVEL = 1
 """The level of release 0.1.0, which does not announce one."""
 
-NEWEST_LEVEL = 8
+NEWEST_LEVEL = 9
 """The highest level that this release supports."""
 
 LEVEL_FILE = "feature-level"
@@ -36,6 +36,7 @@ class Level(IntEnum):
     V6 = 6
     V7 = 7
     V8 = 8
+    V9 = 9
 
 
 def level_too_low(what: str, needed: int, level: int) -> Rejected:
