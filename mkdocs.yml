@@ -11,8 +11,6 @@ validation:
 not_in_nav: |
   /contributors/protocols/
   /contributors/formats/
-  /internals/
-  /engines/
 nav:
   - index.md
   - The manual:
