@@ -1,5 +1,8 @@
 """The MariaDB engine, and the code that the MySQL engine shares with it.
 
+What these modules say of the server's behaviour was observed on MariaDB 10.11.19. The manual's page
+on a node's files lists the state that the agent stores.
+
 Start at `base_engine`. A star marks what MySQL does not use. By subject, the modules are:
 
 - Assembly: base_engine, engine*, components, dialect, settings, errors, notices.
@@ -19,7 +22,4 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
 - Copies: clone, imported_tablespaces*, seed, outbound, in_place, variables, backup/.
 - Upgrades: upgrader, upgrade_step*.
 - Linked sites: sites/*.
-
-What these modules say of the server's behaviour was observed on MariaDB 10.11.19. The manual's page
-on a node's files lists the state that the agent stores.
 """

@@ -1,5 +1,7 @@
 """The PostgreSQL engine.
 
+docs/contributors/protocols/postgresql.md explains how it keeps the guarantees.
+
 Start at `engine`. By subject, the modules are:
 
 - Assembly: engine, settings, notices.
@@ -15,6 +17,4 @@ Start at `engine`. By subject, the modules are:
 - Reading users' tables with their owners' rights: readers.
 - Copies: provisioning, first_user, seed, outbound, in_place, backup/.
 - Upgrades: upgrade/.
-
-docs/contributors/protocols/postgresql.md explains how it keeps the guarantees.
 """
