@@ -106,7 +106,7 @@ def _clock(found: re.Match[str]) -> time:
     if found["half"]:
         if not 1 <= hour <= 12:
             raise ValueError("with am or pm, the hour is from 1 to 12")
-        hour = hour % 12 + 12 * (found["half"].lower() == "pm")
+        hour = hour % 12 + (12 if found["half"].lower() == "pm" else 0)
     return time(hour, minute, second, int((found["fraction"] or "").ljust(6, "0")[:6]))
 
 

@@ -1,4 +1,9 @@
-"""The options by which `primacy backup` and `primacy restore` find an archive."""
+"""The options by which `primacy backup` and `primacy restore` find an archive.
+
+A command works with a URL alone, as on a new host after a disaster. If the cluster's configuration
+is at hand and names the same archive, it supplies the key, the credentials and the server's
+programs.
+"""
 
 import math
 import os
@@ -106,15 +111,15 @@ def opened(
     directory = Path()
     is_configured = False
     if config is not None and config.backup.url:
-        own = parse_location(config.backup.url, config.directory)
-        if url is None or parse_location(url) == own:
+        configured_location = parse_location(config.backup.url, config.directory)
+        if url is None or parse_location(url) == configured_location:
             settings = config.backup
             directory = config.directory
             is_configured = True
     files = {"key_file": key, "credentials_file": credentials}
-    given = {name: str(file.absolute()) for name, file in files.items() if file}
+    overrides = {name: str(file.absolute()) for name, file in files.items() if file}
     archive = open_archive(
-        settings.model_copy(update=given), directory, progress_printer("retrying: ")
+        settings.model_copy(update=overrides), directory, progress_printer("retrying: ")
     )
     return Opened(archive, config if is_configured or path else None, is_configured)
 

@@ -61,17 +61,17 @@ def logins_for(
 
     With `only`, `user` does not replace the noted user of the other nodes.
     """
-    given = {}
+    new_destinations = {}
     for node, destination in (destinations or {}).items():
         if node not in config.nodes:
             raise Rejected(
                 f"--ssh names the unknown node {node!r}",
                 hint=f"The nodes are {', '.join(config.members)}.",
             )
-        given[config.node(node).host] = destination
-    saved = read_logins(config.directory)
-    usual_user = user or next((each.user for each in saved.values()), "")
-    changed = {config.node(node).host for node in only or config.members}
+        new_destinations[config.node(node).host] = destination
+    saved_logins = read_logins(config.directory)
+    usual_user = user or next((each.user for each in saved_logins.values()), "")
+    affected_hosts = {config.node(node).host for node in only or config.members}
     logins = {}
     for host in (config.node(node).host for node in config.members):
         if is_loopback(host):
@@ -80,7 +80,7 @@ def logins_for(
                 hint="Give `primacy init` the hosts' addresses."
                 " For a local cluster, use `primacy up`.",
             )
-        login = saved.get(host, Login(host, usual_user))
-        own_user = user if user and host in changed else login.user
-        logins[host] = Login(given.get(host, login.destination), own_user)
+        login = saved_logins.get(host, Login(host, usual_user))
+        own_user = user if user and host in affected_hosts else login.user
+        logins[host] = Login(new_destinations.get(host, login.destination), own_user)
     return logins

@@ -1,4 +1,11 @@
-"""Tries the ports of the nodes that a deployment will start, and the routes between the hosts."""
+"""Tries the ports of the nodes that a deployment will start, and the routes between the hosts.
+
+A closed firewall should show before anything is installed. Each step runs on all hosts:
+
+1. Open temporary listeners on the ports of the *idle* nodes, which do not run yet.
+2. Connect to the other hosts' listeners. A host with an idle node also tries the running nodes.
+3. Close the listeners, by asking to listen on no address.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -14,7 +21,7 @@ from primacy.model import Address
 async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) -> list[Obstacle]:
     """Listen on the ports of the nodes that do not run yet, and connect to them."""
     idle = {host: _idle_nodes(goal, host, own) for host, own in facts.items()}
-    running = [
+    live_peers = [
         goal.config.node(node).peer
         for host in idle
         for node in goal.nodes_on(host)
@@ -37,10 +44,12 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         targets.extend(to for own, to in addresses.items() if to and not errors[own])
 
     async def connect(host: str) -> None:
-        others = [each for each in targets + (running if idle[host] else []) if each.host != host]
+        others = [
+            each for each in targets + (live_peers if idle[host] else []) if each.host != host
+        ]
         errors = await probe(host, remote.connect, others)
         # A node that is just starting, or has an external store, refuses this connection.
-        errors |= {each: "" for each in running if "refused" in errors.get(each, "")}
+        errors |= {each: "" for each in live_peers if "refused" in errors.get(each, "")}
         obstacles.extend(_route_obstacles(host, errors))
 
     for step in (listen, connect, partial(probe, operation=remote.listen, addresses=())):
@@ -68,18 +77,18 @@ def listeners(goal: Goal, nodes: Sequence[str]) -> dict[Address, Address | None]
             addresses[Address(node.listen or node.host, port)] = None
         for key, port in ports.items():
             is_for_clients = key in ("rw_port", "ro_port")
-            own = Address(node.listen or node.host, port)
-            addresses[own] = None if is_for_clients else Address(node.host, port)
+            bind_address = Address(node.listen or node.host, port)
+            addresses[bind_address] = None if is_for_clients else Address(node.host, port)
     return addresses
 
 
 def _optional_ports(config: Config, name: str) -> set[int]:
     """Return the ports of SQL over HTTP and the etcd API, unless the host's nodes share them."""
     node = config.node(name)
-    own = {node.http_port} if config.serves_http else set()
-    own |= {node.etcd_port} if config.etcd.enabled else set()
+    ports = {node.http_port} if config.serves_http else set()
+    ports |= {node.etcd_port} if config.etcd.enabled else set()
     others = [each for key, each in config.nodes.items() if key != name and each.host == node.host]
-    return own - {port for each in others for port in (each.http_port, each.etcd_port)}
+    return ports - {port for each in others for port in (each.http_port, each.etcd_port)}
 
 
 def _port_obstacles(host: str, errors: Mapping[Address, str]) -> Iterator[Obstacle]:

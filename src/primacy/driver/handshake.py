@@ -1,4 +1,11 @@
-"""Find a server with the wanted role, start TLS if configured, and log in. No I/O."""
+"""Find a server with the wanted role, start TLS if configured, and log in. No I/O.
+
+A server greets first, with its role and the primary's address, and again after TLS has begun. If it
+asks for a password, both sides prove that they know it, as in SCRAM.
+
+A function that returns `Steps` is a generator. It yields effects such as `Connect`, which the
+blocking or the asyncio connection carries out.
+"""
 
 from collections.abc import Callable
 
@@ -55,7 +62,7 @@ class Connector:
         self._untrusted = None
         self._hint(leader)
         requires_replica = True  # In the first round, the primary is no substitute for a replica.
-        seen = 0
+        attempts = 0
         while True:
             step = self._finder.next()
             if self._now_s() + step.pause_s >= deadline_s:
@@ -65,13 +72,13 @@ class Connector:
                 )
             if step.pause_s:
                 yield Pause(step.pause_s)
-            found = yield from self._try(step.host, deadline_s, requires_replica=requires_replica)
-            if isinstance(found, Channel):
+            result = yield from self._try(step.host, deadline_s, requires_replica=requires_replica)
+            if isinstance(result, Channel):
                 self._last_good = step.host
-                return found
-            self._finder.failed(step.host, found)
-            seen += 1
-            requires_replica = seen < len(self._target.hosts)
+                return result
+            self._finder.failed(step.host, result)
+            attempts += 1
+            requires_replica = attempts < len(self._target.hosts)
 
     @property
     def _advice(self) -> str:
@@ -141,6 +148,7 @@ class Connector:
                 return ""
 
     def _log_in(self, channel: Channel, greeting: Greeting, *, deadline_s: float) -> Steps[str]:
+        """Return nothing on success, or the reason for a failure that another attempt may cure."""
         target = self._target
         login = Login(
             VERSIONS.agree(greeting.version, greeting.newest),

@@ -42,17 +42,17 @@ def parameters_of(given: Given, sql: str = "") -> Parameters:
 
 def _named(given: Mapping[str, object], sql: str) -> Parameters:
     """Sorted, because the server recognizes a repeated idempotent request by its bytes."""
-    found = {}
+    values = {}
     for name in sorted(given, key=str):
         try:
-            found[str(name)] = value_of(given[name], f":{name}")
+            values[str(name)] = value_of(given[name], f":{name}")
         except (DataError, ProgrammingError):
             if not sql or any(each[1:] == name for each in parameter_names(sql)):
                 raise
     if hasattr(given, "__missing__"):
         for name in parameter_names(sql):
-            found[name[1:]] = value_of(given[name[1:]], name)
-    return found
+            values[name[1:]] = value_of(given[name[1:]], name)
+    return values
 
 
 def value_of(value: object, place: str) -> Value:

@@ -1,4 +1,9 @@
-"""Remembers the queries of a transaction, so that it can find out whether their results hold."""
+"""Remembers the queries of a transaction, so that it can find out whether their results hold.
+
+A deferred transaction reads from a snapshot, and others may commit before it first writes. It can
+carry on from the newer state only if all that the program has read is still true. So `still_holds`
+repeats each query, and compares digests of its rows and of its calls of the client's functions.
+"""
 
 import re
 from functools import partial
@@ -124,13 +129,13 @@ class ReadSet:
 
         A query that is still running at `cancel_at_s` is interrupted, and counts as changed.
         """
-        for query, known in self._results:
+        for query, result in self._results:
             flags = _flags_of(core.state)
             _set_flags(core, query.flags)
             try:
                 core.callbacks.take_calls_digest()
-                is_same = yield from _holds(core, query, known, cancel_at_s)
-                if not is_same or core.callbacks.take_calls_digest() != known.calls_digest:
+                is_same = yield from _holds(core, query, result, cancel_at_s)
+                if not is_same or core.callbacks.take_calls_digest() != result.calls_digest:
                     return False
             finally:
                 _set_flags(core, flags)
@@ -151,7 +156,7 @@ def _set_flags(core: Core, flags: tuple[int, ...]) -> None:
 
 
 def _holds(
-    core: Core, query: _Query, known: ReceivedRows, cancel_at_s: float | None
+    core: Core, query: _Query, earlier_result: ReceivedRows, cancel_at_s: float | None
 ) -> Steps[bool]:
     """Whether the result begins with the same rows, and has no more if those were all."""
     statement = msgspec.msgpack.decode(query.statement, type=Statement)
@@ -165,13 +170,13 @@ def _holds(
     )
     fetch = partial(core.fetch, generation=core.generation)
     try:
-        rest, is_same = yield from known.skip((yield from core.run(request)), fetch)
-        if is_same and known.is_complete and rest.cursor and not rest.rows:
+        rest, is_same = yield from earlier_result.skip((yield from core.run(request)), fetch)
+        if is_same and earlier_result.is_complete and rest.cursor and not rest.rows:
             rest = yield from fetch(rest.cursor)
     except (StatementRefused, DataError) as error:
-        return ReceivedRows(error.what).digest == known.digest
+        return ReceivedRows(error.what).digest == earlier_result.digest
     except Unavailable as error:
         if cancel_at_s is None or error.sqlite_errorname != "SQLITE_INTERRUPT":
             raise
         return False
-    return is_same and not (known.is_complete and rest.rows)
+    return is_same and not (earlier_result.is_complete and rest.rows)

@@ -1,4 +1,9 @@
-"""Gives a redirected connection the properties of the file that the program has opened."""
+"""Gives a redirected connection the properties of the file that the program has opened.
+
+With `primacy.redirect`, a program that opens a SQLite file gets a connection to a cluster instead.
+Three things must still behave as for that file: `mode=ro` forbids writes, `PRAGMA database_list`
+names the file, and VACUUM INTO writes its copy on the program's own host.
+"""
 
 import os
 import re

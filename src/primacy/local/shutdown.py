@@ -62,6 +62,10 @@ async def _until_no_successor(config: Config, node: str) -> None:
 async def _switch_over(
     config: Config, node: str, *, timeout_s: float, force: bool, note: Callable[[str], None]
 ) -> str | None:
+    """Return the new primary, or None if `node` is not the primary or the store is unreachable.
+
+    With `force`, any other failure is only noted too.
+    """
     clock = SystemClock()
     async with store_of(config) as store:
         try:

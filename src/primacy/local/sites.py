@@ -1,4 +1,9 @@
-"""Linked sites on one machine, for `primacy up --sites`. Implements `GroupKind`."""
+"""Linked sites on one machine, for `primacy up --sites`. Implements `GroupKind`.
+
+`local/group.py` calls these functions to name and configure each site, to get its initial data, and
+to link the new sites once they run. A site that joins existing data starts from a copy of another
+one, its *donor*.
+"""
 
 import shutil
 from contextlib import AsyncExitStack, ExitStack

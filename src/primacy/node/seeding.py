@@ -1,4 +1,11 @@
-"""Prepares the data from which a new cluster starts, for any engine. See `engines/seed.py`."""
+"""Prepares the data from which a new cluster starts, for any engine. See `engines/seed.py`.
+
+That data is the *seed*. It is copied and checked in a scratch directory, and then renamed into
+place. Restored data has a *companion* file with the keys of its cluster's store.
+
+A copy can act on the outside world as its original does, for example through subscriptions and
+scheduled jobs. These are its *outbound* activities, and to *isolate* the seed is to turn them off.
+"""
 
 import tempfile
 from collections.abc import Callable
@@ -98,19 +105,19 @@ def _settle_outbound(
     active = outbound.active
     is_wanted = bool(active) and isolate(_shown(active)) if callable(isolate) else isolate
     notes = adapter.isolate_seed(config, seed, report) if is_wanted else []
-    state = "these are turned off"
+    heading = "these are turned off"
     if not is_wanted:
-        state = (
+        heading = (
             "without --isolate, this cluster can use up the original's input, write into its"
             " archive or repeat its work. These stay on"
         )
     lists = {
-        state: active,
+        heading: active,
         "statements can still reach other servers through these": outbound.on_request,
         "these are not taken over": outbound.dropped,
     }
-    listed = [f"{text}: {'; '.join(_shown(each))}" for text, each in lists.items() if each]
-    return [*listed, *notes, *_shown(outbound.warnings)]
+    lines = [f"{text}: {'; '.join(_shown(each))}" for text, each in lists.items() if each]
+    return [*lines, *notes, *_shown(outbound.warnings)]
 
 
 def _shown(phrases: list[str]) -> list[str]:

@@ -33,9 +33,9 @@ def doctor(
     if unknown := skipped.difference(names):
         raise Rejected(f"there is no check {min(unknown)!r}", hint=f"Checks: {', '.join(names)}.")
     results = run_to_end(run_checks(current_config(config)))
-    found = [each for each in results if each.name not in skipped]
-    checks = summarise(found)
-    to_fix = findings(found)
+    kept_results = [each for each in results if each.name not in skipped]
+    checks = summarise(kept_results)
+    to_fix = findings(kept_results)
     statuses = [each.status for each in checks]
     is_ok = set(statuses) <= {"ok"} if strict else "critical" not in statuses
     if is_json:

@@ -1,4 +1,9 @@
-"""`primacy up` and `primacy down` for a directory that holds several clusters."""
+"""`primacy up` and `primacy down` for a directory that holds several clusters.
+
+Such a *group* consists of linked sites or of the shards of one database, and each cluster is a
+*member*. Shards with an archive record a common restore point after they start and before they
+stop.
+"""
 
 import shlex
 from pathlib import Path

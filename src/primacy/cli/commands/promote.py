@@ -1,4 +1,9 @@
-"""`primacy promote`: move the primary to the disaster-recovery site."""
+"""`primacy promote`: move the primary to the disaster-recovery site.
+
+The command shows a plan, whose method depends on which nodes still answer. A switchover loses
+nothing and needs only `--yes`. Any other method needs `--accept-loss`. After a question at the
+terminal, the plan is read again, since the cluster may have changed meanwhile.
+"""
 
 import sys
 from typing import Annotated
@@ -33,15 +38,15 @@ def promote(  # noqa: PLR0913 - one parameter per option.
     is_json: JsonOption = False,
 ) -> None:
     """Promote the disaster-recovery site, after showing what would be lost."""
-    found = loaded(config)
+    cluster = loaded(config)
     path = path_of(config).absolute()
-    if not site or site != found.cluster.dr_site:
+    if not site or site != cluster.cluster.dr_site:
         raise Rejected(
             f"{site!r} is not the disaster-recovery site:"
-            f" cluster.dr_site is {found.cluster.dr_site or 'not set'}",
+            f" cluster.dr_site is {cluster.cluster.dr_site or 'not set'}",
             hint="Move the primary between other sites with `primacy switchover --to NODE`.",
         )
-    plan = run_to_end(read_plan(found, path))
+    plan = run_to_end(read_plan(cluster, path))
     lines = [f"Node {plan.node} in {site} becomes primary (method: {plan.method})."]
     lines += ["What is lost:", *(f"  {each}" for each in plan.loss)]
     lines += ["What changes:", *(f"  {each}" for each in plan.changes)]
@@ -49,15 +54,15 @@ def promote(  # noqa: PLR0913 - one parameter per option.
     if not dry_run:
         if not (accept_loss or (yes and plan.method == "switchover")):
             _confirm(plan)
-            now = run_to_end(read_plan(found, path))
-            if (now.method, now.lost_nodes) != (plan.method, plan.lost_nodes):
+            current_plan = run_to_end(read_plan(cluster, path))
+            if (current_plan.method, current_plan.lost_nodes) != (plan.method, plan.lost_nodes):
                 raise Conflict("the cluster has changed meanwhile", hint="Run the command again.")
-        plan = run_to_end(carry_out(found, path, plan, timeout_s, complain))
+        plan = run_to_end(carry_out(cluster, path, plan, timeout_s, complain))
     if is_json:
         echo_json(msgspec.to_builtins(plan))
     elif plan.is_done and plan.method == "recover":
-        unit = f"primacy-{found.cluster.name}-{plan.node}"
-        start = "primacy up" if is_local(found.directory) else f"systemctl start {unit}"
+        unit = f"primacy-{cluster.cluster.name}-{plan.node}"
+        start = "primacy up" if is_local(cluster.directory) else f"systemctl start {unit}"
         echo(f"Promoted. Start {plan.node} with `{start}`, then add replicas:")
         echo("  primacy node add NAME=HOST NAME=HOST --acks 1")
     elif plan.is_done:

@@ -1,4 +1,9 @@
-"""The output and the confirmation of `primacy restore --in-place`."""
+"""The output and the confirmation of `primacy restore --in-place`.
+
+The command shows a *preview* of the writes that would be discarded, asks, runs the job of
+`operations/restore/`, and waits for a new base backup. A restore usually goes back. It goes
+*forward* if the archive is newer than all nodes, as after their disks were put back to a snapshot.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -39,19 +44,19 @@ def restore_in_place(
     path: Path | None, goal: Goal, *, yes: bool, dry_run: bool, as_json: bool
 ) -> None:
     config = configured(path)
-    goal = Context().run(run_to_end, _directed(config, goal))
+    goal = Context().run(run_to_end, _with_direction(config, goal))
     show = complain if as_json else echo
     # The users of a SQLite cluster are in the store, and the store is not rolled back.
     warnings = [] if config.engine.has_users_file else [ROLES_REVERT]
     # In a context of its own, so that the audit trail records only a confirmed restore.
-    preview = Context().run(run_to_end, _preview(config, path_of(path), goal, is_wanted=dry_run))
+    preview = Context().run(run_to_end, _preview(config, path_of(path), goal, is_dry_run=dry_run))
     facts: dict[str, Any] = {"is_done": False, "warnings": warnings, "discards": None}
     facts["is_forward"] = goal.is_forward
     if preview is not None:
         warnings += Context().run(run_to_end, _slot_warnings(config))
         facts |= {"backup": preview.backup, "discards": discards(preview)}
         facts["discards"]["is_complete"] &= not goal.is_forward
-        for line in _described(config, goal, preview):
+        for line in _preview_lines(config, goal, preview):
             show(printable(line))
         for warning in warnings:
             complain(f"warning: {warning}")
@@ -64,7 +69,7 @@ def restore_in_place(
         echo_json(facts)
 
 
-async def _directed(config: Config, goal: Goal) -> Goal:
+async def _with_direction(config: Config, goal: Goal) -> Goal:
     async with store_of(config) as store:
         return await request.directed(Jobs(store, SystemClock()), goal)
 
@@ -74,14 +79,14 @@ async def _slot_warnings(config: Config) -> list[str]:
         return await last_copy_warnings(store, config.data_nodes)
 
 
-async def _preview(config: Config, path: Path, goal: Goal, *, is_wanted: bool) -> Preview | None:
+async def _preview(config: Config, path: Path, goal: Goal, *, is_dry_run: bool) -> Preview | None:
     """Return None for a restore that was confirmed before, and only has to be continued."""
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
         await refresh_file(store, config, path)
         job = await request.unfinished_restore(jobs, goal)
         if job is not None and goal_of(job) == goal:
-            if is_wanted:
+            if is_dry_run:
                 what = f"job {job.id} has already begun this restore"
                 raise Rejected(what, hint=f"See `primacy jobs show {job.id}`.")
             return None
@@ -89,7 +94,7 @@ async def _preview(config: Config, path: Path, goal: Goal, *, is_wanted: bool) -
         return await request.preview(jobs, goal, progress_printer())
 
 
-def _described(config: Config, goal: Goal, preview: Preview) -> Iterator[str]:
+def _preview_lines(config: Config, goal: Goal, preview: Preview) -> Iterator[str]:
     if goal.is_forward:
         end = f"{format_time(preview.end_s)} ({preview.end})"
         yield f"The archive is newer than the nodes, and ends at {end}."

@@ -1,4 +1,9 @@
-"""`primacy restore` and `primacy backup list` for the archive of a whole sharded database."""
+"""`primacy restore` and `primacy backup list` for the archive of a whole sharded database.
+
+Each shard has an archive of its own, usually at URL/NAME. A *restore point* names a position in
+each of them at which the shards are consistent. The points are kept in the archive of the *holder*,
+which is the cluster that holds the shard map.
+"""
 
 import shlex
 from contextlib import closing, suppress
@@ -41,12 +46,12 @@ def files_for(
 ) -> tuple[Path | None, Path | None]:
     """Add the key and the credentials of a configured cluster whose archive is at or in `url`."""
     with suppress(Rejected, OSError):
-        own = loaded(config)
-        place = parse_location(own.backup.url, own.directory)
+        cluster = loaded(config)
+        place = parse_location(cluster.backup.url, cluster.directory)
         name = place.url.partition("?")[0].split("/")[-1]
         if place in (parse_location(url), parse_location(below(url, name))):
-            files = [own.backup.key_file, own.backup.credentials_file]
-            key, credentials = (own.directory / each if each else None for each in files)
+            files = [cluster.backup.key_file, cluster.backup.credentials_file]
+            key, credentials = (cluster.directory / each if each else None for each in files)
             return key_file or key, credentials_file or credentials
     return key_file, credentials_file
 
@@ -98,11 +103,11 @@ def restore_database(
 
     def source_of(shard: str) -> Source:
         try:
-            one = found.open(urls.get(shard) or below(found.url, shard))
+            access = found.open(urls.get(shard) or below(found.url, shard))
         except NotFound as error:
             hint = f"If it is elsewhere, add --shard {shard}=URL."
             raise NotFound(f"shard {shard}: {error.what}", hint=hint) from error
-        return Source(one.archive, recent_catalog(one.archive, time_s), one.restorer())
+        return Source(access.archive, recent_catalog(access.archive, time_s), access.restorer())
 
     restore = DatabaseRestore(
         found.open(found.holder).archive, source_of, output, progress_printer()

@@ -1,4 +1,9 @@
-"""Opens a connection to a shard's primary, with the password that the client has given."""
+"""Opens a connection to a shard's primary, with the password that the client has given.
+
+The shard's login is what checks that password, so a shard that asks for none is refused. The
+exchange is the router's (`routing/pgwire/backend.py`). Its coroutines never suspend on a blocking
+socket, and `complete` runs them without an event loop.
+"""
 
 import ipaddress
 import socket
@@ -22,6 +27,8 @@ from primacy.sharding.sessions.errors import Disconnected
 from primacy.sqlwire.scram import postgresql_saslprep
 
 ROW_BYTES_MAX = 256 << 20
+_TEMPORARY_CLASSES = ("08", "57")
+"""The SQLSTATE classes of a failed connection, and of a server that is starting or stopping."""
 Options = Mapping[str, Any]
 """The options of libpq in a shard's URL."""
 
@@ -81,7 +88,7 @@ def connect(options: Options, parameters: Mapping[bytes, bytes]) -> Server:
         try:
             return _log_in((host, int(port or 5432)), options, parameters)
         except ServerError as error:
-            if not error.report.sqlstate.startswith(("08", "57")):
+            if not error.report.sqlstate.startswith(_TEMPORARY_CLASSES):
                 refused = SqlError(error.report.sqlstate, reason := error.report.text)
                 refused.fields = decode_notice(error.message.body)
                 raise refused from None
@@ -91,15 +98,17 @@ def connect(options: Options, parameters: Mapping[bytes, bytes]) -> Server:
     raise Disconnected(reason, may_have_run=False)
 
 
-def _log_in(address: tuple[str, int], options: Options, given: Mapping[bytes, bytes]) -> Server:
+def _log_in(
+    address: tuple[str, int], options: Options, client_parameters: Mapping[bytes, bytes]
+) -> Server:
     connected = _open(address, address[0], options)
     try:
         user = options["user"]
         backend = Backend(link := BlockingLink(connected, ROW_BYTES_MAX))
-        own = {b"user": user.encode(), b"database": options.get("dbname", user).encode()}
+        login = {b"user": user.encode(), b"database": options.get("dbname", user).encode()}
         if "options" in options:
-            own[b"options"] = options["options"].encode()
-        backend.begin_login(messages.startup({**given, **own}))
+            login[b"options"] = options["options"].encode()
+        backend.begin_login(messages.startup({**client_parameters, **login}))
         is_private = isinstance(connected, ssl.SSLSocket) or is_loopback(connected)
         password = _Password(user, options["password"], is_private=is_private)
         complete(backend.log_in(password))

@@ -1,4 +1,11 @@
-"""Gives rows and their descriptions the formats and type OIDs that the client expects."""
+"""Gives rows and their descriptions the formats and type OIDs that the client expects.
+
+Each shard has its own OIDs for user-defined types, and clients see those of the first shard. They
+are translated in descriptions, and inside binary values such as arrays.
+
+The planner's rows are text. If the client wants binary, the gateway encodes the common types itself
+and has a shard convert the others. A *chunk* is a run of DataRow messages.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
@@ -21,8 +28,8 @@ def first_shard_types(executor: GatewayExecutor, shard: str, types: Sequence[int
     first = executor.sessions.map.first_shard
     if shard == first or max(types, default=0) < FIRST_USER_OID:
         return types
-    own, other = executor.translator.between(shard, first, types)
-    return [own.oid_in(other, each) for each in types]
+    shard_types, first_types = executor.translator.between(shard, first, types)
+    return [shard_types.oid_in(first_types, each) for each in types]
 
 
 def translated_fields(
@@ -63,7 +70,8 @@ def _binary_columns(fields: Sequence[Field], formats: Sequence[int]) -> dict[int
 
 
 def _close(chunks: object) -> None:
-    getattr(chunks, "close", int)()
+    if close := getattr(chunks, "close", None):
+        close()
 
 
 def with_first_shard_oids(
@@ -77,17 +85,19 @@ def with_first_shard_oids(
     types = {n: oid for n, oid in _binary_columns(fields, formats).items() if may_differ(oid)}
     if not types:
         return chunks
-    first, own = executor.translator.between(
+    first_types, shard_types = executor.translator.between(
         executor.sessions.map.first_shard, shard, types.values()
     )
-    types = {index: first.oid_in(own, oid) for index, oid in types.items()}
+    types = {index: first_types.oid_in(shard_types, oid) for index, oid in types.items()}
 
     def translated() -> Iterator[bytes]:
         try:
             for rows in map(queries.decode_rows, chunks):
                 for row in rows:
                     for index, oid in types.items():
-                        row[index] = (value := row[index]) and own.value_in(first, oid, value)
+                        row[index] = (value := row[index]) and shard_types.value_in(
+                            first_types, oid, value
+                        )
                 yield queries.data_rows(rows)
         finally:
             _close(chunks)
@@ -109,16 +119,16 @@ def in_formats(
 def _converted(
     executor: GatewayExecutor, chunks: Iterable[bytes], types: dict[int, int]
 ) -> Iterator[bytes]:
-    local = {n: BINARY_ENCODERS[oid] for n, oid in types.items() if oid in BINARY_ENCODERS}
-    remote = {index: oid for index, oid in types.items() if index not in local}
+    encoders = {n: BINARY_ENCODERS[oid] for n, oid in types.items() if oid in BINARY_ENCODERS}
+    server_types = {index: oid for index, oid in types.items() if index not in encoders}
     try:
         for rows in map(queries.decode_rows, chunks):
-            for index, encode in local.items():
+            for index, encode in encoders.items():
                 for row in rows:
                     row[index] = None if (value := row[index]) is None else encode(value)
-            step = CONVERTED_VALUES_MAX // max(len(remote), 1)
-            for start in range(0, len(rows), step) if remote else ():
-                _convert_on_server(executor, rows[start : start + step], remote)
+            step = CONVERTED_VALUES_MAX // max(len(server_types), 1)
+            for start in range(0, len(rows), step) if server_types else ():
+                _convert_on_server(executor, rows[start : start + step], server_types)
             yield queries.data_rows(rows)
     finally:
         _close(chunks)

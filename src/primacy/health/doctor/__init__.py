@@ -1,1 +1,4 @@
-"""`primacy doctor`: the evidence, the checks, and the agent task that measures each node."""
+"""`primacy doctor`: the checks, and the agent task that measures each node.
+
+Each check is a pure function of the evidence that `operations/evidence.py` reads from the store.
+"""

@@ -1,4 +1,8 @@
-"""The check `configuration`: whether every node could take the last applied file and runs it."""
+"""The check `configuration`: whether every node could take the last applied file and runs it.
+
+It reports a node that has refused the file, one that has written it but still runs the previous
+one, and one that would load code which another user can change.
+"""
 
 from collections.abc import Iterator
 
@@ -11,8 +15,8 @@ from primacy.operations.evidence import Evidence
 
 def check_configuration(evidence: Evidence) -> Iterator[Finding]:
     files = [evidence.files[each] for each in evidence.config.members if each in evidence.files]
-    unfit = [each for each in files if each.problem.startswith(UNFIT)]
-    for each in unfit:
+    refusals = [each for each in files if each.problem.startswith(UNFIT)]
+    for each in refusals:
         remedy = f"Correct that on {each.node}, which keeps checking, or apply another file."
         yield critical(
             f"{each.node}: {each.problem}",
@@ -21,22 +25,23 @@ def check_configuration(evidence: Evidence) -> Iterator[Finding]:
             code=FindingCode.CONFIGURATION_REFUSED,
             node=each.node,
         )
-    late = [
+    late_nodes = [
         each.node
         for each in files
         if each.version and not each.problem and each.file != each.running
     ]
-    if late:
-        message = f"the applied configuration has not been loaded by {', '.join(late)}"
+    if late_nodes:
+        names = ", ".join(late_nodes)
+        message = f"the applied configuration has not been loaded by {names}"
         remedy = "Run `primacy config apply` with the same file again."
         if len(evidence.config.data_nodes) < 2:
-            remedy = f"Restart {', '.join(late)} by hand: a rolling restart needs two data nodes."
+            remedy = f"Restart {names} by hand: a rolling restart needs two data nodes."
         yield warning(message, remedy)
-    exposed = [each for each in evidence.vitals if each.untrusted_code]
-    for vitals in exposed:
+    exposed_hosts = [each for each in evidence.vitals if each.untrusted_code]
+    for vitals in exposed_hosts:
         yield warning(
             f"another user can make {vitals.node} run code as root: {vitals.untrusted_code[0]}",
             "Give the file and the directories above it to root, and let only root write to them.",
         )
-    if not (unfit or late or exposed):
+    if not (refusals or late_nodes or exposed_hosts):
         yield ok("no node is waiting for a configuration")

@@ -1,4 +1,8 @@
-"""The check `processes`: whether each node runs the installed release and could start again."""
+"""The check `processes`: whether each node runs the installed release and could start again.
+
+It words what each agent has published in its `Vitals`, including restarts, failed background tasks
+and an overloaded router.
+"""
 
 from collections.abc import Iterator
 
@@ -21,12 +25,14 @@ def check_processes(evidence: Evidence) -> Iterator[Finding]:
             message = f"{vitals.node}: its {each.process} still runs {release}"
             if each.holds_level:
                 message += ", which holds back the cluster's feature level"
-            yield warning(message, _replacing(evidence, vitals, each))
+            yield warning(message, _replacement_remedy(evidence, vitals, each))
         for task in vitals.failed_tasks:
-            remedy = f"This is a bug; send a `primacy report`. {_restarting(evidence, '--agents')}"
+            remedy = (
+                f"This is a bug; send a `primacy report`. {_restart_remedy(evidence, '--agents')}"
+            )
             yield warning(f"{vitals.node}: a background task has failed: {task}", remedy)
         for pid, task in vitals.impaired:
-            remedy = f"This is a bug; send a `primacy report`. {_ending(vitals, pid)}"
+            remedy = f"This is a bug; send a `primacy report`. {_kill_remedy(vitals, pid)}"
             yield warning(f"{vitals.node}: a background task has failed: {task}", remedy)
         if vitals.saturated_router is not None:
             yield _saturated(vitals, *vitals.saturated_router)
@@ -48,12 +54,12 @@ def _saturated(vitals: Vitals, processes: int, cores: int) -> Finding:
     return warning(message, remedy)
 
 
-def _replacing(evidence: Evidence, vitals: Vitals, outdated: Outdated) -> str:
+def _replacement_remedy(evidence: Evidence, vitals: Vitals, outdated: Outdated) -> str:
     match outdated.process:
         case "agent":
-            return _restarting(evidence, "--agents --databases")
+            return _restart_remedy(evidence, "--agents --databases")
         case "database guard":
-            return _restarting(evidence, "--databases")
+            return _restart_remedy(evidence, "--databases")
         case "launcher":
             unit = f"primacy-{evidence.config.cluster.name}-{vitals.node}-guard"
             return (
@@ -61,17 +67,17 @@ def _replacing(evidence: Evidence, vitals: Vitals, outdated: Outdated) -> str:
                 " host. That restarts its database and its router."
             )
         case _:
-            return _ending(vitals, outdated.pid)
+            return _kill_remedy(vitals, outdated.pid)
 
 
-def _ending(vitals: Vitals, pid: int) -> str:
+def _kill_remedy(vitals: Vitals, pid: int) -> str:
     return (
         f"On the host of {vitals.node}, run `kill {pid}`. The agent starts a new one, and its"
         " clients reconnect."
     )
 
 
-def _restarting(evidence: Evidence, options: str) -> str:
+def _restart_remedy(evidence: Evidence, options: str) -> str:
     if len(evidence.config.data_nodes) < 2:
         return "Stop the node and start it again: a rolling restart needs two data nodes."
     return f"Run `primacy restart --rolling {options}`."

@@ -1,4 +1,12 @@
-"""A Django database router that reads from replicas and still sees its own writes."""
+"""A Django database router that reads from replicas and still sees its own writes.
+
+A read goes to the replica only if all of these hold, and otherwise to the primary:
+
+1. No transaction is open on the primary.
+2. Both connections have the same settings. A `Tracker` on each follows its statements.
+3. The replica is recent enough, and has reached the *token*: the position of the last own write.
+4. The SQL only reads, and only what every node has. `_divert` checks this when the query runs.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -57,16 +65,16 @@ class ReplicaRouter:
             return None
         if is_in_transaction(primary) or _is_in_event_loop() or is_building_raw_query():
             return self.primary
-        ours, theirs = self._track(primary), self._track(replica)
+        primary_tracker, replica_tracker = self._track(primary), self._track(replica)
         try:
             engine = "mariadb" if getattr(replica, "mysql_is_mariadb", False) else replica.vendor
         except Error:
             return self.primary
         queries = partial(_value, primary), partial(_value, replica)
         positions = positions_of(engine)
-        if not self._has_same_state(ours, theirs):
+        if not self._has_same_state(primary_tracker, replica_tracker):
             return self.primary
-        is_current = self._policy.allows(positions, ours.token, *queries)
+        is_current = self._policy.allows(positions, primary_tracker.token, *queries)
         return self.replica if is_current else self.primary
 
     def db_for_write(self, model: Any, **hints: Any) -> str | None:
@@ -98,16 +106,16 @@ class ReplicaRouter:
             tracker.note_write()  # It was in use before Django loaded its routers.
         return tracker
 
-    def _has_same_state(self, ours: Tracker, theirs: Tracker) -> bool:
-        primary = ours.connection
+    def _has_same_state(self, primary_tracker: Tracker, replica_tracker: Tracker) -> bool:
+        primary = primary_tracker.connection
         if primary.connection is not None:
-            state = _state_of(ours)
+            state = _state_of(primary_tracker)
         else:
             key = repr(primary.settings_dict)
             state = self._initial_states.get(key)
-            if state is None and (state := _state_of(ours)) is not None:
+            if state is None and (state := _state_of(primary_tracker)) is not None:
                 self._initial_states = {key: replace(state, called=set(state.called))}
-        if state is None or (other := _state_of(theirs)) is None:
+        if state is None or (other := _state_of(replica_tracker)) is None:
             return False
         reach = self._catalog.reach(tuple(state.called), primary.vendor, partial(_value, primary))
         if reach is None:

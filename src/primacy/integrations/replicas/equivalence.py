@@ -1,4 +1,9 @@
-"""Asks the servers whether a replica would give the primary's answer, apart from its lag."""
+"""Asks the servers whether a replica would give the primary's answer, apart from its lag.
+
+It would not if the connections' settings differ, if a function locks, writes or depends on its
+connection, or if a relation is local to each node, like an unlogged table. `SESSION_QUERIES` has
+each engine's questions, and `Catalog` caches the answers about functions and relations.
+"""
 
 import re
 from collections.abc import Collection

@@ -1,4 +1,8 @@
-"""Checks a source, and creates or discards the copies of the nodes on this host."""
+"""Checks a source, and creates or discards the copies of the nodes on this host.
+
+The *source* is the running server that `primacy adopt` moves into the cluster. Each node's copy
+lies in its `incoming` directory, and counts only once its state file has been written.
+"""
 
 import os
 import secrets
@@ -41,20 +45,24 @@ def check(source: Source, nodes: list[NodeId], backup: Path | None) -> list[Find
         )
     if missing := list(adapter_for(config).program_problems(config)):
         return [Finding(f"{each.key} {each.value}", each.rule) for each in missing]
-    found = [*source.findings(), *source.copy_findings(backup)]
+    findings = [*source.findings(), *source.copy_findings(backup)]
     if config.cluster.seed or any(any(config.state_dir(n).glob("data/*")) for n in nodes):
-        found.append(Finding(f"the cluster in {config.directory} already has data", _NEW_CLUSTER))
-    if any(each.is_blocking for each in found):
-        return found
-    found += about_replicas(source.replicas(), is_cutover=False)
+        findings.append(
+            Finding(f"the cluster in {config.directory} already has data", _NEW_CLUSTER)
+        )
+    if any(each.is_blocking for each in findings):
+        return findings
+    findings += about_replicas(source.replicas(), is_cutover=False)
     copies = [copy for node in nodes if (copy := read_copy(config, node))]
     if any(copy.source_identity != source.identity() for copy in copies):
-        found.append(Finding("another server is being adopted", "Run `primacy adopt --cancel`."))
-    needed = source.size_bytes() * (len(nodes) - len(copies))
+        findings.append(Finding("another server is being adopted", "Run `primacy adopt --cancel`."))
+    needed_bytes = source.size_bytes() * (len(nodes) - len(copies))
     disk = next(filter(Path.exists, Layout(config.state_dir(nodes[0])).incoming.absolute().parents))
-    if free_bytes(disk) < needed:
-        found.append(Finding(f"{disk} has too little space", f"Provide {needed >> 20} MB."))
-    return found
+    if free_bytes(disk) < needed_bytes:
+        findings.append(
+            Finding(f"{disk} has too little space", f"Provide {needed_bytes >> 20} MB.")
+        )
+    return findings
 
 
 async def make_copies(

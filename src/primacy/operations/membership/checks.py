@@ -1,4 +1,8 @@
-"""Refuses a change of nodes that would lose the majority or break the durability policy."""
+"""Refuses a change of nodes that would lose the majority or break the durability policy.
+
+A change passes through two configuration files: `first_text` applies while it runs, and
+`final_text` afterwards. Both must be valid. `after` is the final configuration.
+"""
 
 from collections.abc import Collection
 
@@ -56,12 +60,12 @@ def check_majority(after: Config, change: NodeChange, reachable: Collection[Node
             f"{running[0]} is still a working member of the cluster",
             hint=f"Stop it first. To copy only its data again, run `primacy reinit {running[0]}`.",
         )
-    gone = change.nodes if change.action == "replace" else ()
-    voters = [name for name in after.voters if name not in gone]
-    up = [name for name in voters if name in reachable and name not in change.nodes]
-    if 2 * len(up) <= len(voters) and not after.store.url:
+    replaced_nodes = change.nodes if change.action == "replace" else ()
+    voters = [name for name in after.voters if name not in replaced_nodes]
+    running_voters = [name for name in voters if name in reachable and name not in change.nodes]
+    if 2 * len(running_voters) <= len(voters) and not after.store.url:
         raise Conflict(
-            f"this change would lose the majority: only {len(up)} of the voters"
+            f"this change would lose the majority: only {len(running_voters)} of the voters"
             f" {', '.join(voters)} would be running",
             hint="Start, replace or remove the nodes that are down, or add a node first.",
         )

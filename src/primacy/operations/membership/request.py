@@ -117,6 +117,7 @@ async def refresh_file(store: Store, config: Config, path: Path) -> None:
 
 
 async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:
+    """Return the unfinished job for this change, if any. Raises `Conflict` for another one."""
     for job in await jobs.unfinished():
         if job.group == JOB_GROUP:
             if job.params | {"text": ""} == msgspec.to_builtins(change):
@@ -134,11 +135,11 @@ async def _check(store: Store, config: Config, change: NodeChange) -> None:
     if change.action == "add" and await is_site(store, config):
         check_site(after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
     reachable = await records.reachable_members(config)
-    seen = await records.files_seen(store)
-    different = [n for n in reachable if n in seen and seen[n].file != digest(change.text)]
-    if different:
+    files = await records.files_seen(store)
+    differing_nodes = [n for n in reachable if n in files and files[n].file != digest(change.text)]
+    if differing_nodes:
         raise Conflict(
-            f"the configuration file on {', '.join(sorted(different))} differs from this one",
+            f"the configuration file on {', '.join(sorted(differing_nodes))} differs from this one",
             hint="Use the same file on every host.",
         )
     checks.check_majority(after, change, reachable)

@@ -1,4 +1,8 @@
-"""Checks a restore in place against the running cluster, previews it, and runs its job."""
+"""Checks a restore in place against the running cluster, previews it, and runs its job.
+
+This is the command's side. It need not have access to the archive, because it leaves an *order* in
+the store for a node's backup process to answer. `staging.py` has that side, and `job.py` the steps.
+"""
 
 import secrets
 from collections.abc import Callable
@@ -35,9 +39,12 @@ BACKUP_STARTS_WITHIN_S = 60.0
 async def directed(jobs: Jobs, goal: Goal) -> Goal:
     """Say whether a restore rolls forward. Only then does it need no target."""
     store = jobs.store
-    newer = newer_archive(await read_access(store), await read_state(store), jobs.clock.wall_s())
-    begun = [goal_of(each) for each in await jobs.unfinished() if each.kind == KIND]
-    if begun[0].is_forward if begun else newer is not None:
+    archive_end = newer_archive(
+        await read_access(store), await read_state(store), jobs.clock.wall_s()
+    )
+    job_goals = [goal_of(each) for each in await jobs.unfinished() if each.kind == KIND]
+    is_forward = job_goals[0].is_forward if job_goals else archive_end is not None
+    if is_forward:
         return msgspec.structs.replace(goal, is_forward=True)
     if goal.target == Target():
         raise Rejected(
@@ -96,9 +103,9 @@ async def preview(jobs: Jobs, goal: Goal, report: Report, *, is_rollback: bool =
     node = view.restore.node if view.restore else view.primary.node if view.primary else None
     is_forward = goal.is_forward
     if view.primary is None and (
-        left := await nodes_to_restore_on(store, jobs.clock, view, is_forward=is_forward)
+        candidates := await nodes_to_restore_on(store, jobs.clock, view, is_forward=is_forward)
     ):
-        node = left[0]
+        node = candidates[0]
     elif node is None:
         raise Unavailable(
             "the cluster has no primary that could archive the remaining log",
@@ -150,17 +157,17 @@ async def _let_archive_catch_up(jobs: Jobs) -> None:
         )
 
 
-async def _answer(jobs: Jobs, asked: Order, report: Report) -> Preview:
+async def _answer(jobs: Jobs, request: Order, report: Report) -> Preview:
     async def show(order: Order) -> None:
         report(f"{order.node}: {order.progress or 'waiting for its backup process'}")
 
-    order = (await ask(jobs.store, jobs.clock, [asked], report=show)).get(asked.node, asked)
+    order = (await ask(jobs.store, jobs.clock, [request], report=show)).get(request.node, request)
     if order.preview is not None:
         return order.preview
     if (failure := order.failure) is not None:
         kind = Unavailable if failure.is_temporary else Rejected
         raise kind(failure.what, hint=failure.hint)
-    raise _silent(asked.node)
+    raise _silent(request.node)
 
 
 def _silent(node: NodeId) -> Unavailable:

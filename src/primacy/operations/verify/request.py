@@ -56,6 +56,10 @@ async def compare_now(
 
 
 async def _follow(jobs: Jobs, job: Job, report: Callable[[Job], None]) -> Job:
+    """Wait for the job, which the primary runs.
+
+    Raises `Unavailable` once it has had no runner, or only errors, for `STALLED_S`.
+    """
     running_s = jobs.clock.now_s()
     reason = ""
     while not job.is_finished:

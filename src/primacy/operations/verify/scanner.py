@@ -1,4 +1,8 @@
-"""Walks through the primary's tables, and hashes the next batch of ranges."""
+"""Walks through the primary's tables, and hashes the next batch of ranges.
+
+A *range* is a span of one table's keys. A batch becomes one order to the replicas, which hash the
+same ranges, so it is limited in time, in bytes and in the size of that order.
+"""
 
 import math
 from bisect import bisect_left
@@ -79,6 +83,9 @@ def add_range(
     """Add the parts of `rest`, and return whether it has ended before the batch was full.
 
     `known` is its digest, if that has just been read.
+
+    A failed read is repeated. If it keeps failing, damage is recorded as the outcome of the range,
+    and any other error leaves the table unchecked.
     """
 
     def is_full() -> bool:

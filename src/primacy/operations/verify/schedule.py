@@ -1,4 +1,9 @@
-"""The agent task that starts comparisons in the background. Only the primary's does."""
+"""The agent task that starts comparisons in the background. Only the primary's does.
+
+Besides the regular interval, a comparison is due after an incomplete one, after a new *dispute*
+(copies differ, and no vote has decided which is wrong), and for a *voteless* copy. That is a clone
+which may only repeat its donor's mistakes, so it has no vote until it has been compared.
+"""
 
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,4 +1,10 @@
-"""Decides what a movable session does next, and why. No I/O."""
+"""Decides what a movable session does next, and why. No I/O.
+
+`next_action` drives the session's loop. When the server connection ends, `fate_after` says whether
+to try a move, and `obstacle_after` whether the moment rules that out. `succession` then says what
+the new server can be trusted to have. *Upkeep* is work that the router asks of an idle session,
+such as reading its state.
+"""
 
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -87,7 +87,7 @@ class Globals:
         self.names = Names(user or next(row[0] for row in self._roles if row[2]), database)
         self._members = query(_MEMBERS)
         self._settings = query(_SETTINGS)
-        self._privileges = query(_PRIVILEGES.format(_PARAMETERS * (version >= 150_000)))
+        self._privileges = query(_PRIVILEGES.format(_PARAMETERS if version >= 150_000 else ""))
         self._passwords: dict[str, str | None] | None = None
         if has_passwords:
             rows = query("SELECT rolname, rolpassword FROM pg_authid")

@@ -72,7 +72,7 @@ class Owners:
         with suppress(Unavailable):
             self._access.on_primary(readers.changes(missing, unusable))
             [(is_standby,)] = session.rows("SELECT pg_is_in_recovery()")
-            for _ in attempts(ROLES_WITHIN_S * is_standby):
+            for _ in attempts(ROLES_WITHIN_S if is_standby else 0):
                 if not session.rows(readers.MISSING):
                     break
 

@@ -1,4 +1,8 @@
-"""`primacy shard add`, `remove`, `table` and `url`."""
+"""`primacy shard add`, `remove`, `table` and `url`.
+
+They change or read the *shard map*, which lists the shards and how each table is distributed: by a
+key, as a *reference table* with a full copy on every shard, or unsharded on the first shard.
+"""
 
 import dataclasses
 from functools import partial
@@ -83,12 +87,12 @@ def add(
     shard = database.new_shard(name, cluster, password)
     shard = replace(shard, is_single_node=single_node)
     report = reporter(as_json=as_json)
-    current = with_store(database, lambda store: add_shard(store, database, shard, report))
+    shard_map = with_store(database, lambda store: add_shard(store, database, shard, report))
     if as_json:
-        echo_json({"shard": name, "version": current.version, "url": database.render()})
-    elif len(current.shards) == 1:
+        echo_json({"shard": name, "version": shard_map.version, "url": database.render()})
+    elif len(shard_map.shards) == 1:
         echo(f"{name} is the first shard. Connect applications to:\n  {database.render()}")
-    elif any(name in each.shards for each in current.keyspaces.values()):
+    elif any(name in each.shards for each in shard_map.keyspaces.values()):
         echo(f"Recorded the URL of {name}.")
     else:
         echo(f"{name} is a shard. `primacy shard rebalance` gives it a share of the rows.")
@@ -116,9 +120,9 @@ def remove(
     """Take a shard that owns no ranges out of the map. Its cluster keeps running."""
     database = database_url(url, config)
     work = partial(remove_shard, name)
-    current = with_store(database, lambda store: operate(store, database, work))
+    shard_map = with_store(database, lambda store: operate(store, database, work))
     if as_json:
-        echo_json({"shard": name, "version": current.version})
+        echo_json({"shard": name, "version": shard_map.version})
     else:
         echo(f"{name} is no longer a shard. Its cluster can be stopped.")
 
@@ -151,31 +155,35 @@ def table(
     request = TableRequest(name, scheme, key, starts, places, colocate_with)
     database = database_url(url, config)
     report = reporter(as_json=as_json)
-    done = with_store(database, lambda store: declare_table(store, database, request, report))
-    _show_declaration(done, with_store(database, read_map), as_json=as_json)
+    declaration = with_store(
+        database, lambda store: declare_table(store, database, request, report)
+    )
+    _show_declaration(declaration, with_store(database, read_map), as_json=as_json)
 
 
-def _show_declaration(done: Table, current: ShardMap, *, as_json: bool) -> None:
-    shards = current.shards_of(done)
+def _show_declaration(declaration: Table, shard_map: ShardMap, *, as_json: bool) -> None:
+    shards = shard_map.shards_of(declaration)
     if as_json:
         echo_json(
             {
-                "table": done.name,
-                "scheme": done.scheme,
-                "key": done.key,
-                "exists": bool(done.columns),
+                "table": declaration.name,
+                "scheme": declaration.scheme,
+                "key": declaration.key,
+                "exists": bool(declaration.columns),
                 "shards": list(shards),
-                "version": current.version,
+                "version": shard_map.version,
             }
         )
         return
     keyless = {"reference": "a reference table", "unsharded": "unsharded"}
-    how = keyless.get(done.scheme, f"sharded by {done.scheme} on the key {done.key}")
-    if not done.columns:
-        echo(printable(f"{done.name} does not exist yet. Once created, it will be {how}."))
+    how = keyless.get(
+        declaration.scheme, f"sharded by {declaration.scheme} on the key {declaration.key}"
+    )
+    if not declaration.columns:
+        echo(printable(f"{declaration.name} does not exist yet. Once created, it will be {how}."))
         return
-    echo(printable(f"{done.name} is {how}. Its rows are on {', '.join(shards)}."))
-    if done.key and len(shards) < len(current.shards):
+    echo(printable(f"{declaration.name} is {how}. Its rows are on {', '.join(shards)}."))
+    if declaration.key and len(shards) < len(shard_map.shards):
         echo("To use the other shards, run `primacy shard split` or `primacy shard rebalance`.")
 
 

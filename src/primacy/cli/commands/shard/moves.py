@@ -1,4 +1,9 @@
-"""`primacy shard split`, `move`, `merge`, `rebalance` and `isolate`."""
+"""`primacy shard split`, `move`, `merge`, `rebalance` and `isolate`.
+
+The commands differ only in the method of `Planner` that chooses which ranges of keys move.
+`_Command` shows that choice and runs it as a job. The rows are copied online, and clients pause
+only at each *cutover*, when a range changes its owner.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -183,6 +188,7 @@ class _Command:
     async def _carry_out(
         self, choose: Callable[[Planner], None], store: DeclaredStore
     ) -> tuple[list[dict[str, Any]], Job | None]:
+        """Return the planned moves as rows to print, and the job if one has run."""
         jobs = MoveJobs(store, self.url)
         report = reporter(as_json=self.as_json)
         if not self.is_plan and (job := await jobs.unfinished(self.title)):

@@ -63,25 +63,25 @@ def _repair_catalogs(database: ShardedUrl, *, is_approved: bool, as_json: bool) 
     from primacy.sharding.control import operate
 
     show = reporter(as_json=as_json)
-    plan = left = with_store(database, lambda store: operate(store, database, plan_repair))
+    plan = remainder = with_store(database, lambda store: operate(store, database, plan_repair))
     for line in plan.lines():
         show(line)
     is_approved = bool(plan.statements) and (is_approved or _asks())
     if is_approved:
         work = partial(repair_catalogs, plan, show)
-        left = with_store(database, lambda store: operate(store, database, work))
+        remainder = with_store(database, lambda store: operate(store, database, work))
     if as_json:
-        outcome = {"applied": is_approved, "remaining": left.differences}
+        outcome = {"applied": is_approved, "remaining": remainder.differences}
         echo_json(msgspec.to_builtins(plan) | outcome)
-    for line in left.advice():
+    for line in remainder.advice():
         show(line)
     if plan.statements and not is_approved:
         show("Nothing was changed. Pass --yes to make these changes.")
-    elif left.differences:
-        show(f"Still different: {'; '.join(left.differences)}.")
+    elif remainder.differences:
+        show(f"Still different: {'; '.join(remainder.differences)}.")
     else:
         show("All shards have the same catalog.")
-    raise typer.Exit(1 if left.differences else 0)
+    raise typer.Exit(1 if remainder.differences else 0)
 
 
 def _asks() -> bool:

@@ -1,4 +1,9 @@
-"""A MySQL session's prepared statements, each with the context in which it was read. No I/O."""
+"""A MySQL session's prepared statements, each with the context in which it was read. No I/O.
+
+A server fixes a statement's meaning when it prepares it, from the default database and from
+settings such as `sql_mode`. The session may have changed those since. So after a move, each
+statement must be prepared again in its original `Context`.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -51,6 +56,7 @@ class Context:
         return self._with(name, next(_unknown_values))
 
     def _with(self, name: bytes, clause: bytes | int) -> "Context":
+        """Put the clause last, in place of the earlier ones that it overrides."""
         replaced = (name, *catalog.CHARACTER_SETS, b"character_set_connection")
         kept = (
             each for each in self.clauses if each[0] not in replaced[: 5 if name == NAMES else 1]

@@ -1,4 +1,12 @@
-"""Which stored code a statement can reach through the objects that it names. No I/O."""
+"""Which stored code a statement can reach through the objects that it names. No I/O.
+
+A *node* is one use of an object: a byte for the way, such as a call or an insert, followed by the
+name. A *trait* is something that code may do to a session. An insert can fire a trigger that calls
+a function, so `build_graph` passes each trait back along such chains, breadth first. A statement's
+traits then take only a look-up of its nodes.
+
+A node with the name `ANY` stands for a computed name, and gets the traits of all nodes of its way.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Set
@@ -53,16 +61,16 @@ def build_graph(objects: Iterable[tuple[bytes, bytes, Findings]]) -> CodeGraph:
         for kind, name, _ in findings.traits:
             sources[kind, name][node] = Trait(kind, name, label if kind in ENDING_KINDS else b"")
     reached: defaultdict[bytes, set[Trait]] = defaultdict(set)
-    for (kind, _), having in sources.items():
+    for (kind, _), trait_by_node in sources.items():
         if kind is Kind.UNLOGGED:
-            having[UNKNOWN_CODE] = next(iter(having.values()))
-        waiting = [] if kind is Kind.MENTIONS else list(having)
-        for node in waiting:  # The list grows, so the nearest origin is the one that is named.
-            reached[node].add(having[node])
+            trait_by_node[UNKNOWN_CODE] = next(iter(trait_by_node.values()))
+        queue = [] if kind is Kind.MENTIONS else list(trait_by_node)
+        for node in queue:  # The list grows, so the nearest origin is the one that is named.
+            reached[node].add(trait_by_node[node])
             for caller in (*callers.get(node, ()), node[:1] + ANY):
-                if caller not in having:
-                    having[caller] = having[node]
-                    waiting.append(caller)
+                if caller not in trait_by_node:
+                    trait_by_node[caller] = trait_by_node[node]
+                    queue.append(caller)
     return CodeGraph(
         reached=dict(reached),
         settings=frozenset(

@@ -1,4 +1,10 @@
-"""What the PostgreSQL sessions of one router share."""
+"""What the PostgreSQL sessions of one router share.
+
+That is the stored passwords, the keys for cancel requests, and a *catalog* of each database's
+stored code. The router reads the catalogs on connections of its own, which are called
+*inspections*. An *asker* is a role that has asked for `currval` or `lastval`, and so may do that
+again after an insert.
+"""
 
 import asyncio
 import mmap
@@ -98,6 +104,7 @@ class SharedKnowledge(SessionMode):
         return bool(self._askers[_asker_index(role, database)])
 
     async def blocking_code(self, context: SessionContext) -> list[BlockingCode]:
+        """List code that runs implicitly, such as a trigger, and keeps sessions from moving."""
         found = []
         async for database, snapshot in self._snapshots(context, _IMPLICIT):
             for trait, nodes in _implicit_endings(snapshot.graph):

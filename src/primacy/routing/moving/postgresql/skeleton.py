@@ -1,4 +1,8 @@
-"""Separates SQL text from its comments, strings and quoted names, so that patterns can read it."""
+"""Separates SQL text from its comments, strings and quoted names, so that patterns can read it.
+
+The skeleton of `SET "My".x = 'a;b'` is `set "0".x = '1'`. No pattern can then match inside a
+string, and `name` and `string` give the original for a number.
+"""
 
 import re
 from collections.abc import Iterator

@@ -1,4 +1,10 @@
-"""Finds the requests of a session whose effect would not be the same on the replicas. No I/O."""
+"""Finds the requests of a session whose effect would not be the same on the replicas. No I/O.
+
+These are writes under `sql_log_bin = 0`, added columns with a volatile default, CREATE OR REPLACE
+TABLE ... SELECT, and the hazards of `../hazards.py`. The guard holds such a request for a `Review`,
+in which the session may ask the server. If the request may run, the session sets `is_reviewed` and
+offers it again.
+"""
 
 from dataclasses import dataclass
 
