@@ -25,7 +25,7 @@ GUARD_SILENT = Finding(
 Silent = Callable[[ServerState, str], Observation]
 
 
-async def probe_server(
+async def probe_server(  # noqa: PLR0913 - all but two are keywords.
     data: tuple[ServerState, str],
     process: ServerProcess,
     *,
@@ -33,11 +33,12 @@ async def probe_server(
     silent: Silent,
     watching: LivenessTracker,
     is_starting: Callable[[], bool],
+    lacks_processors: Callable[[int], bool] = is_overloaded,
 ) -> Observation:
     """Observe the server with `observe`, which must have its own timeout.
 
     `data` is the data directory's state and its reason. `silent` builds an observation from the
-    files if the server does not answer.
+    files if the server does not answer, and `lacks_processors` tells whether it is merely busy.
     """
     state, reason = data
     if state is not ServerState.STOPPED:
@@ -61,7 +62,7 @@ async def probe_server(
         watching.missed()
         if not watching.is_overloaded and (guarded := process.guarded) is not None:
             pid = guarded.database.name.pid
-            watching.is_overloaded = await asyncio.to_thread(is_overloaded, pid)
+            watching.is_overloaded = await asyncio.to_thread(lacks_processors, pid)
         seen = replace(silent(ServerState.HUNG, error.what), is_overloaded=watching.is_overloaded)
     else:
         watching.note_answer()

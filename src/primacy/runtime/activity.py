@@ -2,6 +2,7 @@
 
 import math
 import os
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -10,6 +11,8 @@ PROGRESS_BYTES = 1 << 20
 PROGRESS_TICKS = 50
 """Half a second of processor time. An idle server takes a while to use as much as either limit."""
 RUNNABLE_PER_CPU = 2
+LOOP_SAMPLES = 10
+LOOP_SAMPLE_S = 0.003
 
 
 class Activity(NamedTuple):
@@ -56,10 +59,28 @@ def is_overloaded(pid: int) -> bool:
         with suppress(OSError):
             for thread in Path(f"/proc/{each}/task").iterdir():
                 with suppress(OSError):
-                    room -= (thread / "stat").read_bytes().rpartition(b")")[2].startswith(b" R")
+                    room -= 1 if _is_runnable(thread) else 0
                 if room < 0:
                     break
     return room < 0
+
+
+def is_loop_overloaded(pid: int) -> bool:
+    """Like `is_overloaded`, for a server that answers from one event loop in its main thread.
+
+    That thread alone is enough, if it mostly uses a processor or waits for one. Blocks briefly.
+    """
+    runnable_count = 0
+    with suppress(OSError):
+        for _ in range(LOOP_SAMPLES):
+            if _is_runnable(Path(f"/proc/{pid}")):
+                runnable_count += 1
+            threading.Event().wait(LOOP_SAMPLE_S)
+    return 2 * runnable_count >= LOOP_SAMPLES or is_overloaded(pid)
+
+
+def _is_runnable(thread: Path) -> bool:
+    return (thread / "stat").read_bytes().rpartition(b")")[2].startswith(b" R")
 
 
 class ProgressWatch:

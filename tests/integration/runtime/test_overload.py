@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from tests.integration.administrator.administrator import becomes_true
 
-from primacy.runtime.activity import RUNNABLE_PER_CPU, is_overloaded
+from primacy.runtime.activity import RUNNABLE_PER_CPU, is_loop_overloaded, is_overloaded
 
 pytestmark = pytest.mark.integration
 
@@ -22,3 +22,18 @@ def test_only_many_runnable_processes_are_an_overload():
             assert becomes_true(lambda: not is_overloaded(tree.pid))
         finally:
             os.killpg(tree.pid, signal.SIGKILL)
+
+
+def test_one_busy_thread_overloads_an_event_loop():
+    with subprocess.Popen(
+        ["nice", "sh", "-c", "read line; while :; do :; done"], stdin=subprocess.PIPE
+    ) as loop:
+        try:
+            assert becomes_true(lambda: not is_loop_overloaded(loop.pid))
+            loop.stdin.close()
+            assert becomes_true(lambda: is_loop_overloaded(loop.pid))
+            assert not is_overloaded(loop.pid)
+            loop.send_signal(signal.SIGSTOP)
+            assert becomes_true(lambda: not is_loop_overloaded(loop.pid))
+        finally:
+            loop.kill()

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -9,14 +10,18 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import pytest
 from tests.integration.sqlite.serving import Raw, Served, drop_everything
 from tests.polling import until
 
 import primacy.driver as db
 from primacy.driver import Connection, core
+from primacy.net.network import Network
+from primacy.net.tls import Identity, Kind, Tls
 from primacy.runtime.page import PageWriter
 from primacy.runtime.processes import own_name
+from primacy.security.authority import Authority, chain_pem
 from primacy.sqlwire.protocol import (
     LOGIN_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -30,8 +35,10 @@ from primacy.sqlwire.protocol import (
     Run,
     Statement,
     frame_of,
+    from_server,
 )
 from primacy.sqlwire.scram import verifier_of
+from primacy.wire import FrameDecoder
 
 pytestmark = pytest.mark.integration
 
@@ -454,6 +461,24 @@ def test_idle_connection_times_out_before_login(tmp_path: Path) -> None:
         refused = raw.receive()
         assert isinstance(refused, Failure)
         assert "no login" in refused.what
+
+
+@pytest.mark.parametrize(
+    "sent", [b"", b"\x16\x03\x01\x02\x00\x01" + bytes(40)], ids=["none", "part"]
+)
+def test_late_tls_handshake_gets_no_plain_text(tmp_path: Path, sent: bytes) -> None:
+    authority, ca, pem = Authority.create("shop"), tmp_path / "ca.crt", tmp_path / "node.pem"
+    ca.write_bytes(chain_pem([authority.certificate]))
+    pem.write_bytes(authority.issue(Identity(Kind.NODE, "a"), ["127.0.0.1"]))
+    network = Network(mode="require", tls=Tls(str(ca), str(pem), cluster="shop"))
+    with (
+        Served(tmp_path, limits={"login_s": 0.5}, network=msgspec.to_builtins(network)) as server,
+        socket.create_connection(("127.0.0.1", server.port), timeout=60) as client,
+        client.makefile("rb") as replies,
+    ):
+        client.sendall(sent)
+        frames = FrameDecoder(size_max=4096).feed(replies.read())
+    assert [type(from_server(each)) for each in frames] == [Greeting]
 
 
 def test_proxy_header_sets_client_address(server: Served) -> None:

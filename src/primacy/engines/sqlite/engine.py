@@ -71,6 +71,7 @@ from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Incarnation, NodeId
 from primacy.replication.pull.acks import AckOn
+from primacy.runtime.activity import is_loop_overloaded
 from primacy.runtime.tasks import background
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
@@ -152,6 +153,7 @@ class SqliteEngine(ReleasedNames):
             silent=self._silent,
             watching=self._watching,
             is_starting=lambda: self._lifecycle.is_starting,
+            lacks_processors=is_loop_overloaded,
         )
         # The server refuses writes below its reserve, so another node should then take over.
         full_bytes = max(FULL_BYTES, self._settings.limits.reserve_bytes)

@@ -94,6 +94,8 @@ class Connection(asyncio.Protocol):
         self._silence: SilenceWatch
         self.client = ""
         self._user: User | None = None
+        self._may_expect_tls = False
+        """Whether the client may be in its TLS handshake, where it cannot read a plain message."""
         self._is_proxied = False
         self._is_routed = False
         self._ticket = b""
@@ -120,6 +122,7 @@ class Connection(asyncio.Protocol):
             self._refuse(Branch.UNAVAILABLE, refusal, "Try again later, or raise connections_max.")
             return
         self._greet()
+        self._may_expect_tls = self._listener.network.tls is not None
         loop = asyncio.get_running_loop()
         self._login_timer = loop.call_later(self._listener.login_s, self._on_silence)
 
@@ -241,6 +244,7 @@ class Connection(asyncio.Protocol):
         rest, self._head = self._head, None
         tls = self._listener.network.tls
         if tls is None or self._transport is None or not is_client_hello(rest):
+            self._may_expect_tls = False
             return rest
         session = TlsSession(tls, is_server=True)
         TlsTransport(session, self._on_tls, self._on_tls_failure).take_over(self._transport, rest)
@@ -248,6 +252,7 @@ class Connection(asyncio.Protocol):
 
     def _on_tls(self, transport: TlsTransport) -> None:
         transport.set_protocol(self)
+        self._may_expect_tls = False
         self._transport = transport
         self._greet()
 
@@ -379,9 +384,10 @@ class Connection(asyncio.Protocol):
         )
 
     def _refuse(self, branch: Branch, what: str, hint: str) -> None:
-        """Send an error and close the connection."""
+        """Close the connection, with an error if the client can read one."""
         if self._transport is not None:
-            self._send(Failure(0, branch, what, hint, leader=self._listener.leader))
+            if not self._may_expect_tls:
+                self._send(Failure(0, branch, what, hint, leader=self._listener.leader))
             self._transport.close()
 
     def _send(self, message: FromServer) -> None:
