@@ -268,6 +268,7 @@ async def _follow_configuration(
         routers.replace_if_outdated()
         return await allowed.write()
 
+    config_sync.is_router_current = routers.is_current
     config_sync.on_adopted = pass_on_settings
     nodes.on_change.append(lambda: tasks.create_task(routers.check_adopted()))
     tasks.create_task(routers.run(), name="router-keeper")

@@ -60,6 +60,7 @@ from primacy.security.redaction import secret_lines
 TEXT_BYTES_MAX = 1 << 18
 WRITTEN_WITHIN_S = 30.0
 DELAYED_WITHIN_S = 20.0
+LISTENING_WITHIN_S = 60.0
 POLL_S = 0.1
 
 Parts = tuple[tasks.Kind, ...]
@@ -156,7 +157,33 @@ async def apply_plan(
         return Outcome("written", warnings)
     if parts:
         await _restart(plan, parts, progress, timeout_s, report)
-    return Outcome("in force" if parts or plan.differences else "nothing is different", warnings)
+    if not (parts or plan.differences):
+        return Outcome("nothing is different", warnings)
+    if pending := await _nodes_with_pending_router(plan, absent, report):
+        warnings.append(f"no router listens yet on {', '.join(pending)}; see `primacy status`")
+    return Outcome("written" if pending else "in force", warnings)
+
+
+async def _nodes_with_pending_router(
+    plan: Plan, absent: Sequence[NodeId], report: Report
+) -> list[NodeId]:
+    """Wait until every agent reports that its router listens with the new file."""
+    pending = [node for node in plan.after.members if node not in absent]
+    wanted, announced = digest(plan.change.text), None
+    with suppress(TimeoutError):
+        async with store_of(plan.after) as store, asyncio.timeout(LISTENING_WITHIN_S):
+            while True:
+                with suppress(Unavailable):
+                    loaded = (it for it in (await _seen(store)).values() if it.running == wanted)
+                    ready = {each.node for each in loaded if not each.is_router_pending}
+                    pending = [node for node in pending if node not in ready]
+                if not pending:
+                    break
+                if pending != announced:
+                    report(f"waiting for the router of {', '.join(pending)}")
+                    announced = pending
+                await SystemClock().sleep(POLL_S)
+    return pending
 
 
 async def _nodes_with_old_delay(plan: Plan, absent: Sequence[NodeId]) -> list[NodeId]:
@@ -210,6 +237,7 @@ _LEVELS_OF_KEYS = {
     "router.replace_table_select": Level.V7,
     "durability.absent_failover": Level.V8,
     "router.processes": Level.V8,
+    "router.interrupted_commits": Level.V9,
 }
 
 

@@ -50,6 +50,7 @@ LOOK_AGAIN_AFTER_S = 2.0
 """The retry interval while this host cannot apply the published file."""
 CHECK_AGAIN_AFTER_S = 10.0
 FILE_POLL_S = 1.0
+ROUTER_POLL_S = 0.5
 PREVIOUS = ".previous"
 LOCK_TRIES = 100
 LOCK_PAUSE_S = 0.02
@@ -77,6 +78,7 @@ class ConfigSync:
         """The agent's configuration, which takes over at once what needs no restart."""
         self.on_adopted: Callable[[], Awaitable[bool]] | None = None
         """Passes such settings on to the node's other processes. Returns whether it could."""
+        self.is_router_current: Callable[[], Awaitable[bool]] | None = None
         self._adopted = ""
         self._checker = Checker(path, node, store, clock, partial(_needs_check, path))
         self._failed_check = ("", -math.inf, "")
@@ -93,9 +95,11 @@ class ConfigSync:
                 found = await self._store.range(CONFIG_KEY)
                 record = decoded(ConfigRecord, found.items[0].value) if found.items else None
                 problem = "" if record is None else await self._apply(record)
-                await self._report(problem, version=0 if record is None else record.version)
+                seen = await self._report(problem, version=0 if record is None else record.version)
+                within_s = LOOK_AGAIN_AFTER_S if problem else None
                 await self._wait_for_change(
-                    Revision(found.revision + 1), within_s=LOOK_AGAIN_AFTER_S if problem else None
+                    Revision(found.revision + 1),
+                    within_s=ROUTER_POLL_S if seen.is_router_pending else within_s,
                 )
             except (PrimacyError, msgspec.ValidationError) as error:
                 self._reported = None
@@ -158,7 +162,9 @@ class ConfigSync:
         self._failed_check = (record.digest, self._clock.now_s(), reason)
         return reason
 
-    async def _report(self, problem: str, *, version: int) -> None:
+    async def _report(self, problem: str, *, version: int) -> ConfigSeen:
+        """The router matters only to `config apply`, so it is not asked before the first one."""
+        is_current = self.is_router_current if version else None
         seen = ConfigSeen(
             node=self._node,
             file=await asyncio.to_thread(_digest_at, self._path),
@@ -166,11 +172,13 @@ class ConfigSync:
             agent=self._instance,
             problem=problem,
             version=version,
+            is_router_pending=is_current is not None and not await is_current(),
         )
         if seen != self._reported:
             key = node_key(CONFIG_SEEN_PREFIX, self._node)
             await self._store.txn(Txn(then=(Put(key, encoded(seen)),)))
             self._reported = seen
+        return seen
 
 
 def _needs_check(path: Path, text: str) -> bool:

@@ -454,6 +454,8 @@ class ConfigSeen(msgspec.Struct, frozen=True, kw_only=True):
     """Why the newest `ConfigRecord` was not installed."""
     version: int = 0
     """The version of that record, or 0 if there is none or the agent does not report it."""
+    is_router_pending: bool = False
+    """Whether the node's router has yet to listen with the settings of `running`."""
 
 
 class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -44,11 +44,14 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The share of a core that its busiest process has used in the last few seconds."""
     was_saturated: bool = False
     """Whether a process has been the limit for its clients within the last day."""
+    held_replies: int = 0
+    """The connections whose replies wait at the reply gate."""
+    is_listening: bool = True
 
 
 _ADDED = (
     *("open_connections", "held_connections", "opened", "held", "refused", "cut"),
-    *("from_clients_bytes", "to_clients_bytes", "sessions"),
+    *("from_clients_bytes", "to_clients_bytes", "sessions", "held_replies"),
 )
 
 

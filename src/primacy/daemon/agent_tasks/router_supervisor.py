@@ -1,5 +1,6 @@
 """Keeps the router of a host running, beside its agent."""
 
+import asyncio
 import json
 import signal
 import sys
@@ -17,6 +18,7 @@ from primacy.node.components import (
     router_socket,
 )
 from primacy.node.lifecycle import find_by_arguments, read_pid_file
+from primacy.routing.status_socket import read_router_status
 from primacy.runtime.features import Level, declared_level
 from primacy.runtime.processes import Watched, reap, watch
 from primacy.runtime.spawn import SOURCES, Launch, launch
@@ -52,6 +54,15 @@ class RouterSupervisor:
                 self._report_hang()
                 self._parts.events(Event("router-exited", {"node": self._parts.node}))
             await self._parts.clock.sleep(RESTART_DELAY_S)
+
+    async def is_current(self) -> bool:
+        """Whether a router with the agent's settings is listening."""
+        config, node = self._parts.config, self._parts.node
+        found = await asyncio.to_thread(read_pid_file, self._pid_file, {"router", node}.issubset)
+        if found is None or found.note != router_digest(config):
+            return False
+        status = await read_router_status(router_socket(config, node))
+        return status is not None and status.is_listening
 
     def _report_hang(self) -> None:
         path = router_hang_file(self._parts.config, self._parts.node)
