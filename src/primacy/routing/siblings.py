@@ -16,13 +16,18 @@ from contextlib import closing, suppress
 from enum import IntEnum
 from typing import cast
 
+from primacy.clock import SystemClock
 from primacy.net.network import Factory
 from primacy.runtime.freezes import ClientInput, dropping_stale_input
 from primacy.telemetry import Event, Sink
 
 QUESTION_BYTES_MAX = 4096
 ANSWER_BYTES_MAX = 4096
+HEARTBEAT_S = 0.25
+LATE_AFTER_S = 0.5
+"""A process whose heartbeat is this old may be frozen, and gets no new connections."""
 _PR_SET_PDEATHSIG = 1
+_CLOCK = SystemClock()
 
 
 class Parcel(IntEnum):
@@ -50,6 +55,7 @@ class Slot(ctypes.Structure):
         ("movable", ctypes.c_int64),
         ("emptied", ctypes.c_int64),  # The drain for which it has no movable session just now.
         ("drained", ctypes.c_int64),  # The drain for which it will admit none again.
+        ("heartbeat_s", ctypes.c_double),
         ("is_cut_off", ctypes.c_bool),  # Its last probe of the primary's router has failed.
     )
 
@@ -114,11 +120,13 @@ class Siblings:
     def deal(self, port: Parcel, descriptor: int) -> bool:
         """Give a connection to the process with the fewest from its port, unless that is this one.
 
-        A process whose inbox is full is passed over.
+        A process whose heartbeat is late, or whose inbox is full, is passed over.
         """
         loads = [(each.dealt[port] - each.closed[port], each.sessions) for each in self.slots]
         index = 0
         for index in sorted(range(self.count), key=lambda each: (loads[each], -each)):
+            if index and _CLOCK.now_s() - self.slots[index].heartbeat_s > LATE_AFTER_S:
+                continue
             with suppress(OSError):
                 if index:
                     self._post(index, port, descriptor)
@@ -133,12 +141,19 @@ class Siblings:
         """Serve what arrives in this process's inbox, until cancelled."""
         inbox = self._inboxes[self.index][0]
         async with asyncio.TaskGroup() as tasks:
+            if not self.is_first:
+                tasks.create_task(self._beat())
             while True:
                 await readable(inbox.fileno())
                 with suppress(BlockingIOError):
                     while True:
                         message, descriptors, *_ = socket.recv_fds(inbox, QUESTION_BYTES_MAX, 1)
                         tasks.create_task(self._open(message, descriptors, events))
+
+    async def _beat(self) -> None:
+        while True:
+            self.own.heartbeat_s = _CLOCK.now_s()
+            await _CLOCK.sleep(HEARTBEAT_S)
 
     async def _open(self, message: bytes, descriptors: list[int], events: Sink) -> None:
         parcel, loop = Parcel(message[0]), asyncio.get_running_loop()
