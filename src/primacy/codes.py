@@ -122,6 +122,8 @@ class FindingCode(StrEnum):
     WRITES_DISABLED = "writes-disabled"
     WRITES_BLOCKED = "writes-blocked"
     WRITES_FAIL = "writes-fail"
+    REPLIES_HELD = "replies-held"
+    LOG_UNUSABLE = "log-unusable"
     NO_HEARTBEAT = "no-heartbeat"
     OPEN_TRANSACTION = "open-transaction"
     NOT_RECEIVING = "not-receiving"

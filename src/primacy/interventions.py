@@ -576,8 +576,7 @@ SECTIONS = (
         (
             Row(
                 "process-hung",
-                "A router or a side process [does not"
-                " answer](operations.md#hung-processes).",
+                "A router or a side process [does not answer](operations.md#hung-processes).",
                 "daemon.watchdog:until_exit",
                 delay=f"{hangs.STOPPED_CHECKS} to {service_supervisor.BACKGROUND.cpu_s:g} s",
                 is_sent=True,

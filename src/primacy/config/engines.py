@@ -86,7 +86,7 @@ class EngineKeys:
     router_mode: str = "tcp"
     """The `router.mode` that `init` and `up` choose."""
     router_refusals: tuple[tuple[str, str], ...] = ()
-    """The keys of `[router]` that they set to refuse statements, each with its value."""
+    """The keys of `[router]` that they set to guard against lost writes, each with its value."""
     adoption_source: str = ""
     """Its `Source` class, for `primacy adopt`."""
     adoption_replica: str = ""
@@ -208,6 +208,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         router_session="primacy.routing.postgresql:PostgresSession",
         session_mode="primacy.routing.moving.postgresql.session:PostgresMode",
         router_mode="session",
+        router_refusals=(("interrupted_commits", "wait"),),
         local="primacy.local.engines.postgresql",
         deployed="primacy.deploy.servers:Postgresql",
         drill_connect="primacy.health.drill.connections:connect_postgresql",

@@ -125,7 +125,9 @@ class Router(Section):
 
     mode: Literal["tcp", "session"] = "tcp"
     """`session` keeps clients connected and moves their sessions to the new primary or another
-    replica. `tcp` passes bytes through, and ends connections when their server changes."""
+    replica. `tcp` passes bytes through, and ends connections when their server changes.
+    `primacy init` writes `session`, except for SQLite. The router can refuse statements only in
+    that mode."""
     drain_s: Annotated[float, Field(ge=0.1, le=20)] = 5.0
     """In session mode, the seconds that open transactions get to finish before a switchover or a
     replica's restart. New ones wait meanwhile."""
@@ -139,6 +141,10 @@ class Router(Section):
     replace_table_select: Literal["allow", "refuse"] = "allow"
     """In session mode on MariaDB, what to do with `CREATE OR REPLACE TABLE ... SELECT`, which can
     destroy the old table if the primary fails meanwhile. `primacy init` writes `refuse`."""
+    interrupted_commits: Literal["allow", "wait"] = "allow"
+    """On PostgreSQL, what to do after a commit was cancelled or terminated while it waited for
+    replicas. `wait` holds all replies on the read-write port until the replicas have it. With
+    `allow`, a retry can be confirmed and then lost in a failover."""
     allow: Annotated[list[ClientNetwork], Field(max_length=1000)] | None = None
     """The addresses and networks, such as `10.0.1.0/24`, from which clients may connect. The
     cluster's own hosts always may. Unless it is set, every address may. A change needs no
@@ -237,6 +243,10 @@ class Config(Section):
         for name in self.dr_nodes:
             self.nodes[name] = self.nodes[name].model_copy(update={"never_promote": True})
         return self
+
+    @property
+    def has_reply_gate(self) -> bool:
+        return self.cluster.engine == "postgresql" and self.router.interrupted_commits == "wait"
 
     @property
     def lease_ttl_s(self) -> float:

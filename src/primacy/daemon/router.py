@@ -11,6 +11,7 @@ import signal
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
@@ -43,6 +44,8 @@ from primacy.routing.lazy_page import LazyPage
 from primacy.routing.listeners import CONNECTIONS_MAX, ListenerLimits
 from primacy.routing.moving.mode import SessionMode
 from primacy.routing.remote.protocol import ClusterSettings
+from primacy.routing.reply_gate.gate import ReplyGate
+from primacy.routing.reply_gate.witness import Witness
 from primacy.routing.router import Router, RouterSettings
 from primacy.routing.session import Permits
 from primacy.routing.siblings import Siblings
@@ -81,11 +84,21 @@ _ABOUT_THE_ROUTER = frozenset(
 """All processes would log these events, so only the first does."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Shared:
+    """What a router creates before it forks, because its processes share parts of it."""
+
+    mode: SessionMode | None
+    gate: ReplyGate | None
+    siblings: Siblings
+
+
 def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
     """Runs until SIGTERM or SIGINT, or until one of its processes ends."""
     name, run_dir = NodeId(node), config.state_dir(node) / "run"
     make_open_folder(run_dir)
     mode, siblings = _session_mode(config, name), Siblings(process_count(config, name))
+    shared = _Shared(mode, _reply_gate(config, name), siblings)
     if siblings.count > 1:
         _load_code(config)
         if mode is not None:
@@ -96,11 +109,11 @@ def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
     events = noting_failures(events if siblings.is_first else _own(events), run_dir, "router")
     parts = Components(config, path.absolute(), name, clock, events)
     if not siblings.is_first:
-        _run_child(lambda: _router(parts, mode, siblings, has_pid_file=True))
+        _run_child(lambda: _router(parts, shared, has_pid_file=True))
     _declare(parts)
     with pid_file(router_pid_file(config, name), note=router_digest(config)) as is_written:
         try:
-            loops.run(until_signal(lambda: _router(parts, mode, siblings, has_pid_file=is_written)))
+            loops.run(until_signal(lambda: _router(parts, shared, has_pid_file=is_written)))
         finally:
             siblings.end_children()
 
@@ -160,15 +173,13 @@ def _declare(parts: Components) -> None:
         declare_process(path, os.getpid())
 
 
-async def _router(
-    parts: Components, mode: SessionMode | None, siblings: Siblings, *, has_pid_file: bool
-) -> None:
-    limits = _limits(parts)
+async def _router(parts: Components, shared: _Shared, *, has_pid_file: bool) -> None:
+    limits, siblings = _limits(parts), shared.siblings
     async with AsyncExitStack() as stack:
         store = await stack.enter_async_context(
             store_client(parts.config, parts.clock, near=parts.node)
         )
-        router = _router_of(parts, store, limits, mode, siblings)
+        router = _router_of(parts, store, limits, shared)
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         tasks.create_task(_serve_status(parts, router, siblings.index))
         tasks.create_task(_follow_nodes(parts, siblings))
@@ -230,14 +241,8 @@ def _limits(parts: Components) -> ListenerLimits:
     )
 
 
-def _router_of(
-    parts: Components,
-    store: Store,
-    limits: ListenerLimits,
-    mode: SessionMode | None,
-    siblings: Siblings,
-) -> Router:
-    config = parts.config
+def _router_of(parts: Components, store: Store, limits: ListenerLimits, shared: _Shared) -> Router:
+    config, mode = parts.config, shared.mode
     node = parts.node
     own = config.node(node)
     engine = config.engine.capabilities
@@ -260,7 +265,8 @@ def _router_of(
         limits=limits,
         allowed=AllowedClients(config.state_dir(node) / FILE_NAME, config.router.allow),
         mode=mode,
-        siblings=siblings,
+        gate=shared.gate,
+        siblings=shared.siblings,
         shared=lambda: _shared_settings(config),
     )
     return Router(
@@ -279,6 +285,18 @@ def _session_mode(config: Config, node: NodeId) -> SessionMode | None:
         config.secret(), config.network(node), config.router.custom_settings, config.state_dir(node)
     )
     return mode
+
+
+def _reply_gate(config: Config, node: NodeId) -> ReplyGate | None:
+    if not config.has_reply_gate or node not in config.data_nodes:
+        return None
+    from primacy.engines.postgresql.settings import PostgresLayout
+    from primacy.routing.reply_gate.barrier import Barrier
+
+    state_dir, clock = config.state_dir(node), SystemClock()
+    database = config.node(node).database_address
+    barrier = Barrier(database, config.secret(), config.network(node), state_dir, clock)
+    return ReplyGate(Witness(PostgresLayout(state_dir).log), barrier.commit, clock)
 
 
 def _shared_settings(config: Config) -> ClusterSettings:

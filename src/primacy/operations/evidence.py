@@ -24,7 +24,7 @@ from primacy.node.store.access import roster, singles_of
 from primacy.operations.membership.records import files_seen
 from primacy.operations.notify_records import LEDGER_KEY, READINESS_PREFIX, Ledger, Readiness
 from primacy.replication.records import ConfigSeen
-from primacy.routing.reports import BLOCKING_CODE_KEY, BlockingCode
+from primacy.routing.reports import BLOCKING_CODE_KEY, HELD_REPLIES_KEY, BlockingCode
 from primacy.security.inspection import admin_expiry_s
 from primacy.sharding.restore.state import PointState, read_point_state
 
@@ -50,6 +50,8 @@ class Evidence:
     jobs: Sequence[Job] = ()
     """Those that are running or have failed."""
     blocking_code: Sequence[BlockingCode] = ()
+    held_replies: str = ""
+    """Why the primary's router holds its replies, if it does."""
     admin_expires_s: float = 0.0
     """When the administrator's certificate expires, if this machine has one."""
 
@@ -77,6 +79,7 @@ async def evidence_for(config: Config, store: Store, status: ClusterStatus) -> E
 async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence:
     vitals = list((await read_prefix(store, VITALS_PREFIX, Vitals)).values())
     blocking_code = (await read(store, BLOCKING_CODE_KEY, list[BlockingCode]))[0]
+    held_replies = (await store.range(HELD_REPLIES_KEY)).items if config.has_reply_gate else ()
     site = await site_status(store, status.read_at_s)
     notifications, notifiers = None, {}
     if config.notify.channels:
@@ -96,6 +99,7 @@ async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence
         files=await files_seen(store),
         notifications=notifications,
         notifiers=notifiers,
+        held_replies=held_replies[0].value.decode(errors="replace") if held_replies else "",
         links=site.links,
         withheld_rows=site.withheld or 0,
         jobs=await unfinished_jobs(store),

@@ -26,7 +26,7 @@ from primacy.routing.refusals import Refusal
 from primacy.routing.remote.protocol import key_of
 from primacy.routing.remote.server import RemoteService
 from primacy.routing.route import Intent
-from primacy.routing.session import Arrival, BaseSession, Outcome, Session, SessionContext
+from primacy.routing.session import Arrival, BaseSession, Outcome, SessionContext
 from primacy.routing.siblings import Parcel
 from primacy.runtime.tasks import Work
 from primacy.telemetry import Event, Sink
@@ -35,6 +35,8 @@ HEADER_TIMEOUT_S = 2.0
 """A peer router sends its header with the first packet."""
 CONNECTIONS_MAX = 100_000
 """More than a database accepts, so that by default the database's own limit applies."""
+AUXILIARY_MAX = 256
+"""Other routers' cancel requests and questions may exceed the limit by this many connections."""
 
 AnySession = BaseSession[Any]
 
@@ -161,7 +163,7 @@ class Listeners:
         """Serve or refuse a client. Return the session to wake, unless the client is dealt with."""
         if arrival.forwarded is not None:  # Its transaction may hold locks that others wait for.
             side.limit_silence(self._context.silent_s)
-        purpose = arrival.forwarded and arrival.forwarded.purpose
+        purpose = arrival.forwarded.purpose if arrival.forwarded else None
         if purpose is Purpose.CONTROL and self._remote and arrival.app_router:
             self._start(self._remote.serve(side, arrival.app_router), side)
             return None
@@ -170,25 +172,30 @@ class Listeners:
             reason = refusal_for(arrival.ends.client[0])
             self._events(Event("router-refused", {"reason": reason}))
             return self._refuse_with(side, arrival, Refusal.NOT_ALLOWED, reason)
-        if reason := self._take_place():
+        if reason := self._take_place(purpose):
             return self._refuse_as_full(side, arrival, reason)
-        session: AnySession
-        if self._mode is not None and purpose in (None, Purpose.QUESTION):
-            session = self._mode.new_session(side, arrival, self._context)
-        else:
-            session = self._context.session_type(side, arrival, self._context)
+        session = self._new_session(side, arrival)
         self._sessions.add(session)
         self._start(self._serve(session), side)
         return session
 
-    def _take_place(self) -> str:
+    def _new_session(self, side: ClientSide, arrival: Arrival) -> AnySession:
+        purpose = arrival.forwarded and arrival.forwarded.purpose
+        if self._mode is not None and purpose in (None, Purpose.QUESTION):
+            return self._mode.new_session(side, arrival, self._context)
+        return self._context.session_type(side, arrival, self._context)
+
+    def _take_place(self, purpose: Purpose | None) -> str:
         """Count one more session, or return why there is no room.
 
         It is counted before the sum is read, so that two processes cannot both take the last place.
         """
         limits, own = self._limits, self._siblings.own
         own.sessions = len(self._sessions) + 1
-        if self._siblings.count_sessions() > limits.connections_max:
+        places = limits.connections_max
+        if purpose in (Purpose.AUXILIARY, Purpose.QUESTION):
+            places += min(AUXILIARY_MAX, limits.refusals_max // 4)  # Descriptors may be scarce.
+        if self._siblings.count_sessions() > places:
             reason = f"{limits.connections_max} connections are open"
         elif len(self._sessions) >= limits.held_max and self.held_count >= limits.held_max:
             reason = f"{limits.held_max} connections wait for a database"
@@ -251,7 +258,7 @@ class Listeners:
             _, outbound = session.byte_counts
             self._events(Event("router-cut", {"reason": outcome.cut, "to_client": outbound}))
 
-    def _refuse_as_full(self, side: ClientSide, arrival: Arrival, reason: str) -> Session | None:
+    def _refuse_as_full(self, side: ClientSide, arrival: Arrival, reason: str) -> AnySession | None:
         """Refuse a client with an error message.
 
         A forwarded read-only connection is closed without one, so that the sending router can try
@@ -267,24 +274,31 @@ class Listeners:
 
     def _refuse_with(
         self, side: ClientSide, arrival: Arrival, refusal: Refusal, message: str
-    ) -> Session | None:
+    ) -> AnySession | None:
         """Return the session that sends the error, if the protocol needs a handshake first."""
         self.counts.refused += 1
         context = self._context
         error = context.encode_refusal(refusal, f"primacy: {message}")
         has_room = self._refusal_count < self._limits.refusals_max // self._siblings.count
-        if context.session_type.client_speaks_first and has_room:
-            session = context.session_type(side, arrival, context)
-            self._refusal_count += 1
-            self._start(self._refuse(session, side, error), side)
-            return session
-        side.write(error)
-        side.close()
-        return None
+        if not (context.session_type.client_speaks_first and has_room):
+            side.write(error)
+            side.close()
+            return None
+        self._refusal_count += 1
+        if refusal is Refusal.TOO_MANY:
+            session = self._new_session(side, arrival)
+            answer = session.turn_away
+        else:
+            session = plain = context.session_type(side, arrival, context)
+            answer = plain.send_error
+        self._start(self._refuse(answer, side, error), side)
+        return session
 
-    async def _refuse(self, session: Session, side: ClientSide, error: bytes) -> None:
+    async def _refuse(
+        self, answer: Callable[[bytes], Work], side: ClientSide, error: bytes
+    ) -> None:
         try:
-            await session.send_error(error)
+            await answer(error)
         except Exception as failure:  # noqa: BLE001 - one session must not stop the others.
             self._events(Event("router-session-failed", {"error": repr(failure)}))
         finally:

@@ -4,9 +4,8 @@ A refusal replaces the server's greeting, as when a server has too many connecti
 shows its text.
 """
 
-import asyncio
-
-from primacy.routing.pipe import ServerOwner, ServerSide
+from primacy.routing.pacing import LoginWatcher, is_tls_handshake
+from primacy.routing.pipe import ServerSide
 from primacy.routing.refusals import Refusal
 from primacy.routing.route import Destination
 from primacy.routing.session import Session
@@ -14,7 +13,6 @@ from primacy.routing.session import Session
 MESSAGE_BYTES_MAX = 480
 """Servers truncate messages at 512 bytes, and some drivers keep no more than that."""
 
-_TLS_HANDSHAKE = b"\x16\x03"
 _MORE_DATA = b"\x01"
 _SWITCH_METHOD = b"\xfe"
 _FAST_LOGIN = b"\x01\x03"
@@ -41,24 +39,7 @@ def continues_login(reply: bytes) -> bool:
     """Whether a reply between the greeting and the end of a login asks the client for more."""
     payload = reply[4:6]
     wants_more = payload.startswith((_MORE_DATA, _SWITCH_METHOD)) and payload != _FAST_LOGIN
-    return wants_more or reply.startswith(_TLS_HANDSHAKE)
-
-
-class LoginWatcher(ServerSide):
-    """Sets `is_over` at the end of the login, or once the rest of it is encrypted."""
-
-    def __init__(self, owner: ServerOwner) -> None:
-        super().__init__(owner)
-        self.is_over = asyncio.Event()
-
-    def _receive(self, data: bytes) -> None:
-        if self.has_answered and not self.is_over.is_set() and not continues_login(data):
-            self.is_over.set()
-        super()._receive(data)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.is_over.set()
-        super().connection_lost(exc)
+    return wants_more or is_tls_handshake(reply)
 
 
 class MySqlSession(Session):
@@ -66,8 +47,4 @@ class MySqlSession(Session):
     no passwords cached, and thousands of logins at once would run into its `connect_timeout`."""
 
     def _server_side(self, _found: Destination) -> ServerSide:
-        return LoginWatcher(self)
-
-    async def _until_turn_ends(self, server: ServerSide) -> None:
-        if isinstance(server, LoginWatcher):
-            await server.is_over.wait()
+        return LoginWatcher(self, continues_login)

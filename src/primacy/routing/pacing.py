@@ -7,11 +7,13 @@ as the server keeps answering.
 
 import asyncio
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 
+from primacy.routing.pipe import ServerOwner, ServerSide
+
 UNANSWERED_MAX = 64
-"""Connections to one server that wait for its first byte or, on MySQL, for their login."""
+"""Connections to one server that wait for its first byte or, if it greets, for their login."""
 EXTENSION_MAX_S = 300.0
 """How much longer than usual a client waits while the server answers other clients."""
 
@@ -63,3 +65,29 @@ class Pacer:
                 yield limit
             finally:
                 timer.cancel()
+
+
+class LoginWatcher(ServerSide):
+    """The socket to a server that speaks first, and so does its real work after its first byte.
+
+    The client keeps its turn until `is_over` is set, by the first reply after the greeting that
+    `continues_login` does not accept.
+    """
+
+    def __init__(self, owner: ServerOwner, continues_login: Callable[[bytes], bool]) -> None:
+        super().__init__(owner)
+        self._continues_login = continues_login
+        self.is_over = asyncio.Event()
+
+    def _receive(self, data: bytes) -> None:
+        if self.has_answered and not self.is_over.is_set() and not self._continues_login(data):
+            self.is_over.set()
+        super()._receive(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_over.set()
+        super().connection_lost(exc)
+
+
+def is_tls_handshake(reply: bytes) -> bool:
+    return reply.startswith(b"\x16\x03")

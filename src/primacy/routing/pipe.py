@@ -39,6 +39,17 @@ class PauseReason(Enum):
     EARLY_IS_FULL = auto()
     SWITCHOVER = auto()
     BACKLOG = auto()
+    REPLY_GATE = auto()
+
+
+class Gate(Protocol):
+    """What sockets and sessions need of `reply_gate.gate.ReplyGate`."""
+
+    def admits(self, server: "Side", data: bytes) -> bool: ...
+
+    async def after_barrier(self) -> None: ...
+
+    def problem(self) -> str: ...
 
 
 class Side(asyncio.Protocol):
@@ -57,6 +68,8 @@ class Side(asyncio.Protocol):
         self._silence: SilenceWatch | None = None
         self.was_silent = False
         """Whether the connection ended because the other host acknowledged nothing."""
+        self.gate: Gate | None = None
+        """Set on a socket whose input may have to wait for the replicas."""
         self.other: Side | None = None
         self.is_gone = False
         self.byte_count = 0
@@ -95,6 +108,21 @@ class Side(asyncio.Protocol):
         self.abort()
 
     def data_received(self, data: bytes) -> None:
+        if self.gate is None or self.gate.admits(self, data):
+            self._receive_in_pieces(data)
+
+    def resume_with(self, data: bytes) -> None:
+        """Handle a chunk that the gate has held. The deadline page is checked only now."""
+        if not self.is_open:
+            return
+        try:
+            self._receive_in_pieces(data)
+        except BaseException:
+            self.abort()  # As the event loop does if `data_received` fails.
+            raise
+        self.release(PauseReason.REPLY_GATE)
+
+    def _receive_in_pieces(self, data: bytes) -> None:
         if len(data) <= PIECE_BYTES:
             self._receive(data)
             return

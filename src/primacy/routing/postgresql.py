@@ -8,6 +8,7 @@ import asyncio
 import zlib
 from dataclasses import replace
 
+from primacy.routing.cancels import POLL_S, may_cancel
 from primacy.routing.pipe import ServerOwner, ServerSide
 from primacy.routing.postgresql_wire import (
     CANCEL_REQUEST,
@@ -17,7 +18,7 @@ from primacy.routing.postgresql_wire import (
     error_response,
 )
 from primacy.routing.proxyprotocol import Purpose
-from primacy.routing.route import Destination, Intent, Question, ToDatabase
+from primacy.routing.route import Destination, Question, ToDatabase, route
 from primacy.routing.session import Session
 
 __all__ = ["CommitWatcher", "PostgresSession", "error_response"]
@@ -25,6 +26,9 @@ __all__ = ["CommitWatcher", "PostgresSession", "error_response"]
 FIRST_PACKET_S = 60.0
 REFUSAL_S = 10.0
 """The time that a refused client has to negotiate encryption and send its startup packet."""
+ABANDONED_S = 1.0
+"""Some clients close at once after a cancel request. It is dropped if it has not been delivered by
+this time, because it would then be likely to hit a later statement."""
 
 
 class CommitWatcher(ServerSide):
@@ -50,18 +54,39 @@ class PostgresSession(Session):
     """A client connection to PostgreSQL."""
 
     client_speaks_first = True
-    _request = b""
 
     async def send_error(self, error: bytes) -> None:
+        await self._answer_first_packet(error)
+
+    async def turn_away(self, error: bytes) -> None:
+        dialogue = await self._answer_first_packet(error)
+        if not dialogue.cancel_request:
+            return
+        async with asyncio.TaskGroup() as tasks:
+            delivery = tasks.create_task(self._pass_on(dialogue.cancel_request))
+            await asyncio.wait([delivery], timeout=ABANDONED_S)
+            while not (delivery.done() or self._client.is_gone):
+                await asyncio.wait([delivery], timeout=POLL_S)
+            delivery.cancel()
+        self._client.write(dialogue.farewell())
+
+    async def _answer_first_packet(self, error: bytes) -> RefusalDialogue:
         dialogue = RefusalDialogue(error, self._context.server_tls)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + REFUSAL_S
-        while not self._client.is_gone and loop.time() < deadline_s:
+        while True:
             self._woken.clear()
             self._client.write(dialogue.receive(self._client.take_early()))
-            if dialogue.is_done:
-                return
+            if dialogue.is_done or self._client.is_gone or loop.time() >= deadline_s:
+                return dialogue
             await self._wait_for_wake(deadline_s)
+
+    async def _pass_on(self, cancel_request: bytes) -> None:
+        """Try only once: a request that was sent again could cancel the next statement."""
+        context, question = self._context, replace(self._question(), is_auxiliary=True)
+        found = route(question, context.view(), context.policy, now_s=self._now_s())
+        if isinstance(found, Destination) and await may_cancel(context, found):
+            await self._send(cancel_request, found, Purpose.AUXILIARY)
 
     def _server_side(self, found: Destination) -> ServerSide:
         """Only the router beside the primary watches for cancelled commits."""
@@ -71,18 +96,13 @@ class PostgresSession(Session):
         return super()._server_side(found)
 
     async def _reach(self) -> str | None:
-        self._request = await self._first_request()
-        if not self._request or (self._request == CANCEL_REQUEST and not await self._may_cancel()):
-            self._client.close()
-            return None
-        return await super()._reach()
-
-    async def _try(self, found: Destination, deadline_s: float) -> bool:
-        is_done = await super()._try(found, deadline_s)
-        if self._request == CANCEL_REQUEST:  # Sent again, it would cancel the next query.
-            self._client.close()
-            return True
-        return is_done
+        request = await self._first_request()
+        if request == CANCEL_REQUEST:
+            await self.turn_away(error=b"")  # It needs no session.
+        elif request:
+            return await super()._reach()
+        self._client.close()
+        return None
 
     async def _until_ended(self) -> None:
         await super()._until_ended()
@@ -92,20 +112,6 @@ class PostgresSession(Session):
     def _question(self) -> Question:
         """Choose a replica by the client's address, so that a cancel request finds its query."""
         return replace(super()._question(), turn=zlib.crc32(self._arrival.ends.client[0].encode()))
-
-    async def _may_cancel(self) -> bool:
-        """Hold a cancel request while commits are blocked, since it could end one's wait."""
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._context.hold_s
-        while self._are_commits_blocked():
-            if self._client.is_gone or loop.time() >= deadline_s:
-                return False
-            self._woken.clear()
-            await self._wait_for_wake(deadline_s)
-        return True
-
-    def _are_commits_blocked(self) -> bool:
-        return self._arrival.intent is Intent.RW and self._context.view().has_waiting_commits
 
     async def _first_request(self) -> bytes:
         """Return the code of the client's first packet, or nothing if none arrives."""

@@ -50,6 +50,8 @@ class RefusalDialogue:
         self._pending = b""
         self._requests = {SSL_REQUEST, GSS_REQUEST}
         self.is_done = False
+        self.cancel_request = b""
+        """The client's packet, if it is a cancel request. That gets no answer."""
 
     def receive(self, data: bytes) -> bytes:
         """Take bytes from the client and return those to send. Close once `is_done` is set."""
@@ -62,8 +64,7 @@ class RefusalDialogue:
             return b""
         request = self._pending[4:HEADER_BYTES]
         if request not in self._requests:
-            self.is_done = True
-            return self._error
+            return self._answer()
         self._requests.remove(request)
         self._pending = self._pending[HEADER_BYTES:]
         if request == SSL_REQUEST and self._tls:
@@ -81,11 +82,23 @@ class RefusalDialogue:
             self._pending += session.decrypt(data)
             if not self._has_packet():
                 return session.output()
-            self.is_done = True
-            return session.encrypt(self._error) + session.close()
+            answer = self._answer()
+            # Closing now would tell the client that its cancel request has been carried out.
+            return session.encrypt(answer) + session.close() if answer else session.output()
         except ssl.SSLError:
             self.is_done = True
             return session.output()
+
+    def farewell(self) -> bytes:
+        """Return what to send once a cancel request has been dealt with."""
+        return b"" if self._session is None else self._session.close()
+
+    def _answer(self) -> bytes:
+        self.is_done = True
+        if self._pending[4:HEADER_BYTES] != CANCEL_REQUEST:
+            return self._error
+        self.cancel_request = self._pending
+        return b""
 
     def _has_packet(self) -> bool:
         """Closing before the whole packet is read would reset the connection and lose the error."""

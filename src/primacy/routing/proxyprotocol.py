@@ -14,7 +14,7 @@ from primacy.net.proofs import is_proof, proof_of
 from primacy.net.proxy import Ends, bad_header, decode_header, encode_header
 from primacy.routing.route import Intent
 
-FORWARDED_TYPE, PROOF_TYPE, PURPOSE_TYPE, NAME_TYPE = 0xE0, 0xE1, 0xE2, 0xE3
+FORWARDED_TYPE, PROOF_TYPE, PURPOSE_TYPE, NAME_TYPE, READER_TYPE = range(0xE0, 0xE5)
 """From the range that the protocol leaves to applications. Unknown fields are skipped."""
 
 _FORWARDED = struct.Struct("!BQ")
@@ -45,6 +45,8 @@ class Forwarded:
     purpose: Purpose = Purpose.CLIENT
     app_name: str = ""
     """Set by a router on an application's host, which proves its own key instead of the secret."""
+    is_reader: bool = False
+    """Whether the client has used a read-only port. Sent from feature level 9."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,8 @@ def encode(ends: Ends, forwarded: Forwarded | None = None, secret: bytes = b"") 
             fields[PURPOSE_TYPE] = bytes([forwarded.purpose])
         if forwarded.app_name:
             fields[NAME_TYPE] = forwarded.app_name.encode()
+        if forwarded.is_reader:
+            fields[READER_TYPE] = b""
     if secret:
         fields[PROOF_TYPE] = bytes.fromhex(_proof(secret, ends, forwarded))
     return encode_header(ends, fields)
@@ -92,7 +96,8 @@ def _forwarded(value: bytes, fields: Mapping[int, bytes]) -> Forwarded:
         if number == intent:
             known = (kind for kind in Purpose if bytes([kind]) == fields.get(PURPOSE_TYPE))
             name = fields.get(NAME_TYPE, b"").decode(errors="replace")
-            return Forwarded(each, Epoch(epoch), next(known, Purpose.CLIENT), name)
+            purpose = next(known, Purpose.CLIENT)
+            return Forwarded(each, Epoch(epoch), purpose, name, READER_TYPE in fields)
     raise bad_header(f"intent {intent} is unknown")
 
 

@@ -5,12 +5,14 @@ accepts it, but only that router's event loop closes it. Routers of all releases
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 
+from primacy.clock import Clock
 from primacy.coordination.api import Put, Store, Txn
 from primacy.errors import PrimacyError
 from primacy.model import NodeId
-from primacy.replication.records import ROUTERS_PREFIX, PrimaryRecord
+from primacy.replication.records import PrimaryRecord
 from primacy.routing.link import Link
 from primacy.routing.route import is_confirmed, why_no_primary
 from primacy.routing.session import CONNECT_TIMEOUT_S, SessionContext
@@ -76,16 +78,16 @@ class Reachability:
             self._probed, self._failure = primary, failure
             siblings.own.is_cut_off = bool(failure)
 
-    async def report(self, store: Store) -> None:
-        """Keep the problem in the store for `status`, until cancelled."""
-        while True:
-            await self._context.clock.sleep(PROBE_EVERY_S)
-            if self.problem():
-                with suppress(PrimacyError):
-                    lease = await store.grant(REPORT_TTL_S)
-                    if problem := self.problem():  # The store may have taken long.
-                        key = ROUTERS_PREFIX + self._context.here
-                        await store.txn(Txn(then=(Put(key, problem.encode(), lease.lease),)))
+
+async def report_problem(store: Store, clock: Clock, key: str, describe: Callable[[], str]) -> None:
+    """Keep a problem's description in the store for `status` while it lasts, until cancelled."""
+    while True:
+        await clock.sleep(PROBE_EVERY_S)
+        if describe():
+            with suppress(PrimacyError):
+                lease = await store.grant(REPORT_TTL_S)
+                if problem := describe():  # The store may have taken long.
+                    await store.txn(Txn(then=(Put(key, problem.encode(), lease.lease),)))
 
 
 def _now_s() -> float:

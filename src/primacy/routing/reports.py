@@ -12,7 +12,8 @@ from primacy.coordination.api import LeaseId
 SURVEYS_PREFIX = "cluster/surveys/"
 ANSWERS_PREFIX = "surveys/answers/"
 BLOCKING_CODE_KEY = "surveys/blocking-code"
-"""These two are outside `cluster/`, so that writing them wakes no agent or router."""
+HELD_REPLIES_KEY = "surveys/held-replies"
+"""These three are outside `cluster/`, so that writing them wakes no agent or router."""
 
 SURVEY_S_MAX = 120.0
 PAGES_PER_PROCESS = 3000

@@ -20,16 +20,24 @@ from primacy.errors import Compacted, PrimacyError
 from primacy.model import Address, NodeId, Revision
 from primacy.net.allowed import AllowedClients
 from primacy.net.network import PLAIN, Network
-from primacy.replication.records import DRAINED_PREFIX, PREFIX, PRIMARY_KEY, SessionCounts
+from primacy.replication.records import (
+    DRAINED_PREFIX,
+    PREFIX,
+    PRIMARY_KEY,
+    ROUTERS_PREFIX,
+    SessionCounts,
+)
 from primacy.routing.departures import report_departures
 from primacy.routing.listeners import ListenerLimits, Listeners, PortKind
 from primacy.routing.load import SAMPLE_S, Load
 from primacy.routing.moving.mode import SessionMode
 from primacy.routing.pacing import Pacer
-from primacy.routing.reachability import Reachability
+from primacy.routing.reachability import Reachability, report_problem
 from primacy.routing.refusals import RefusalEncoder
 from primacy.routing.remote.protocol import ClusterSettings
 from primacy.routing.remote.server import RemoteService
+from primacy.routing.reply_gate.gate import ReplyGate
+from primacy.routing.reports import HELD_REPLIES_KEY
 from primacy.routing.route import (
     RoutePolicy,
     draining_nodes,
@@ -98,6 +106,7 @@ class RouterSettings:
     app_name: str = ""
     """Its own name, if it is one of those."""
     siblings: Siblings = field(default_factory=Siblings)
+    gate: ReplyGate | None = None
 
 
 class Router:
@@ -179,7 +188,13 @@ class Router:
             if siblings.count > 1:
                 tasks.create_task(siblings.receive(self._events))
             if self._settings.peer is not None and siblings.is_first:
-                tasks.create_task(self._reachability.report(self._store))
+                key, problem = ROUTERS_PREFIX + self._settings.node, self._reachability.problem
+                tasks.create_task(report_problem(self._store, self._clock, key, problem))
+            if (gate := self._settings.gate) is not None:
+                tasks.create_task(gate.run())
+                tasks.create_task(
+                    report_problem(self._store, self._clock, HELD_REPLIES_KEY, gate.problem)
+                )
             if mode is not None:
                 context, store = self._context, self._store
                 mode.start(tasks, context, store)
@@ -227,6 +242,8 @@ class Router:
             processes=self._settings.siblings.count,
             busy=self._load.busy,
             was_saturated=self._clock.now_s() < self._load.saturated_until_s,
+            held_replies=self._settings.gate.held_count if self._settings.gate else 0,
+            is_listening=self.listening.is_set(),
         )
 
     def _session_context(self) -> SessionContext:
@@ -252,6 +269,7 @@ class Router:
             siblings=settings.siblings,
             app_name=settings.app_name,
             outage=self._outage,
+            gate=settings.gate,
         )
 
     def _outage(self) -> str:
@@ -429,6 +447,9 @@ class Router:
         self._view = view = with_election_time(view, self._view, now_s=self._clock.boottime_s())
         rw = state_of_rw(view, self._settings.policy, now_s=self._clock.boottime_s())
         self._reachability.note_view()
+        if self._settings.gate is not None:
+            is_here = view.primary is not None and view.primary.node == self._settings.node
+            self._settings.gate.set_epoch(view.open_epoch if is_here else None)
         was_rw, self._rw = self._rw, rw
         if self._listeners is not None:
             self._listeners.review(

@@ -8,8 +8,8 @@ passed, the session ends when either side does.
 import asyncio
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar, assert_never
 
@@ -20,8 +20,9 @@ from primacy.net.network import PLAIN, Network
 from primacy.net.proxy import Ends
 from primacy.net.tls import Tls
 from primacy.replication.records import AppRouterRecord
-from primacy.routing.pacing import Pacer
-from primacy.routing.pipe import ClientSide, PauseReason, ServerSide, Side
+from primacy.routing.link import Link
+from primacy.routing.pacing import LoginWatcher, Pacer
+from primacy.routing.pipe import ClientSide, Gate, PauseReason, ServerSide, Side
 from primacy.routing.proxyprotocol import Forwarded, Purpose, encode
 from primacy.routing.refusals import Refusal, RefusalEncoder
 from primacy.routing.route import (
@@ -41,6 +42,7 @@ from primacy.routing.route import (
 )
 from primacy.routing.siblings import Siblings
 from primacy.routing.view import RouterView
+from primacy.runtime.features import Level
 from primacy.telemetry import Event, Sink
 
 CONNECT_TIMEOUT_S = 2.0
@@ -54,6 +56,8 @@ ANSWER_TIMEOUT_S = 3.0
 Another replica is then tried. The primary has no alternative, so it also gets the rest of `hold_s`.
 These times count from the server's latest answer to any client.
 """
+AUXILIARY_S = 10.0
+"""The limit for a request that the router makes on a connection of its own."""
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 0.5
 """Bounds of the delay before retrying a server that refused. A view change ends the delay."""
@@ -96,6 +100,7 @@ class SessionContext:
     """Set on an application's host, where `secret` is this router's own key."""
     outage: Callable[[], str] = str
     """Returns the reason if the primary has been out of reach for longer than `hold_s`."""
+    gate: Gate | None = None
 
     @property
     def silent_s(self) -> float:
@@ -165,6 +170,13 @@ class BaseSession(ABC, Generic[ClientT]):
     async def _try(self, found: Destination, deadline_s: float) -> bool:
         """Try one server. Return True if it has taken the session or the client has left."""
 
+    async def turn_away(self, error: bytes) -> None:
+        """Answer a client for which there is no room. A cancel request needs none, and is served.
+
+        This runs instead of `run`, and the caller closes the connection.
+        """
+        self._client.write(error)
+
     @property
     def intent(self) -> Intent:
         return self._arrival.intent
@@ -212,9 +224,22 @@ class BaseSession(ABC, Generic[ClientT]):
                     assert_never(found)
             deadline_s = self._hold_until_s(deadline_s)  # An attempt can be held beyond it.
             if loop.time() >= deadline_s:
-                return self._last_problem
+                return self._gate_problem() or self._last_problem
             await self._wait_for_wake(min(wait_until_s, deadline_s))
         return None
+
+    def _gate_problem(self) -> str:
+        gate = self._context.gate
+        problem = gate.problem() if gate is not None and self.intent is Intent.RW else ""
+        return problem and f"the router holds the primary's replies, because {problem}"
+
+    def _gate_for(self, found: Destination) -> Gate | None:
+        """The gate applies to the clients of read-write ports, at the router beside the primary."""
+        forwarded = self._arrival.forwarded
+        is_reader = self.intent is Intent.RO or (forwarded is not None and forwarded.is_reader)
+        if is_reader or self._purpose is Purpose.AUXILIARY or not isinstance(found, ToDatabase):
+            return None
+        return self._context.gate
 
     def _note_hold(self, reason: str) -> None:
         self._last_problem = reason
@@ -241,6 +266,29 @@ class BaseSession(ABC, Generic[ClientT]):
         except OSError as error:
             self._last_problem = f"{found.node} ({address}) cannot be reached: {error}"
 
+    async def _open(self, server: Link, found: Destination, purpose: Purpose) -> None:
+        await self._connect(server, found)
+        if not server.is_open:
+            raise ConnectionRefusedError(self._last_problem)
+        server.write(self._preface(found, purpose))
+
+    @asynccontextmanager
+    async def _auxiliary(
+        self, found: Destination, purpose: Purpose = Purpose.AUXILIARY
+    ) -> AsyncIterator[Link]:
+        """Open a further connection to a server. Raises `OSError`, also after `AUXILIARY_S`."""
+        async with asyncio.timeout(AUXILIARY_S):
+            with closing(Link(lambda: None, None)) as link:
+                await self._open(link, found, purpose)
+                yield link
+
+    async def _send(self, request: bytes, found: Destination, purpose: Purpose) -> None:
+        """Return once the receiver has closed the connection, which means that it has acted."""
+        with suppress(OSError):
+            async with self._auxiliary(found, purpose) as link:
+                link.write(request)
+                await link.read(1)
+
     def _address_of(self, found: Destination) -> Address | None:
         match found:
             case ToDatabase(node, _):
@@ -259,8 +307,12 @@ class BaseSession(ABC, Generic[ClientT]):
                 return encode(ends) if self._context.send_proxy_header else b""
             case ToPeer(_, epoch):
                 intent = Intent.RO if epoch is None else Intent.RW
-                forwarded = Forwarded(intent, epoch or Epoch(0), purpose, self._context.app_name)
-                return encode(ends, forwarded, self._context.secret)
+                context = self._context
+                is_reader = self.intent is Intent.RO and context.view().feature_level >= Level.V9
+                forwarded = Forwarded(
+                    intent, epoch or Epoch(0), purpose, context.app_name, is_reader
+                )
+                return encode(ends, forwarded, context.secret)
             case _:
                 assert_never(found)
 
@@ -377,6 +429,7 @@ class Session(BaseSession[ClientSide]):
         self._destination = found
         self._is_withheld = False
         self._server = server = self._server_side(found)
+        server.gate = self._gate_for(found)
         async with asyncio.TaskGroup() as tasks:
             connecting = tasks.create_task(self._connect_in_turn(server, found, pacer))
             connecting.add_done_callback(lambda _: self.wake())
@@ -428,8 +481,8 @@ class Session(BaseSession[ClientSide]):
                     async with asyncio.timeout(ANSWER_TIMEOUT_S):
                         await self._until_turn_ends(server)
 
-    async def _until_turn_ends(self, _server: ServerSide) -> None:
-        await self._answered.wait()
+    async def _until_turn_ends(self, server: ServerSide) -> None:
+        await (server.is_over if isinstance(server, LoginWatcher) else self._answered).wait()
 
     def on_connected(self, server: ServerSide) -> None:
         if self._server is server and self._destination is not None:

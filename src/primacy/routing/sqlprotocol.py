@@ -7,8 +7,9 @@ import asyncio
 from typing import assert_never
 
 from primacy.net import allowed
+from primacy.routing.pacing import LoginWatcher, is_tls_handshake
 from primacy.routing.refusals import Refusal
-from primacy.routing.route import SWITCHOVER_HOLD_S
+from primacy.routing.route import SWITCHOVER_HOLD_S, Destination
 from primacy.routing.session import Outcome, Session
 from primacy.sqlwire.protocol import Branch, Failure, frame_of
 
@@ -35,6 +36,10 @@ class SqliteSession(Session):
         finally:
             if self._cut_timer is not None:
                 self._cut_timer.cancel()
+
+    def _server_side(self, _found: Destination) -> LoginWatcher:
+        """The server's one event loop performs all TLS handshakes, so they have to take turns."""
+        return LoginWatcher(self, is_tls_handshake)
 
     def may_pass(self) -> bool:
         return super().may_pass() or self._cut_timer is not None or self._is_handing_over()

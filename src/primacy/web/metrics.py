@@ -260,6 +260,11 @@ def _of_router(make: _MetricFactory, router: RouterStatus | None) -> Iterator[Me
         "The share of one core that the router's busiest process has used in the last 5 s.",
         router.busy,
     )
+    yield make.gauge(
+        "router_held_replies",
+        "Connections whose replies wait until the replicas have an interrupted commit.",
+        router.held_replies,
+    )
     passing = router.open_connections - router.held_connections
     yield make.gauges(
         "router_connections",

@@ -1,5 +1,6 @@
 """Local PostgreSQL clusters, and helpers to query them."""
 
+import asyncio
 import json
 import os
 import signal
@@ -16,6 +17,8 @@ import primacy
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.errors import Unavailable
 from primacy.local.engines.postgresql import superuser
+from primacy.node.components import router_socket
+from primacy.routing.status_socket import read_router_status
 
 WITHIN_S = 120
 
@@ -78,6 +81,13 @@ def commits_blocked(cluster):
     finally:
         for pid in receivers.values():
             os.kill(pid, signal.SIGCONT)
+
+
+def held_replies(cluster, primary=None):
+    """Count the connections that wait at the reply gate."""
+    path = router_socket(cluster.config, primary or cluster.primary)
+    status = asyncio.run(read_router_status(path))
+    return status.held_replies if status else 0
 
 
 def tool(name, *arguments):

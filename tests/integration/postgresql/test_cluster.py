@@ -13,6 +13,7 @@ from tests.integration.postgresql.conftest import (
     command,
     commits_blocked,
     eventually,
+    held_replies,
     query,
     start_cluster,
     tool,
@@ -98,19 +99,26 @@ def test_the_router_address_grants_no_trust(cluster):
             query(cluster.url, "SELECT 1", user=user)
 
 
-@pytest.mark.not_on("tls")  # The router cannot read an encrypted session.
 def test_a_cancelled_commit_is_not_reported_as_successful(cluster):
+    """Neither is its retry, until a replica has the commit."""
     primary = cluster.wait_until_ready()
+    create = "CREATE TABLE IF NOT EXISTS unreplicated (n int)"
     with (
         psycopg.connect(cluster.url, autocommit=True) as connection,
+        psycopg.connect(cluster.url, autocommit=True) as other,
         ThreadPoolExecutor() as pool,
-        commits_blocked(cluster),
     ):
-        pid = connection.info.backend_pid
-        commit = pool.submit(connection.execute, "CREATE TABLE unreplicated (n int)")
-        waits_for(cluster, primary, pid, "SyncRep")
-        admin(cluster, primary, f"SELECT pg_cancel_backend({pid})")
+        with commits_blocked(cluster):
+            pid = connection.info.backend_pid
+            commit = pool.submit(connection.execute, create)
+            waits_for(cluster, primary, pid, "SyncRep")
+            admin(cluster, primary, f"SELECT pg_cancel_backend({pid})")
+            waits_for(cluster, primary, pid, "ClientRead")
+            retry = pool.submit(other.execute, create)
+            eventually(lambda: held_replies(cluster, primary) == 2 or retry.done())
+            assert not retry.done()
         assert isinstance(commit.exception(WITHIN_S), psycopg.OperationalError)
+        assert retry.exception(WITHIN_S) is None
 
 
 def test_failover_kills_busy_backends_and_keeps_commits_and_prepared_transactions(cluster):

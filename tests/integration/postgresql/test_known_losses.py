@@ -1,21 +1,30 @@
 """The exceptions that the guarantees list for PostgreSQL behave as they are described."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
-import psycopg
 import pytest
 from tests.integration.postgresql.conftest import (
     WITHIN_S,
     admin,
+    command,
     commits_blocked,
     eventually,
+    held_replies,
     query,
+    start_cluster,
     superuser_url,
 )
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query ~ 'INSERT.*keys'"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with start_cluster({"router": {"hold_s": 60.0, "interrupted_commits": "allow"}}) as running:
+        yield running
 
 
 def on_replicas(cluster, statement):
@@ -27,21 +36,37 @@ def make_table(cluster, name):
     eventually(lambda: on_replicas(cluster, f"SELECT count(*) FROM {name}") == {0})
 
 
-def test_only_a_retry_that_writes_waits_for_an_interrupted_commit(cluster):
-    make_table(cluster, "keys")
-    primary, insert = cluster.primary, "INSERT INTO keys VALUES (1)"
+@contextmanager
+def retry_of_a_terminated_commit(cluster, key):
+    """Yield the future of a retry that writes nothing, while no replica has its row."""
+    primary, insert = cluster.primary, f"INSERT INTO keys VALUES ({key}) ON CONFLICT DO NOTHING"
     with ThreadPoolExecutor() as pool, commits_blocked(cluster):
-        first = pool.submit(query, cluster.url, insert)
+        pool.submit(query, superuser_url(cluster, primary, "app"), insert)
         pid = eventually(lambda: admin(cluster, primary, WAITING))
         admin(cluster, primary, f"SELECT pg_terminate_backend({pid})")
-        assert isinstance(first.exception(WITHIN_S), psycopg.OperationalError)
+        yield pool.submit(query, cluster.url, insert)
+        assert on_replicas(cluster, f"SELECT count(*) FROM keys WHERE id = {key}") == {0}
 
-        query(cluster.url, f"{insert} ON CONFLICT DO NOTHING")
-        assert on_replicas(cluster, "SELECT count(*) FROM keys") == {0}
 
-        retry = pool.submit(query, cluster.url, f"{insert} ON CONFLICT (id) DO UPDATE SET id = 1")
-        eventually(lambda: admin(cluster, primary, WAITING) not in (None, pid))
-    retry.result()
+@pytest.mark.release
+def test_a_retry_is_confirmed_too_early_until_the_doctors_advice_is_followed(cluster, tmp_path):
+    make_table(cluster, "keys")
+    with retry_of_a_terminated_commit(cluster, 1) as retry:
+        assert retry.exception(WITHIN_S) is None
+
+    assert "router.interrupted_commits" in command(cluster, "doctor").stdout
+    changed = tmp_path / "changed.toml"
+    changed.write_text(cluster.config_path.read_text().replace('"allow"', '"wait"'))
+    cluster.wait_until_ready()
+    assert "in force" in command(cluster, "config", "apply", changed).stdout
+    for node in cluster.config.nodes.values():
+        assert query(cluster.url, "SELECT 1", host=node.host, port=node.rw_port) == 1
+
+    cluster.wait_until_ready()
+    with retry_of_a_terminated_commit(cluster, 2) as retry:
+        eventually(lambda: held_replies(cluster) or retry.done())
+        assert not retry.done()
+    assert retry.exception() is None
 
 
 def test_a_superuser_can_confirm_a_commit_that_no_replica_has(cluster):

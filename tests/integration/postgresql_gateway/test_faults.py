@@ -2,8 +2,10 @@
 
 import re
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from tests.integration.postgresql.conftest import admin, commits_blocked, held_replies
 from tests.integration.postgresql_gateway import support
 from tests.integration.postgresql_gateway.support import connect, run, value
 from tests.polling import until
@@ -51,6 +53,25 @@ def test_an_idle_session_notices_no_switchover_or_move(site):
         assert use() == 2
         site.shard("split s2 --to s1")
         assert use() == 3
+
+
+@pytest.mark.soak
+@pytest.mark.release
+def test_a_retry_waits_until_the_shards_replicas_have_an_interrupted_commit(site):
+    first, second = shards = site.group.members.values()
+    insert = "INSERT INTO pgbench_branches VALUES (1000, 0) ON CONFLICT DO NOTHING"
+    cancel = """SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity
+        WHERE wait_event = 'SyncRep' AND query ~ 'pgbench_branches'"""
+    with connect(site.url) as writer, connect(site.url) as retrier, ThreadPoolExecutor() as pool:
+        with commits_blocked(first), commits_blocked(second):
+            pool.submit(writer.execute, insert)
+            [shard] = until(lambda: [each for each in shards if admin(each, each.primary, cancel)])
+            held_before = until(lambda: held_replies(shard))
+            retry = pool.submit(retrier.execute, insert)
+            until(lambda: held_replies(shard) > held_before or retry.done())
+            assert not retry.done()
+        assert retry.result(60).rowcount == 0
+        retrier.execute("DELETE FROM pgbench_branches WHERE bid = 1000")
 
 
 def test_balances_agree_after_a_move_and_a_killed_primary(site):

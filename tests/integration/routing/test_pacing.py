@@ -8,6 +8,7 @@ from tests.polling import eventually
 
 from primacy.routing import pacing, session
 from primacy.routing.mysql import MySqlSession, continues_login
+from primacy.routing.sqlprotocol import SqliteSession
 
 pytestmark = pytest.mark.integration
 
@@ -75,13 +76,16 @@ def test_the_end_of_a_mysql_login_is_recognized(reply, continues):
     assert continues_login(reply) is continues
 
 
-async def test_a_mysql_client_keeps_its_turn_until_it_has_logged_in(world, monkeypatch):
+@pytest.mark.parametrize("session_type", [MySqlSession, SqliteSession])
+async def test_a_greeted_client_keeps_its_turn_until_it_has_logged_in(
+    world, monkeypatch, session_type
+):
     monkeypatch.setattr(pacing, "UNANSWERED_MAX", 1)
     monkeypatch.setattr(session, "ANSWER_TIMEOUT_S", 60.0)
 
     async with world:
         await world.lead(A, 1)
-        await world.start(A, session_type=MySqlSession)
+        await world.start(A, session_type=session_type)
         first, second, third = [await world.connect(A) for _ in range(3)]
         assert await first.line() == b"i am a\n"
         await asyncio.sleep(0.1)

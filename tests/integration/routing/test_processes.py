@@ -25,6 +25,7 @@ from tests.polling import until
 from primacy.local.processes import is_running, node_parts, send
 from primacy.node.components import router_socket
 from primacy.routing.pgwire.messages import startup
+from primacy.routing.siblings import LATE_AFTER_S
 from primacy.routing.status_socket import read_router_status
 from primacy.runtime.freezes import FREEZE_S
 from primacy.runtime.processes import children
@@ -102,6 +103,20 @@ def test_clients_are_spread_and_limited_and_shown_as_those_of_one_router(cluster
         until(lambda: status(cluster, node).open_connections == LIMIT)
         with pytest.raises(psycopg.OperationalError, match=f"{LIMIT} connections are open"):
             connect(node)
+        with ThreadPoolExecutor(1) as thread:  # A cancel request needs no room.
+            sleeping = thread.submit(clients[0].execute, "SELECT pg_sleep(60)")
+            until(lambda: admin(cluster, cluster.primary, SLEEPING))
+            clients[0].cancel_safe()
+            assert isinstance(sleeping.exception(), psycopg.errors.QueryCanceled)
+
+
+def test_new_connections_avoid_a_frozen_process(cluster, connect):
+    node = cluster.replicas[0]
+    *healthy, stopped = processes(cluster, node)
+    with frozen(stopped):
+        time.sleep(LATE_AFTER_S)
+        clients = [connect(node) for _ in range(3)]
+    assert {*map(process_of, clients)} <= {each.pid for each in healthy}
 
 
 def test_a_cancel_request_finds_its_session_in_any_process(cluster, connect):

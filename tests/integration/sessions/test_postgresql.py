@@ -15,7 +15,7 @@ from functools import partial
 import asyncpg
 import psycopg
 import pytest
-from tests.integration.postgresql.conftest import admin, commits_blocked
+from tests.integration.postgresql.conftest import admin, commits_blocked, held_replies
 from tests.integration.sessions import postgresql_differential
 from tests.integration.sessions.postgresql_habits import HABITS
 from tests.integration.sessions.postgresql_support import (
@@ -223,8 +223,9 @@ def test_a_cancelled_commit_resets_the_connection(cluster, connect):
     with ThreadPoolExecutor() as pool, commits_blocked(cluster):
         commit = pool.submit(connection.execute, "CREATE TABLE uncertain ()")
         until(lambda: admin(cluster, cluster.primary, waiting))
-        with pytest.raises(psycopg.OperationalError) as caught:
-            commit.result()
+        until(lambda: held_replies(cluster))
+    with pytest.raises(psycopg.OperationalError) as caught:
+        commit.result()
     assert caught.value.sqlstate is None
 
 

@@ -18,6 +18,7 @@ from primacy.engines.postgresql.settings import (
     node_role,
     password_versions,
 )
+from primacy.engines.postgresql.settings import MARKER as MARKER
 from primacy.runtime.features import FeatureGate, Level
 from primacy.sqlwire.scram import salted_password
 
@@ -25,8 +26,6 @@ SCRAM_ITERATIONS = 4096
 FAST_ITERATIONS = 1
 """From feature level 6. Iterations protect only passwords that can be guessed, and those of
 primacy's roles have 256 random bits. They would slow down each login during a failover."""
-MARKER = "SELECT pg_logical_emit_message(true, 'primacy', '') - '0/0'"
-"""Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump."""
 
 CLIENTS = (
     f"datid IS NOT NULL AND (application_name = '{APPLICATION}'"

@@ -10,6 +10,7 @@ from primacy.engines.postgresql.archive_queue import ArchiveQueue
 from primacy.engines.postgresql.config_file import overrides, remove_overrides
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.failover_slots import FailoverSlots
+from primacy.engines.postgresql.log_checks import check_log
 from primacy.engines.postgresql.login_settings import check_login_settings
 from primacy.engines.postgresql.notices import listed
 from primacy.engines.postgresql.parameters import STANDBY_MINIMUMS
@@ -97,6 +98,7 @@ class Maintenance:
             "choose a database": (self._choose_database, 0),
             "check the slots": (lambda: self._tidy_slots(sample), 0),
             "check the settings": (lambda: check_login_settings(self._server), 5),
+            "check the server's log": (lambda: check_log(self._server), 10),
             "limit the retained WAL": (self._adjust_retention, 60),
         }
         if sample.in_recovery:

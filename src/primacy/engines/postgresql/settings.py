@@ -27,6 +27,8 @@ READERS = f"{READER_PREFIX}group"
 APPLICATION = "primacy-agent"
 DATABASES = ("postgres", "template1")
 """Agents connect to the first of these that accepts them."""
+MARKER = "SELECT pg_logical_emit_message(true, 'primacy', '') - '0/0'"
+"""Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump."""
 ARCHIVE_RECORD = "primacy_archive_command.json"
 """It is in the data directory, so that copies and rewinds bring it along."""
 FIRST_TIMELINE = "first-timeline"
@@ -148,6 +150,8 @@ class PostgresSettings:
     """Whether the node is reserved for a purpose, so that no failover waits for it."""
     marks_all_slots: bool = False
     """Whether the primary turns on the failover option of every logical slot."""
+    has_reply_gate: bool = False
+    """Whether the router relies on the server's log to learn of interrupted commits."""
     launcher: Path | None = None
     health_s: float = 2.0
     """How long the server may take to answer before it counts as hung."""

@@ -31,6 +31,7 @@ from primacy.health.doctor.jobs import check_jobs
 from primacy.health.doctor.notifications import check_notifications
 from primacy.health.doctor.processes import check_processes
 from primacy.health.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, unknown, warning
+from primacy.health.doctor.retries import check_retries
 from primacy.health.doctor.sessions import check_sessions
 from primacy.health.doctor.tls import check_tls
 from primacy.health.doctor.versions import check_versions
@@ -373,6 +374,7 @@ CHECKS = (
     Check("durability", _durability),
     Check("database", _from_engines("no database reports damage or a risk")),
     Check("writers", _from_engines("no writer is known to bypass synchronous replication")),
+    Check("retries", check_retries, "configuration"),
     Check("table-keys", _from_engines("no table is known to need a key for replication")),
     Check("left-behind", _left_behind),
     Check("sessions", check_sessions),

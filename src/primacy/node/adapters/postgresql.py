@@ -244,6 +244,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         hba=section.hba,
         clone_mb_s=section.clone_mb_s,
         marks_all_slots=section.failover_slots == "all",
+        has_reply_gate=config.has_reply_gate,
         keeps_readers=bool(config.node(node).purpose),
         health_s=HEALTH_SHARE * config.lease_ttl_s,
     )

@@ -4,13 +4,13 @@ import asyncio
 import zlib
 from abc import ABC
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from primacy.errors import Corrupt
 from primacy.routing.link import Link
 from primacy.routing.moving.hooks import EngineHooks
-from primacy.routing.moving.mode import AUXILIARY_S, LOGIN_S, POLL_S
+from primacy.routing.moving.mode import LOGIN_S, POLL_S
 from primacy.routing.proxyprotocol import Purpose
 from primacy.routing.route import Destination, Question
 from primacy.routing.session import ANSWER_TIMEOUT_S, Arrival, BaseSession, SessionContext
@@ -90,19 +90,3 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
         server.abort()
         if self._opening is not None and not self._opening.expired():
             self._opening.reschedule(0)
-
-    async def _open(self, server: Link, found: Destination, purpose: Purpose) -> None:
-        await self._connect(server, found)
-        if not server.is_open:
-            raise ConnectionRefusedError(self._last_problem)
-        server.write(self._preface(found, purpose))
-
-    @asynccontextmanager
-    async def _auxiliary(
-        self, found: Destination, purpose: Purpose = Purpose.AUXILIARY
-    ) -> AsyncIterator[Link]:
-        """Open a further connection to a server. Raises `OSError`, also after `AUXILIARY_S`."""
-        async with asyncio.timeout(AUXILIARY_S):
-            with closing(Link(lambda: None, None)) as link:
-                await self._open(link, found, purpose)
-                yield link

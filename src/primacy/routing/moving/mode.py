@@ -19,13 +19,12 @@ from primacy.routing.moving.reasons import Ended, Moved
 from primacy.routing.pipe import ClientSide
 from primacy.routing.reports import BlockingCode, SessionReport
 from primacy.routing.route import FAILOVER_TTLS
+from primacy.routing.session import AUXILIARY_S as AUXILIARY_S
 from primacy.routing.session import Arrival, BaseSession, SessionContext
 from primacy.routing.siblings import Parcel
 
 LOGIN_S = 60.0
 """The time that a client has for TLS and its login."""
-AUXILIARY_S = 10.0
-"""The limit for a request that the router makes on a connection of its own."""
 POLL_S = 0.02
 IDLE_S = 0.5
 """A session's state is read once it has sent nothing for this long."""

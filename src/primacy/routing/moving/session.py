@@ -486,6 +486,7 @@ class MovableSession(ConnectingSession):
     async def _try(self, found: Destination, deadline_s: float) -> bool:
         self._destination = found
         self._server = server = Link(self._on_server_change, self.may_pass)
+        server.gate = self._gate_for(found)
         if self._is_started and self._client.buffer and found.epoch and self._is_switching():
             self._admitted_at = self._saved.position
         try:

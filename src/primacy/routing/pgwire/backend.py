@@ -15,7 +15,7 @@ from primacy.routing.link import Link
 from primacy.routing.pgwire import messages, sasl
 from primacy.routing.pgwire.blocking import BlockingLink
 from primacy.routing.pgwire.messages import Auth, Message, Report, Startup
-from primacy.routing.postgresql_wire import SSL_REQUEST
+from primacy.routing.postgresql_wire import CANCELLED_COMMIT, SSL_REQUEST
 
 RESULT_BYTES_MAX = 16 * 1024 * 1024
 """The limit for all answers to one batch of the router's own statements."""
@@ -89,6 +89,8 @@ class Result:
     status: bytes = b""
     """The last transaction status."""
     is_truncated: bool = False
+    interruption: Report | None = None
+    """The warning of a commit that has stopped waiting for replicas."""
 
 
 class Backend:
@@ -221,6 +223,8 @@ class Backend:
                 result.status = found.body
             case b"S":
                 self._note_parameter(found.body)
+            case b"N" if found.body.endswith(CANCELLED_COMMIT):
+                result.interruption = messages.decode_report(found.body)
             case b"E":
                 report = messages.decode_report(found.body)
                 if report.is_fatal:

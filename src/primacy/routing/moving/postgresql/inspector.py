@@ -2,8 +2,15 @@
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from pathlib import Path
+from typing import Self
 
-from primacy.engines.postgresql.settings import AGENT_ROLE, APPLICATION
+from primacy.engines.postgresql.settings import (
+    AGENT_ROLE,
+    APPLICATION,
+    password_versions,
+    role_password,
+)
 from primacy.net.network import Network
 from primacy.routing.link import Link
 from primacy.routing.pgwire import messages
@@ -45,12 +52,33 @@ class Agent:
         self._passwords = [Password(each.encode()) for each in passwords]
         self._network = network
 
+    @classmethod
+    def of_node(cls, secret: bytes, network: Network, state_dir: Path) -> Self:
+        versions = password_versions(state_dir)
+        return cls([role_password(secret, AGENT_ROLE, each) for each in versions], network)
+
     @asynccontextmanager
     async def session(
-        self, connect: Connect, database: bytes, version: int = 0
+        self,
+        connect: Connect,
+        database: bytes,
+        version: int = 0,
+        *,
+        application: bytes = b"",
+        options: bytes = b"",
     ) -> AsyncIterator[Backend]:
-        """Raises `OSError`. `version` is the server's, if that is known."""
-        startup = own_startup(AGENT_ROLE.encode(), database, version, is_agent=True)
+        """Log in, or raise `OSError`. `version` is the server's, if that is known.
+
+        `application` replaces the agents' application name, and `options` follow the usual ones.
+        """
+        usual = own_startup(AGENT_ROLE.encode(), database, version, is_agent=True).parameters
+        startup = messages.startup(
+            {
+                **usual,
+                b"application_name": application or usual[b"application_name"],
+                b"options": usual[b"options"] + options,
+            }
+        )
         network, passwords = self._network, list(self._passwords)
         for password in passwords:
             async with connect() as link:

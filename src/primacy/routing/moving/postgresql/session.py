@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from primacy.engines.postgresql.settings import AGENT_ROLE, password_versions, role_password
 from primacy.errors import Corrupt
 from primacy.net.network import Network
 from primacy.net.tls import Tls
+from primacy.routing.cancels import may_cancel
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Succession
 from primacy.routing.moving.mode import AUXILIARY_S, POLL_S
@@ -32,6 +32,7 @@ from primacy.routing.pgwire.backend import Backend, ServerError
 from primacy.routing.pgwire.frontend import Frontend
 from primacy.routing.pgwire.messages import Cancel, Startup
 from primacy.routing.pipe import ClientSide
+from primacy.routing.postgresql import REFUSAL_S
 from primacy.routing.proxyprotocol import Purpose
 from primacy.routing.remote.client import RemoteCluster
 from primacy.routing.remote.protocol import ClusterSettings
@@ -68,8 +69,7 @@ class PostgresMode(SharedKnowledge):
         custom_settings: Collection[str] | None,
         state_dir: Path,
     ) -> Self:
-        passwords = [role_password(secret, AGENT_ROLE, v) for v in password_versions(state_dir)]
-        agent = inspector.Agent(passwords, network)
+        agent = inspector.Agent.of_node(secret, network, state_dir)
         return cls(AgentVerifiers(agent), custom_settings, agent)
 
     @classmethod
@@ -116,6 +116,12 @@ class PostgresMovableSession(MovableSession):
         finally:
             self._mode.by_cancel_key.pop(self._cancel_key, None)
             self._share_habit()
+
+    async def turn_away(self, error: bytes) -> None:
+        self._login_deadline_s = asyncio.get_running_loop().time() + REFUSAL_S
+        if await self._greet():
+            self._client.write(error)
+        self._client.close()
 
     def _say_goodbye(self, server: Link) -> None:
         server.write(messages.TERMINATE)
@@ -464,7 +470,8 @@ class PostgresMovableSession(MovableSession):
         if not is_here and self._arrival.forwarded is None:
             async with asyncio.TaskGroup() as tasks:
                 for node in self._context.peer_addresses.keys() - {self._context.here}:
-                    tasks.create_task(self._send(request, ToPeer(node, None), Purpose.QUESTION))
+                    peer = ToPeer(node, None)
+                    tasks.create_task(self._send(bytes(request), peer, Purpose.QUESTION))
 
     async def cancel(self) -> None:
         """Cancel the current statement. One that is held never reaches a server.
@@ -473,7 +480,7 @@ class PostgresMovableSession(MovableSession):
         blocked, since it could end one's wait.
         """
         if self._is_preparing and self._destination is not None:
-            await self._send(Cancel(self._backend.cancel_key), self._destination, Purpose.AUXILIARY)
+            await self._cancel_at(self._destination)
             return
         length = messages.first_request_length(bytes(self._client.buffer))
         if length and self._tracker.is_idle:
@@ -485,25 +492,23 @@ class PostgresMovableSession(MovableSession):
         position = self._saved.position
         was_held = bool(self._client.buffer) and self._tracker.is_waiting
 
-        def is_ready() -> bool:
-            is_writer = self._destination is not None and self._destination.epoch is not None
-            if is_writer and context.view().has_waiting_commits:
-                return False
-            return not was_held or self._saved.position != position
+        def is_sent() -> bool:
+            return self._saved.position != position
 
-        if not await wait_until(is_ready, context.clock, within_s=context.hold_s, every_s=POLL_S):
-            return
         if was_held:
+            if not await wait_until(
+                is_sent, context.clock, within_s=context.hold_s, every_s=POLL_S
+            ):
+                return
             await context.clock.sleep(POLL_S)
-        if self._is_attached and self._destination is not None and not self._tracker.is_waiting:
-            await self._send(Cancel(self._backend.cancel_key), self._destination, Purpose.AUXILIARY)
+        found = self._destination
+        if found is None or not await may_cancel(context, found):
+            return
+        if self._is_attached and self._destination == found and not self._tracker.is_waiting:
+            await self._cancel_at(found)
 
-    async def _send(self, request: Cancel, found: Destination, purpose: Purpose) -> None:
-        """Return once the receiver has closed the connection, which means that it has acted."""
-        with suppress(OSError):
-            async with self._auxiliary(found, purpose) as link:
-                link.write(bytes(request))
-                await link.read(1)
+    async def _cancel_at(self, found: Destination) -> None:
+        await self._send(bytes(Cancel(self._backend.cancel_key)), found, Purpose.AUXILIARY)
 
 
 def _emptied(tables: list[bytes]) -> Unmovable:

@@ -1,0 +1,30 @@
+"""The check `retries`: whether PostgreSQL's reply gate is on, and whether it is holding replies."""
+
+from collections.abc import Iterator
+
+from primacy.codes import FindingCode
+from primacy.health.doctor.results import critical, ok, warning
+from primacy.model import Finding
+from primacy.operations.evidence import Evidence
+
+
+def check_retries(evidence: Evidence) -> Iterator[Finding]:
+    if evidence.config.cluster.engine != "postgresql":
+        return
+    if evidence.held_replies:
+        yield critical(
+            "the primary's router holds all replies on the read-write ports, also to reads and"
+            f" logins, because {evidence.held_replies}",
+            "Replies resume as soon as the primary can complete a commit, so first follow any"
+            " remedy for blocked writes. Meanwhile, use a read-only port or `primacy sql --admin`.",
+            is_problem=True,
+            code=FindingCode.REPLIES_HELD,
+        )
+    if not evidence.config.has_reply_gate:
+        yield warning(
+            "the reply gate is off, so a failover can lose a retry that was confirmed after a"
+            " cancelled commit",
+            'Set router.interrupted_commits = "wait" with `primacy config apply`, once all nodes'
+            " are upgraded.",
+        )
+    yield ok("the reply gate is turned on")

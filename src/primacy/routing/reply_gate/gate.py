@@ -1,0 +1,177 @@
+"""Holds the local primary's replies while they might show a commit that the replicas lack.
+
+A PostgreSQL commit stays invisible while it waits for replicas. If the wait is cancelled, or its
+session is terminated, the commit becomes visible at once. A retry then finds its row, has nothing
+to write, and is confirmed, although a failover could still remove the row.
+
+A *doubt* is a sign in the server's log that such a wait may have been interrupted (`witness.py`).
+A *barrier* is a small commit that the router makes itself (`barrier.py`).
+
+1. Each time a chunk has been read from the primary, look for new doubts.
+2. If any doubt is not cleared yet, keep the chunk and stop reading from its socket.
+3. A barrier that the replicas acknowledge clears the doubts that were known when it began.
+4. Deliver the chunk once the doubts of step 1 are cleared. Later ones do not delay it.
+
+The server writes its warning before the commit becomes visible, so step 1 finds the doubt of every
+commit that the chunk can depend on. A look before the read, or on a timer, would not. The barrier
+comes after that commit in the WAL, so the replicas that have the barrier have the commit too.
+
+Every routed connection to a primary passes through the router on its host. Each process of that
+router has a gate of its own, and relies on no other.
+
+Cancel requests wait for a barrier as well. Safety does not depend on that, but while the replicas
+are away, it keeps one client's timeout from closing the gate on all readers.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from primacy.clock import Clock
+from primacy.model import Epoch
+from primacy.routing.pipe import PauseReason, Side
+from primacy.routing.reply_gate.witness import Witness
+
+FOLLOW_EVERY_S = 1.0
+"""An idle gate looks at the log this often, to clear its doubts while the replicas are there."""
+RETRY_FIRST_S = 0.005
+RETRY_MAX_S = 0.25
+REPORTED_AFTER_S = 1.0
+
+
+class _Chunk(NamedTuple):
+    server: Side
+    data: bytes
+
+
+class ReplyGate:
+    """The gate of one router process. It works while `run` is running."""
+
+    def __init__(
+        self, witness: Witness, barrier: Callable[[], Awaitable[None]], clock: Clock
+    ) -> None:
+        """`barrier` returns once the replicas have acknowledged it, or raises `OSError`."""
+        self._witness = witness
+        self._barrier = barrier
+        self._clock = clock
+        self._epoch: Epoch | None = None
+        self._must_reopen = False
+        self._may_look = False
+        """False while a thread has the witness, or is about to get it."""
+        self._cleared = 0
+        """The number of doubts that barriers have cleared."""
+        self._unsearched: list[_Chunk] = []
+        """The chunks for which step 1 has to be done in a thread."""
+        self._held: list[tuple[int, _Chunk]] = []
+        """The other chunks, each with the value of `_cleared` that releases it."""
+        self._search_wanted = asyncio.Event()
+        self._barrier_wanted = asyncio.Event()
+        self._next_barrier_ended: asyncio.Event | None = None
+        self._closed_since_s: float | None = None
+        self._barrier_error = ""
+
+    @property
+    def held_count(self) -> int:
+        return len(self._unsearched) + len(self._held)
+
+    def problem(self) -> str:
+        """Say why replies are held, if that has lasted."""
+        since_s = self._closed_since_s
+        if since_s is None or self._clock.now_s() - since_s < REPORTED_AFTER_S:
+            return ""
+        if self._barrier_error:
+            return f"it cannot check that the replicas have every commit: {self._barrier_error}"
+        return "a commit may have been interrupted before a replica had it"
+
+    def set_epoch(self, epoch: Epoch | None) -> None:
+        """Note the epoch in which this node is the primary. Its server may have a new log file."""
+        if epoch != self._epoch:
+            self._epoch, self._closed_since_s = epoch, None
+            self._must_reopen, self._may_look = True, False
+            self._search_wanted.set()
+
+    def admits(self, server: Side, data: bytes) -> bool:
+        """Return whether a chunk that has just been read may pass. If not, deliver it later."""
+        if not (self._may_look and self._witness.look()):
+            self._unsearched.append(_Chunk(server, data))
+            self._search_wanted.set()
+        elif self._witness.doubts == self._cleared:
+            return True
+        else:
+            self._held.append((self._witness.doubts, _Chunk(server, data)))
+            self._clear_doubts()
+        server.hold(PauseReason.REPLY_GATE)
+        return False
+
+    async def after_barrier(self) -> None:
+        """Wait for the end of a barrier that has not begun yet.
+
+        A failed one counts, so that a server with no free connection still gets cancel requests.
+        """
+        self._next_barrier_ended = self._next_barrier_ended or asyncio.Event()
+        self._barrier_wanted.set()
+        await self._next_barrier_ended.wait()
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._follow_log())
+            tasks.create_task(self._commit_barriers())
+
+    async def _follow_log(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            timer = loop.call_later(FOLLOW_EVERY_S, self._search_wanted.set)
+            if self._epoch is None:
+                timer.cancel()
+            await self._search_wanted.wait()
+            self._search_wanted.clear()
+            timer.cancel()
+            chunks, self._unsearched = self._unsearched, []  # Later ones need a later search.
+            if not (self._may_look and self._witness.look()):
+                reopen, self._must_reopen, self._may_look = self._must_reopen, False, False
+                await asyncio.to_thread(self._witness.catch_up, reopen=reopen)
+                self._may_look = not self._must_reopen
+            self._held += [(self._witness.doubts, chunk) for chunk in chunks]
+            self._release()
+            self._clear_doubts()
+
+    def _clear_doubts(self) -> None:
+        """Ask for a barrier if one is needed."""
+        if self._epoch is not None and self._witness.doubts > self._cleared:
+            self._closed_since_s = self._closed_since_s or self._clock.now_s()
+            self._barrier_wanted.set()
+
+    async def _commit_barriers(self) -> None:
+        pause_s = RETRY_FIRST_S
+        while True:
+            await self._barrier_wanted.wait()
+            self._barrier_wanted.clear()
+            doubts = self._witness.doubts
+            ended, self._next_barrier_ended = self._next_barrier_ended, None
+            if doubts == self._cleared and ended is None:
+                continue
+            try:
+                await self._barrier()
+            except OSError as error:
+                self._barrier_error = str(error)
+                await self._clock.sleep(pause_s)
+                pause_s = min(2 * pause_s, RETRY_MAX_S)
+            else:
+                self._cleared, pause_s = doubts, RETRY_FIRST_S
+                self._closed_since_s, self._barrier_error = None, ""
+                self._release()
+            if ended is not None:
+                ended.set()
+            self._clear_doubts()
+
+    def _release(self) -> None:
+        """Deliver the chunks whose doubts are cleared, and drop those of closed connections.
+
+        Each gets a callback of its own, so that an error in one session cannot stop the gate.
+        """
+        held, self._held = self._held, []
+        for doubts, chunk in held:
+            if doubts <= self._cleared:
+                asyncio.get_running_loop().call_soon(chunk.server.resume_with, chunk.data)
+            elif chunk.server.is_open:
+                self._held.append((doubts, chunk))

@@ -1,0 +1,222 @@
+"""The reply gate on a real log file, with barriers that the test completes."""
+
+import asyncio
+import os
+import random
+import threading
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+from tests.polling import eventually
+
+from primacy.clock import SystemClock
+from primacy.engines.postgresql.log_checks import hides_warning
+from primacy.routing.reply_gate import gate as gate_module
+from primacy.routing.reply_gate.gate import ReplyGate
+from primacy.routing.reply_gate.witness import READ_BYTES, WARNING, Witness
+from primacy.runtime.tasks import background
+
+CANCELLED = b"WARNING:  canceling wait for synchronous replication due to user request\n"
+BACKLOG = b"LOG:  statement: SELECT 1\n" * 50_000
+
+
+@pytest.fixture
+def log(tmp_path):
+    with (tmp_path / "server.out").open("ab", buffering=0) as file:
+        file.write(b"LOG:  database system is ready\n")
+        yield file
+
+
+@pytest.fixture
+def witness(log):
+    with closing(Witness(log.name)) as opened:
+        yield opened
+
+
+def has_new_doubt(witness):
+    before = witness.doubts
+    if not witness.look():
+        witness.catch_up()
+    return witness.doubts > before
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_warning_is_found_exactly_when_its_last_word_is_written(log, witness, seed):
+    rng = random.Random(seed)
+    sizes = [0, 1, 100, 4096, READ_BYTES - 150, 5 * READ_BYTES]
+    pieces = []
+    for _ in range(10):
+        cut = rng.randrange(len(CANCELLED))
+        filler = rng.randbytes(rng.choice(sizes) + rng.randrange(30))
+        pieces += [filler + CANCELLED[:cut], CANCELLED[cut:]]
+    assert has_new_doubt(witness), "the start is a doubt"
+    while pieces:
+        before = Path(log.name).read_bytes()
+        count = rng.randint(1, 3)
+        text, pieces = b"".join(pieces[:count]), pieces[count:]
+        log.write(text)
+        assert has_new_doubt(witness) == ((before + text).count(WARNING) > before.count(WARNING))
+
+
+@pytest.mark.parametrize("size", [0, 31, 1000], ids=["empty", "as long", "longer"])
+def test_a_rotation_is_one_doubt(log, witness, size):
+    witness.catch_up()
+    log.truncate(0)
+    log.write(bytes(size))
+    assert [has_new_doubt(witness) for _ in range(2)] == [True, False]
+    log.write(CANCELLED)
+    assert has_new_doubt(witness)
+
+
+def test_every_look_at_a_missing_log_is_a_doubt(tmp_path):
+    witness = Witness(tmp_path / "missing")
+    assert [has_new_doubt(witness) for _ in range(2)] == [True, True]
+
+
+def test_text_that_has_left_the_page_cache_is_found(log, witness):
+    log.write(bytes(4096 - log.tell()))
+    witness.catch_up()
+    log.write(CANCELLED)
+    os.fsync(log.fileno())
+    os.posix_fadvise(log.fileno(), 4096, 4096, os.POSIX_FADV_DONTNEED)
+    assert has_new_doubt(witness)
+
+
+class Primary:
+    """Stands for a gate's sockets and for the server that commits its barriers."""
+
+    is_open = True
+
+    def __init__(self, witness):
+        self.gate = ReplyGate(witness, self._commit, SystemClock())
+        self.delivered = []
+        self.barriers = asyncio.Queue()
+
+    async def _commit(self):
+        self.barriers.put_nowait(outcome := asyncio.get_running_loop().create_future())
+        await outcome
+
+    async def next_barrier(self):
+        return await asyncio.wait_for(self.barriers.get(), 30)
+
+    def reply(self, data):
+        if self.gate.admits(self, data):
+            self.delivered.append(data)
+
+    def hold(self, _reason):
+        pass
+
+    def resume_with(self, data):
+        self.delivered.append(data)
+
+    async def until_delivered(self, *expected):
+        await eventually(lambda: len(self.delivered) >= len(expected))
+        assert self.delivered == list(expected)
+
+
+@asynccontextmanager
+async def open_primary(witness):
+    primary, failures = Primary(witness), []
+    async with background(failures.append, primary.gate.run()):
+        primary.gate.set_epoch(1)
+        (await primary.next_barrier()).set_result(None)
+        await asyncio.sleep(0)
+        yield primary
+    assert failures == []
+
+
+async def test_a_reply_waits_for_a_barrier_that_began_after_its_doubt(log, witness):
+    async with open_primary(witness) as primary:
+        primary.reply(b"before")
+        log.write(CANCELLED)
+        primary.reply(b"first")
+        barrier = await primary.next_barrier()
+        log.write(CANCELLED)
+        primary.reply(b"second")
+        assert (primary.delivered, primary.gate.held_count) == ([b"before"], 2)
+        barrier.set_result(None)
+        barrier = await primary.next_barrier()
+        await primary.until_delivered(b"before", b"first")
+        barrier.set_result(None)
+        await primary.until_delivered(b"before", b"first", b"second")
+        assert primary.barriers.empty()
+
+
+async def test_a_failed_barrier_is_reported_and_releases_nothing(log, witness, monkeypatch):
+    monkeypatch.setattr(gate_module, "REPORTED_AFTER_S", 0.0)
+    async with open_primary(witness) as primary:
+        log.write(CANCELLED)
+        primary.reply(b"retry")
+        (await primary.next_barrier()).set_exception(ConnectionError("too many clients"))
+        barrier = await primary.next_barrier()
+        assert primary.delivered == []
+        assert "too many clients" in primary.gate.problem()
+        barrier.set_result(None)
+        await primary.until_delivered(b"retry")
+        assert primary.gate.problem() == ""
+
+
+async def test_a_search_does_not_vouch_for_a_reply_that_was_read_during_it(log, witness):
+    has_searched, may_return = threading.Event(), threading.Event()
+
+    def slow_search(**options):
+        Witness.catch_up(witness, **options)
+        has_searched.set()
+        may_return.wait(30)
+
+    async with open_primary(witness) as primary:
+        witness.catch_up = slow_search
+        log.write(BACKLOG)
+        primary.reply(b"read")
+        await eventually(has_searched.is_set)
+        log.write(CANCELLED)
+        primary.reply(b"retry")
+        may_return.set()
+        barrier = await primary.next_barrier()
+        await primary.until_delivered(b"read")
+        barrier.set_result(None)
+        await primary.until_delivered(b"read", b"retry")
+
+
+async def test_closed_connections_are_forgotten_during_an_outage(log, witness, monkeypatch):
+    monkeypatch.setattr(gate_module, "FOLLOW_EVERY_S", 0.01)
+    async with open_primary(witness) as primary:
+        log.write(CANCELLED)
+        await primary.next_barrier()  # The gate has noticed the doubt without any reply.
+        primary.reply(b"retry")
+        primary.is_open = False
+        await eventually(lambda: primary.gate.held_count == 0)
+        assert primary.delivered == []
+
+
+async def test_a_cancel_request_waits_for_a_new_barrier_and_holds_no_reply(witness):
+    async with open_primary(witness) as primary:
+        first = asyncio.create_task(primary.gate.after_barrier())
+        barrier = await primary.next_barrier()
+        second = asyncio.create_task(primary.gate.after_barrier())
+        primary.reply(b"read")
+        assert primary.delivered == [b"read"]
+        barrier.set_result(None)
+        await first
+        barrier = await primary.next_barrier()
+        assert not second.done()
+        barrier.set_exception(ConnectionError("too many clients"))
+        await asyncio.wait_for(second, 30)
+
+
+@pytest.mark.parametrize(
+    ("name", "harmless", "harmful"),
+    [
+        ("logging_collector", ["off"], ["on"]),
+        ("log_destination", ["stderr", "syslog, STDERR"], ["syslog", ""]),
+        (
+            "log_min_messages",
+            ["warning", "debug1", "warning, checkpointer:error"],
+            ["ERROR", "log", "panic", "warning, backend:fatal", "autovacuum:debug1,error"],
+        ),
+        ("lc_messages", ["C", "C.UTF-8", "POSIX", "en_US.utf8", ""], ["de_DE.UTF-8", "cs_CZ"]),
+    ],
+)
+def test_settings_that_hide_the_warning_are_recognised(name, harmless, harmful):
+    assert [value for value in harmless + harmful if hides_warning(name, value)] == harmful
