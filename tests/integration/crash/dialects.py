@@ -58,6 +58,7 @@ class Sqlite:
         "CREATE TABLE numbered (k INTEGER, automatic INTEGER PRIMARY KEY AUTOINCREMENT)",
     )
     add_numbered = "INSERT INTO numbered (k) VALUES ({key})"
+    insert_unless_present = "INSERT INTO {table} VALUES {row} ON CONFLICT DO NOTHING"
     reserve_numbers = ""
     """A slow statement that takes values from a sequence, and stores none."""
 
@@ -207,6 +208,7 @@ class Postgresql(Sqlite):
 class MariaDb(Sqlite):
     lacks = ()
     text = "LONGTEXT"
+    insert_unless_present = "INSERT IGNORE INTO {table} VALUES {row}"
     drops_max = 10
     version = "SELECT version()"
     truncate = Postgresql.truncate

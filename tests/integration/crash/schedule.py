@@ -7,7 +7,7 @@ WORK = (
     *("update", "delete", "large-value", "rewrite", "copy", "partition", "drop", "index"),
     *("truncate", "savepoints", "prepared", "readers"),
 )
-"""A seed picks from these. Small commits and bulk loads always run."""
+"""A seed picks from these. Small commits, retries and bulk loads always run."""
 FREQUENT_WORK = ("foreign-text", "cancels", "sequences", "contention")
 CRASHES = {"power-cut": 5, "kill-host": 2, "kill-database": 2}
 OTHER_FAULTS = {
@@ -55,6 +55,8 @@ class Setup:
     backup_every_s: float
     shape: str = "three"
     router_processes: int = 1
+    has_reply_gate: bool = True
+    """It is turned off only to show that the test then finds a loss."""
 
 
 def draw_setup(seed: int, shape: str = "three") -> Setup:

@@ -52,6 +52,18 @@ def test_primary_that_is_cut_off_confirms_nothing(engine: str) -> None:
 
 @pytest.mark.soak
 @pytest.mark.release
+def test_retry_that_is_confirmed_without_the_reply_gate_is_noticed() -> None:
+    cut_off = [Fault("cut-links", "primary", stays_away=True)]
+    setup = replace(SETUP, work=("readers",), has_reply_gate=False)
+    with tempfile.TemporaryDirectory() as kept, pytest.MonkeyPatch.context() as patch:
+        Path(kept).chmod(0o755)
+        patch.setattr(tempfile, "tempdir", kept)
+        with pytest.raises(AssertionError, match=r"commits has \d+ missing rows"):
+            play("postgresql", setup, [cut_off], Report(), LEASE_S, restores=False)
+
+
+@pytest.mark.soak
+@pytest.mark.release
 def test_replica_that_acknowledges_without_syncing_is_noticed() -> None:
     syncs = Syncs()
     syncs.skipped = "relay.[0-9]*"

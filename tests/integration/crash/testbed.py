@@ -117,6 +117,12 @@ class Testbed(Bed):
         members = self.nodes if SHAPES[setup.shape].has_etcd else ()
         self.etcd = Etcd(processes.root, processes.network, members)
 
+    @property
+    def promises_retries(self) -> bool:
+        """Whether a confirmed retry must survive. A file of an earlier release has no such key."""
+        has_key = "interrupted_commits" in self.config.router.model_fields_set
+        return has_key or self.config.cluster.engine != "postgresql"
+
     def start(self, nodes: Iterable[str]) -> None:
         for node in nodes:
             self.etcd.start(node)
@@ -209,6 +215,8 @@ def running(
         "verify": {"every_s": 0},  # A comparison would repair a wrong copy before it is checked.
         engine: DIALECTS[engine].settings(server, setup.log_file_bytes),
     }
+    if not setup.has_reply_gate:
+        settings["router"]["interrupted_commits"] = "allow"
     shape = SHAPES[setup.shape]
     settings = merged(settings, shape.settings(engine))
 

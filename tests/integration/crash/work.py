@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from tests.integration.crash import contention
+from tests.integration.crash import contention, retries
 from tests.integration.crash.dialects import column, query
 from tests.integration.crash.jobs import Job
 from tests.integration.crash.ledger import COMMITS, checksum
@@ -81,6 +81,7 @@ class Work:
         clients = [(self._commit, node) for node in nodes]
         clients += [(self._run_job, node) for node in self._rng.sample(nodes, JOBS)]
         clients.append((self._watch_commits, self._rng.choice(nodes)))
+        clients += [(self._retry, node) for node in self._bed.config.data_nodes]
         if "readers" in self._kinds:
             clients += [(self._read, node) for node in self._bed.config.data_nodes]
         if "contention" in self._kinds:
@@ -177,10 +178,25 @@ class Work:
                     is_done.set()
             canceller.result()
 
-    def _watch_commits(self, router: str) -> None:
-        """PostgreSQL shows a cancelled commit before a replica has it, as the guarantees say."""
+    def _retry(self, router: str) -> None:
+        """Each data node has such a writer, so one stays with a primary that is cut off."""
         bed = self._bed
-        shown = "n = 0" if bed.config.cluster.engine == "postgresql" else "n >= 0"
+        if not bed.promises_retries:
+            self._is_over.wait()
+            return
+        with retries.writer(bed, router) as writer:
+            while not self._is_over.wait(self._rng.uniform(0, 2 * retries.WRITE_EVERY_S)):
+                method = self._rng.choice(retries.METHODS)
+                if (first_attempt := writer.write(next_key(), method)) is not None:
+                    error = first_attempt.exception()
+                    if error and (not isinstance(error, ERRORS) or is_from_no_fault(error)):
+                        raise error
+                    return  # A late cancel could hit the connection's next statement.
+
+    def _watch_commits(self, router: str) -> None:
+        """Without the reply gate, PostgreSQL shows a cancelled commit before a replica has it."""
+        bed = self._bed
+        shown = "n >= 0" if bed.promises_retries else "n = 0"
         newest = f"SELECT id FROM {COMMITS} WHERE {shown} ORDER BY id DESC LIMIT 20"
         with bed.routed(router) as connection:
             while not self._is_over.wait(READ_EVERY_S):
