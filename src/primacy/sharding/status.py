@@ -193,12 +193,12 @@ def _ranges(current: ShardMap) -> list[RangeState]:
 
 
 async def _jobs(store: Store) -> list[JobState]:
-    found = []
+    jobs = []
     for active in (await store.range(f"{ACTIVE_PREFIX}shard", is_prefix=True)).items:
         for item in (await store.range(RECORDS_PREFIX + active.value.decode())).items:
             job = msgspec.json.decode(item.value, type=Job)
             runners = (await store.range(f"{LOCKS_PREFIX}{job.id}/", is_prefix=True)).items
             state = "interrupted" if job.state == "running" and not runners else job.state
             step = "".join(job.steps[job.steps_done :][:1])
-            found.append(JobState(job.id, job.title, state, step, job.error or job.progress))
-    return found
+            jobs.append(JobState(job.id, job.title, state, step, job.error or job.progress))
+    return jobs

@@ -1,4 +1,9 @@
-"""The versions of the application's keys, for reads and watches at past revisions. No I/O."""
+"""The versions of the application's keys, for reads and watches at past revisions. No I/O.
+
+The store has only current values, whereas etcd's clients can ask for earlier ones. Each change is
+therefore kept twice here: in its key's list of versions for reads, and in one queue for watches.
+When the history is too large, the oldest changes are dropped from both.
+"""
 
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
@@ -65,6 +70,7 @@ class History:
         self._bytes_left += CHANGE_OVERHEAD_BYTES + _size(before)
         self.trimmed = max(self.trimmed, after.mod_revision)
         versions = self._versions[after.key]
+        # Keep this version, which may still be the current one, unless it is a deletion.
         del versions[: versions.index(after) + (after.version == 0)]
         if not versions:
             del self._versions[after.key]
@@ -81,13 +87,13 @@ class History:
 
     def updates(self, span: Span, from_revision: int) -> list[Update]:
         """Return the changes in `span` at `from_revision` and later, oldest first."""
-        found = []
+        newest_first = []
         for update in reversed(self._updates):
             if update.after.mod_revision < from_revision:
                 break
             if span.has(update.after.key):
-                found.append(update)
-        return found[::-1]
+                newest_first.append(update)
+        return newest_first[::-1]
 
 
 def _size(item: Version | None) -> int:

@@ -1,6 +1,9 @@
 """Converts between etcd's binary keys and ranges and the store's text keys and prefixes.
 
 A UTF-8 key is the same in both. A byte that is not UTF-8 is stored as a private-use character.
+
+etcd can delete any range, but the store only a key or a prefix. `deletes_for` therefore covers the
+keys of a range with prefixes that lie inside it.
 """
 
 from collections.abc import Iterable
@@ -17,9 +20,11 @@ RESERVED = (CLUSTER_PREFIX, OWN_PREFIX, SHARDING_PREFIX)
 """Prefixes that etcd clients can neither see nor write."""
 
 _ESCAPES = {0xDC00 + byte: 0x10FE00 + byte for byte in range(128, 256)}
+"""From the surrogate that Python decodes an invalid byte to, to its private-use character."""
 _ENCODING = _ESCAPES | {
     code: "".join(chr(0x10FE00 + byte) for byte in chr(code).encode()) for code in _ESCAPES.values()
 }
+"""A key that really contains such a character has its bytes escaped, so that no two collide."""
 _DECODING = {code: surrogate for surrogate, code in _ESCAPES.items()}
 _BEYOND_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
 
@@ -72,6 +77,7 @@ def deletes_for(span: Span, keys: Iterable[bytes]) -> list[Delete]:
 
 
 def _widest_delete(span: Span, key: str) -> Delete:
+    """Delete by the shortest prefix of `key` that stays in `span` and spares reserved keys."""
     if span.end != span.start + b"\0":
         for length in range(1, len(key) + 1):
             prefix = key[:length]

@@ -3,6 +3,9 @@
 A write is evaluated on the mirror and committed on the condition that the keys it compared have
 not changed. The response comes from evaluating it again at the revision just before the commit,
 so what a transaction reads is exact even when other keys were written in between.
+
+The *mirror* is this process's copy of the store (`mirror.py`), and `sync` waits until it is
+current.
 """
 
 from collections.abc import Callable
@@ -45,13 +48,13 @@ async def compact(caller: Caller, request: Message) -> Message:
         raise Failure.DENIED.error()
     mirror = caller.mirror
     while True:
-        found = await mirror.store.range(COMPACTED_KEY)
-        await mirror.reach(found.revision)
+        stored = await mirror.store.range(COMPACTED_KEY)
+        await mirror.reach(stored.revision)
         if request.revision > mirror.history.revision:
             raise Failure.FUTURE.error()
         if request.revision <= mirror.history.compacted:
             raise Failure.COMPACTED.error()
-        guard = unchanged(COMPACTED_KEY, found.items[0].mod if found.items else Revision(0))
+        guard = unchanged(COMPACTED_KEY, stored.items[0].mod if stored.items else Revision(0))
         record = Put(COMPACTED_KEY, b"%d" % request.revision)
         result = await mirror.store.txn(Txn((guard,), (record,)))
         await mirror.reach(result.revision)
@@ -76,8 +79,12 @@ async def _commit(caller: Caller, evaluate: Callable[[Evaluation], Message]) -> 
 def _replay(
     caller: Caller, evaluate: Callable[[Evaluation], Message], planned: Txn, result: TxnResult
 ) -> Message:
-    """The write took effect, so a failure here must not look like a refusal."""
-    base = result.revision - any(each != Done(0) for each in result.results)
+    """Build the response of a committed write.
+
+    It has taken effect, so a failure here is reported as a timeout and never as a refusal.
+    """
+    has_changed_keys = any(each != Done(0) for each in result.results)
+    base = result.revision - 1 if has_changed_keys else result.revision
     if base < caller.mirror.history.trimmed:
         raise Failure.TIMED_OUT.error()
     try:

@@ -77,15 +77,16 @@ class Mirror:
         self._advanced.clear()
 
     async def _reload(self) -> None:
-        found = await read_snapshot(self.store, "")
+        snapshot = await read_snapshot(self.store, "")
         self.history = History()
         self.leases = {}
         self.grants = {}
         self._lease_ids = {}
-        for item in sorted(found.items, key=lambda each: not each.key.startswith(LEASES_PREFIX)):
+        # Leases come first, so that each key can be given its lease's etcd id.
+        for item in sorted(snapshot.items, key=lambda each: not each.key.startswith(LEASES_PREFIX)):
             self._apply(item.key, item, item.mod)
-        self.history.trimmed = found.revision
-        self._advance(found.revision)
+        self.history.trimmed = snapshot.revision
+        self._advance(snapshot.revision)
         self._wake_watchers()
 
     def _wake_watchers(self) -> None:

@@ -2,6 +2,10 @@
 
 A response is sent only after all its statements have finished, because some clients treat the
 first row of a cursor as proof that a write was committed.
+
+*Hrana* is libSQL's protocol of SQL over HTTP. One HTTP request has a *pipeline* of requests for one
+*stream*, or database session. The response has a *baton*, which the client sends to continue that
+stream (`pool.py`). A *cursor* is a batch whose results are written as lines of JSON.
 """
 
 import asyncio
@@ -112,6 +116,7 @@ class Gateway:
             self._upload_bytes -= len(body)
 
     async def _run(self, call: Call, pipeline: m.Pipeline) -> tuple[Json, list[Json]]:
+        """Return the head of the response, with the next baton, and each request's result."""
         login = _login(call.authorization)
         baton = pipeline.baton or ""
         key = call.idempotency_key

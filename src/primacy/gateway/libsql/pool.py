@@ -1,5 +1,8 @@
 """The gateway's database connections, and the batons that identify streams between requests.
 
+In libSQL's protocol, a *stream* is a database session that spans HTTP requests. Each response has a
+*baton*, a token that the client sends with the stream's next request.
+
 A stream with an open transaction, stored SQL or temporary tables keeps its connection, and gets a
 random baton. Any other stream returns its connection to the pool. Its baton then contains the
 session's pragmas and counters, so it never expires and is valid on every node. It needs no
@@ -50,8 +53,10 @@ class Pool:
         self._connect = connect
         self._clock = clock
         self._reuse_until_s: dict[AsyncConnection, float] = {}
+        """It has every open connection, whether in use, pooled or waiting."""
         self._pooled: dict[AsyncConnection, Login] = {}
         self._waiting: dict[tuple[Login, str], tuple[Stream, float]] = {}
+        """By login and baton, the streams that keep their connection, each with its deadline."""
         self._connecting = 0
 
     @property

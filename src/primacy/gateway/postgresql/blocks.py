@@ -1,6 +1,11 @@
 """A client's transaction blocks and settings, with PostgreSQL's rules.
 
 After any error, a block accepts only ROLLBACK, also where the driver would let it continue.
+
+The driver's `Control` carries these statements to the shards, but follows the conventions of
+Python's DB-API. This module adds what a PostgreSQL client expects: implicit blocks, the failed
+state, command tags and warnings. The patterns are matched against a statement's `outline`, which
+has a space after every token.
 """
 
 import re
@@ -48,6 +53,7 @@ class Blocks:
 
     @property
     def status(self) -> bytes:
+        """The transaction status for ReadyForQuery: failed, in a block, or idle."""
         return b"E" if self.is_failed else b"T" if self.is_open else b"I"
 
     def check_not_failed(self) -> None:
@@ -145,8 +151,8 @@ class Blocks:
 
     def set(self, statement: Statement) -> bytes:
         """Run SET or RESET, and return its tag."""
-        found = top_level(statement.sql, ENGINE)
-        text = outline(found)
+        tokens = top_level(statement.sql, ENGINE)
+        text = outline(tokens)
         is_local = text.startswith(("SET LOCAL ", "SET CONSTRAINTS ", "SET TRANSACTION "))
         tag = b"SET CONSTRAINTS" if text.startswith("SET CONSTRAINTS ") else statement.verb.encode()
         if is_local and not self.is_open:
@@ -158,8 +164,8 @@ class Blocks:
             return tag
         name = command_of(statement.sql).names[0]
         if name == "client_encoding":  # The shards go on using UTF8.
-            if statement.verb == "SET" and found[-1].keyword != "NAMES":
-                self._executor.state.check_value(name, identifier(found[-1], ENGINE).lower())
+            if statement.verb == "SET" and tokens[-1].keyword != "NAMES":
+                self._executor.state.check_value(name, identifier(tokens[-1], ENGINE).lower())
             return tag
         is_default_level = name == "default_transaction_isolation" and not is_local
         if is_default_level and self.is_open and not self._transaction.participants:

@@ -2,6 +2,12 @@
 
 A catalog that a query names is replaced with a WITH query of the same name that leaves them out.
 This is for tools that list or dump a database, and is no access control.
+
+For example, `SELECT nspname FROM pg_catalog.pg_namespace` becomes:
+
+    WITH "pg_namespace" AS NOT MATERIALIZED
+        (SELECT * FROM pg_catalog.pg_namespace WHERE nspname NOT IN ('primacy', 'primacy_shard'))
+    SELECT nspname FROM pg_namespace
 """
 
 import re
@@ -84,24 +90,26 @@ def without_own_objects(query: str) -> str:
 
 
 def _rewritten(query: str) -> str:
+    """Return the new query, or "" if it needs no change."""
     if setting := _COMPUTED_SETTING.fullmatch(query):
         return setting.expand(r"\1\3\2")
-    found = list(without_comments(query, _ENGINE))
-    names = [identifier(e, _ENGINE) if e.kind in ("word", "quoted") else e.text for e in found]
-    if not found or {"insert", "update", "delete"} & {each.keyword.lower() for each in found}:
+    tokens = list(without_comments(query, _ENGINE))
+    names = [identifier(e, _ENGINE) if e.kind in ("word", "quoted") else e.text for e in tokens]
+    if not tokens or {"insert", "update", "delete"} & {each.keyword.lower() for each in tokens}:
         return ""
     used = _catalogs(names)
     if not used:
         return ""
-    hidden = "".join(f", {each}" for each in _SYSTEM_COLUMNS if each in names)
+    system_columns = "".join(f", {each}" for each in _SYSTEM_COLUMNS if each in names)
     queries = ", ".join(
-        f'"{name}" AS NOT MATERIALIZED (SELECT *{hidden if _is_table(name) else ""}'
+        f'"{name}" AS NOT MATERIALIZED (SELECT *{system_columns if _is_table(name) else ""}'
         f" FROM {schema}.{name} WHERE {_FILTERS[schema][name]})"
         for name, schema in used.items()
     )
-    skipped = 0 if found[0].keyword != "WITH" else 1 + (names[1:2] == ["recursive"])
-    body = _unqualified(query, found, names, used)
-    start = found[skipped - 1].end if skipped else 0
+    # If the query has a WITH clause, ours go right after its WITH or WITH RECURSIVE.
+    skipped = 0 if tokens[0].keyword != "WITH" else 1 + (names[1:2] == ["recursive"])
+    body = _unqualified(query, tokens, names, used)
+    start = tokens[skipped - 1].end if skipped else 0
     return f"{query[:start]} {queries}, {body[start:]}" if skipped else f"WITH {queries} {body}"
 
 
@@ -109,6 +117,7 @@ _remembered = lru_cache(maxsize=256)(_rewritten)
 
 
 def _is_table(name: str) -> bool:
+    """Whether one of `_FILTERS` is a table. The others are views, which have no system columns."""
     return name.startswith("pg_") and (name == "pg_class" or not name.endswith("s"))
 
 
@@ -129,6 +138,7 @@ def _catalogs(names: list[str]) -> dict[str, str]:
 
 
 def _unqualified(query: str, found: list[Token], names: list[str], used: dict[str, str]) -> str:
+    """Remove the schema before each replaced catalog, so that the name means the WITH query."""
     parts = []
     end = 0
     for index, name in enumerate(names[2:]):

@@ -2,6 +2,11 @@
 
 Cursors and prepared statements are kept here and not on a shard, so they can span shards and
 outlast a switchover.
+
+`execute` sends transaction control and settings to `Blocks`, answers the statements in `_commands`
+itself, and gives all others to the `Runner`. A cursor is a *portal*, as in PostgreSQL's protocol: a
+statement whose rows are handed out in parts. Throughout, `found` is the statement's top-level
+tokens, and `bind` has its parameters and result formats.
 """
 
 import re
@@ -199,6 +204,7 @@ class Database:
             raise refused("only a cursor from DECLARE can be fetched", "Send an Execute message.")
         chunks = portal.take(count)
         if statement.verb == "MOVE":
+            # Read the rows and discard them.
             sum(map(len, chunks))
             return Output(b"MOVE %d" % portal.count)
         fields = portal.statement.fields or ()

@@ -1,4 +1,9 @@
-"""Turns errors into ErrorResponse messages. An error of a shard keeps all its fields."""
+"""Turns errors into ErrorResponse messages. An error of a shard keeps all its fields.
+
+Clients decide by the SQLSTATE whether to retry, but primacy's own errors have none. One is chosen
+by the error's class, or by its message where the class says too little. The default is 0A000,
+"feature not supported".
+"""
 
 from primacy import errors
 from primacy.driver import exceptions
@@ -7,6 +12,7 @@ from primacy.routing.pgwire.queries import notice
 from primacy.sharding.sessions.errors import Deadlock, LocksLost
 
 Fields = dict[bytes, bytes]
+"""By the protocol's letters: S and V severity, C SQLSTATE, M message, H hint, P position."""
 
 _STATES: tuple[tuple[type[Exception], str], ...] = (
     (exceptions.NotSupportedError, "0A000"),
@@ -49,9 +55,9 @@ def cancelled() -> SqlError:
 
 
 def _fields(sqlstate: str, text: str, hint: str, severity: bytes = b"ERROR") -> Fields:
-    found = {b"S": severity, b"V": severity, b"C": sqlstate.encode()}
-    found[b"M"] = text.encode(errors="replace")
-    return found | {b"H": hint.encode(errors="replace")} if hint else found
+    fields = {b"S": severity, b"V": severity, b"C": sqlstate.encode()}
+    fields[b"M"] = text.encode(errors="replace")
+    return fields | {b"H": hint.encode(errors="replace")} if hint else fields
 
 
 def given_fields(error: BaseException) -> Fields | None:

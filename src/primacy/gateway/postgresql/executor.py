@@ -1,4 +1,13 @@
-"""Runs one client's statements with the driver's executor, on plans that sessions share."""
+"""Runs one client's statements with the driver's executor, on plans that sessions share.
+
+The sharded driver's executor (`sharding/client/executor.py`) has the routing, retries and
+transactions. This subclass adapts it to the gateway:
+
+- Its sessions speak PostgreSQL's protocol themselves, so that `relay` can pass rows on undecoded.
+- It borrows a router, with its cached plans, from the *scope*: what all sessions with the same
+  user, role and search path share (`planning.py`).
+- It keeps a SERIALIZABLE transaction on one shard (`serializable.py`).
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -89,7 +98,10 @@ class GatewayExecutor(ConsistentExecutor):
     # What is shared.
 
     def read_scope(self, shard: str = "") -> None:
-        """Call it outside transactions, after a change of the settings."""
+        """Ask a shard for the role, search path and default isolation level, and enter that scope.
+
+        Call it outside transactions, after a change of the settings.
+        """
         [row] = self.ask(shard or self.anchor(), _SCOPE).rows
         role, search_path, search_schemas, self._default_level = row
         self.release()
@@ -130,6 +142,7 @@ class GatewayExecutor(ConsistentExecutor):
         return super()._plan(sql, parameters)
 
     def _apply_search_path(self) -> None:
+        """Send the first shard an empty query, and with it the transaction's pending settings."""
         if self.planner.has_own_search_path and self.transaction.is_open:
             self._query_unchecked(self.sessions.map.first_shard, "SELECT")
 
@@ -203,6 +216,7 @@ class GatewayExecutor(ConsistentExecutor):
 
     @property
     def level(self) -> str:
+        """The isolation level of the transaction, or else the session's default."""
         _, found, rest = self.transaction.modes.partition("ISOLATION LEVEL ")
         return rest.partition(",")[0] if found else self._default_level
 

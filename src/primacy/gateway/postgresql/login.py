@@ -33,6 +33,7 @@ def ask_for_password(client: Client, frontend: Frontend, startup: Startup) -> st
             "the gateway accepts passwords only over TLS or loopback",
             "Connect with sslmode=verify-full, and start the gateway with --tls-cert.",
         )
+    # Answer a newer protocol version, or protocol options, with NegotiateProtocolVersion.
     unknown = [name + b"\0" for name in startup.parameters if name.startswith(b"_pq_.")]
     if unknown or startup.packet[4:8] != messages.PROTOCOL_3_0:
         offer = messages.PROTOCOL_3_0, len(unknown).to_bytes(4), *unknown
@@ -56,8 +57,10 @@ def connector(
 
     def connect(newer: str | None) -> GatewayExecutor:
         url = replace(options.url, user=decoded(startup.user), secret=newer or password)
-        own = replace(options, url=url, reads="consistent")
-        executor = GatewayExecutor(own, maps, scopes, startup.parameters, client.send_notice)
+        session_options = replace(options, url=url, reads="consistent")
+        executor = GatewayExecutor(
+            session_options, maps, scopes, startup.parameters, client.send_notice
+        )
         try:
             _log_in(executor)
             _check_database(executor, decoded(startup.database))
@@ -90,7 +93,7 @@ def _log_in(executor: GatewayExecutor) -> None:
 
 def _check_database(executor: GatewayExecutor, wanted: str) -> None:
     shard_map = executor.sessions.map
-    found = conninfo_to_dict(shard_map.shard(shard_map.first_shard).url)
-    if wanted != (name := found.get("dbname") or found.get("user")):
+    options = conninfo_to_dict(shard_map.shard(shard_map.first_shard).url)
+    if wanted != (name := options.get("dbname") or options.get("user")):
         hint = f'This gateway serves the database "{name}".'
         raise SqlError("3D000", f'database "{wanted}" does not exist', hint)

@@ -1,6 +1,15 @@
 """Translates the OIDs of the user's types between two shards, also inside binary values. No I/O.
 
 Clients know only those of the first shard. Types correspond by their qualified names.
+
+A binary value contains OIDs if it is a `regtype`, an array or a record. `_translate` walks these
+layouts, in which a number takes four bytes and each nested value follows its length:
+
+    array (a)       dimensions, flags, element OID, 8 bytes for each dimension, the elements
+    record (c)      number of fields, then an OID and a value for each
+    range (r)       one byte of flags, the bounds
+    multirange (m)  number of ranges, the ranges
+    domain (d)      as its base type
 """
 
 import struct
@@ -92,11 +101,13 @@ class Types:
 
     def _translate(self, other: "Types", oid: int, data: memoryview, depth: int) -> None:
         def replace(offset: int) -> int:
-            found: int = _OID.unpack_from(data, offset)[0]
-            _OID.pack_into(data, offset, self.oid_in(other, found))
-            return found
+            """Translate the OID at `offset`, and return the original one."""
+            original: int = _OID.unpack_from(data, offset)[0]
+            _OID.pack_into(data, offset, self.oid_in(other, original))
+            return original
 
         def nested(inner: int, offset: int) -> int:
+            """Translate the value whose length is at `offset`, and return where it ends."""
             length: int = _INTEGER.unpack_from(data, offset)[0]
             end = offset + 4 + max(length, 0)
             if length > 0 and may_differ(inner):

@@ -35,6 +35,8 @@ class Output:
 
 
 class Portal:
+    """A statement with its parameters and, once it has run, the position in its rows."""
+
     def __init__(
         self, statement: Statement, bind: Bind | None, output: Output | None = None
     ) -> None:
@@ -51,7 +53,10 @@ class Portal:
         self._offset = 0
 
     def take(self, limit: int) -> Iterator[bytes]:
-        """The next rows. As in PostgreSQL, it is finished only once it has had too few."""
+        """Yield up to `limit` further rows, as runs of DataRow messages.
+
+        As in PostgreSQL, the portal is finished only when it runs out of rows before the limit.
+        """
         self.count = 0
         chunks = (self.output and self.output.chunks) or iter(())
         while self.count < limit:

@@ -1,4 +1,13 @@
-"""Decides which schema and which router a session plans its statements with. No I/O."""
+"""Decides which schema and which router a session plans its statements with. No I/O.
+
+Reading the catalog and planning are slow, so sessions with the same user, role and search path
+share a *scope* (`shared.py`). It has a `Schema`, with the catalog, and lends out routers, with
+their cached plans.
+
+A transaction can see a catalog that is wrong for the others: after its own schema change, with its
+own search path, or through an old snapshot. It then gets `Schema(None)`, a new one that nobody
+shares, and its router is never given back.
+"""
 
 from collections.abc import Callable
 from enum import Enum, auto
@@ -79,7 +88,7 @@ class Planner:
         return self._schema[1]
 
     def writable_schema(self) -> Schema:
-        """An old snapshot shows an old catalog, which other sessions must not get."""
+        """The schema in which to store what is read. Under an old snapshot, a private copy."""
         schema = self.schema()
         if self._has_old_snapshot():
             return Schema(None, schema.catalog, dict(schema.types))

@@ -1,6 +1,10 @@
 """Keeps the gateway's worker processes running. They all accept from one listening socket.
 
 This process has no threads and does not import the planner, so it can fork at any time.
+
+It replaces a worker that ends, and kills one that hangs. The workers inherit three things:
+`counts`, shared memory with each one's number of sessions; `inboxes`, sockets over which they pass
+cancel requests to each other; and the `lifeline`, a pipe that closes when this process ends.
 """
 
 import mmap

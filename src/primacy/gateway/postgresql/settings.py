@@ -1,4 +1,9 @@
-"""Checks a client's settings, and notices those on which planning depends."""
+"""Checks a client's settings, and notices those on which planning depends.
+
+The sharded driver's `SessionState` keeps settings equal on all shards, and refuses some by name.
+PostgreSQL's clients set several of those whenever they connect, so this subclass accepts them if
+their values are harmless.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -26,6 +31,7 @@ _ACCEPTED_VALUES = {
     "datestyle": (r"(?:iso|ymd|dmy|mdy|us|(?:non)?euro(?:pean)?|[ ,])+", "ISO"),
     "extra_float_digits": (r"\+? ?[123]", "1"),
 }
+"""For each setting, a pattern of its allowed values, and the value that an error suggests."""
 _ACCEPTED = ("SEARCH_PATH", "TIMEZONE", *map(str.upper, _ACCEPTED_VALUES))
 """The driver judges these by name. Here their values decide."""
 _OPTION = re.compile(r"\s*(?:-c\s*|--)([\w.-]+)=((?:[^\s\\]|\\.)*)\s*")
@@ -53,7 +59,7 @@ class Settings(SessionState):
             super().check_setting(name, text)
 
     def check_value(self, name: str, value: str) -> None:
-        """Both are in lower case."""
+        """Refuse a value that the gateway cannot work with. Both arguments are in lower case."""
         pattern, usual = _ACCEPTED_VALUES.get(name, ("(?s:.*)", ""))
         if not re.fullmatch(f"{pattern}|default|from current", value):
             raise refused(f"{name} cannot be {value} on a sharded database", f"Use {usual}.")
@@ -69,14 +75,14 @@ class Settings(SessionState):
 
     def startup(self, given: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         """The parameters for the shards, from those of a client's startup message."""
-        found = {decoded(name).lower(): decoded(value) for name, value in given.items()}
-        options = found.pop("options", "").strip()
+        requested = {decoded(name).lower(): decoded(value) for name, value in given.items()}
+        options = requested.pop("options", "").strip()
         if _OPTION.sub("", options):
             raise SqlError("0A000", "options can contain only -c NAME=VALUE")
         for name, value in _OPTION.findall(options):
-            found.setdefault(name.lower().replace("-", "_"), re.sub(r"\\(.)", r"\1", value))
+            requested.setdefault(name.lower().replace("-", "_"), re.sub(r"\\(.)", r"\1", value))
         chosen = dict(STARTUP)
-        for name, value in found.items():
+        for name, value in requested.items():
             if name in ("user", "database", "replication") or name.startswith("_pq_."):
                 continue
             self.check_setting(name.upper(), name.upper())

@@ -38,6 +38,7 @@ class Schema:
     """What is known about one version of the schema. Write to its caches only under `lock`."""
 
     basis: object
+    """The parts of the shard map for which it is valid, or None if it belongs to no map."""
     catalog: Catalog | None = None
     types: dict[str, Types] = field(default_factory=dict)
     routes: Cache[Route] = field(default_factory=Cache)
@@ -74,7 +75,7 @@ class SharedRouter(Router):
 
 
 class Scope:
-    """Thread-safe."""
+    """The schema and the idle routers for one user, role and search path. Thread-safe."""
 
     def __init__(self, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes

@@ -79,9 +79,8 @@ class Shortcut:
         if not (answer.startswith(b"T") and _is_result(answer, rows_start := _end(answer, 0))):
             return b""
         self._database.statements.remove(b"")
-        return (description := plain_description(answer[5:rows_start])) and description + answer[
-            rows_start:
-        ]
+        description = plain_description(answer[5:rows_start])
+        return description + answer[rows_start:] if description else b""
 
     def _extended(self, request: bytes, schema: Schema) -> bytes:
         """Do the same for Bind, Execute and Sync, with or without a Parse and a Describe."""

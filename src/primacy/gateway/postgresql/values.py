@@ -1,6 +1,14 @@
 """Converts between PostgreSQL's encodings of values and what the planner works with. No I/O.
 
 A value that a shard has sent can always be turned back into exactly the same text.
+
+There are two directions, and types are given by their OIDs in both:
+
+- The shards' rows arrive as text. `loader` turns a value into one that the planner can sort and
+  add, and `text_of` turns it back. `_Float`, `_Bytes` and `_List` carry their original text for
+  that.
+- A client's parameters go to the shards as they were encoded. `value_of` decodes one, from text or
+  binary, only where the planner needs it, as for a shard key.
 """
 
 import re
@@ -38,6 +46,7 @@ _ELEMENTS = {
     1231: NUMERIC,
     2951: UUID_TYPE,
 }
+"""By the OID of an array type, that of its elements."""
 _ELEMENT = re.compile(rb'"((?:[^"\\]++|\\.)*)"|([^\s",{}\\]++)', re.DOTALL)
 _FLAT_ARRAY = re.compile(rb"\{(?:(?:%b)(?:,(?:%b))*)?\}" % ((_ELEMENT.pattern,) * 2), re.DOTALL)
 _MOMENT = re.compile(

@@ -148,9 +148,9 @@ class Worker:
 
     def _cancel(self, key: bytes, waiting: list[socket.socket]) -> None:
         try:
-            found = self._sessions.get(key[:4])
-            if found is not None and hmac.compare_digest(found[0], key):
-                found[1].cancel()
+            registered = self._sessions.get(key[:4])
+            if registered is not None and hmac.compare_digest(registered[0], key):
+                registered[1].cancel()
         finally:
             for each in waiting:
                 each.close()

@@ -1,4 +1,8 @@
-"""Proves that clients can log in to a new shard and that rows can move, and changes nothing."""
+"""The checks that `primacy shard add` makes before it changes anything.
+
+Clients must be able to log in to the new shard, and the user with which each shard is registered
+must have the privileges that moving rows needs.
+"""
 
 from dataclasses import replace
 
@@ -18,7 +22,10 @@ SAME_PASSWORD = (
 
 
 def check_login(control: Control, shard: Shard, timeout_s: float) -> None:
-    """A client of the gateway, or of a URL with a user, has one password for all shards."""
+    """Raise `Rejected` unless the first shard's user and password also work on `shard`.
+
+    A client of the gateway, or of a URL with a user, has one password for all shards.
+    """
     first = control.map.shards[control.map.first_shard]
     user, password = control.url.login(first)
     has_gateway = control.map.engine == "postgresql"

@@ -1,4 +1,13 @@
-"""Observes the shards, reopens one that a dead mover left closed, and keeps them in order."""
+"""The background work of a sharded database, which one agent at a time does under a lock.
+
+`monitor` runs two loops:
+
+- `_publish` asks each shard for its size, its fence and its prepared transactions, and stores these
+  *observations* for the status displays. It also reopens a shard that an interrupted move has left
+  closed (see `Control.switch`), and deletes old abort rows (see `transactions/commit.py`).
+- `_keep_protected` brings the guards of unsharded tables (`guards/`) up to date when the schema or
+  the list of shards has changed.
+"""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -37,7 +46,10 @@ ABORTS_AT_ONCE_MAX = 200_000
 
 
 def observe(control: Control, *, count_rows: bool = False, drift: bool = False) -> Observations:
-    """Ask all shards at once. A shard that fails is reported with its error."""
+    """Ask all shards at once. A shard that fails is reported with its error.
+
+    `count_rows` also counts the rows of every table, and `drift` compares the shards' catalogs.
+    """
     current = control.map
     in_doubt = list[InDoubt]()
 
@@ -66,24 +78,24 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
     with ThreadPoolExecutor(THREADS_MAX) as pool:
         states = dict(zip(current.shards, pool.map(one, current.shards.values()), strict=True))
     oldest = sorted(in_doubt, key=lambda each: (each.id, each.shard))[:IN_DOUBT_SHOWN_MAX]
-    seen = Observations(states, oldest)
+    observations = Observations(states, oldest)
     if not any(each.error for each in states.values()):
-        seen.other_passwords = differing_passwords(control.url, current)
+        observations.other_passwords = differing_passwords(control.url, current)
     if drift:
         reached = [name for name, each in states.items() if not each.error]
         try:
-            seen.drift, seen.notes = compare_catalogs(control, reached)
+            observations.drift, observations.notes = compare_catalogs(control, reached)
         except PrimacyError as error:
-            seen.notes = [f"the catalogs were not compared: {error.what}"]
-    return seen
+            observations.notes = [f"the catalogs were not compared: {error.what}"]
+    return observations
 
 
 def observe_for_store(control: Control) -> Observations:
     """The observations in a form that every node of the cluster knows."""
-    seen = observe(control)
-    if seen.other_passwords and control.call(level_of_store(control.store)) < Level.V6:
-        seen.other_passwords = []
-    return seen
+    observations = observe(control)
+    if observations.other_passwords and control.call(level_of_store(control.store)) < Level.V6:
+        observations.other_passwords = []
+    return observations
 
 
 def forget_aborts(control: Control) -> None:
@@ -121,19 +133,19 @@ async def monitor(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
 
 async def _keep_protected(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
     """Create the guards after an upgrade, and follow the schema changes of older routers."""
-    protected: object = None
+    protected_state: object = None
     while True:
         await clock.sleep(OBSERVE_EVERY_S)
         with suppress(PrimacyError):
             current = await read_map(store)
             pending = await read_pending(store)
             state = current.schema_version, list(current.shards), pending
-            is_due = state != protected and not current.job and await are_supported(store)
+            is_due = state != protected_state and not current.job and await are_supported(store)
             if is_due and not await is_locked(store):
                 await operate(store, url, protect)
-                protected = state
+                protected_state = state
             elif current.job:
-                protected = None
+                protected_state = None
 
 
 async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: Claim) -> None:

@@ -1,4 +1,10 @@
-"""Declares which rows a routine, trigger or policy uses, where the planner cannot tell."""
+"""Declares which rows a routine, trigger or policy uses, where the planner cannot tell.
+
+The planner refuses stored code that might use rows of another shard. With `primacy shard function`,
+the user promises that it does not, for example because one parameter is the shard key of all the
+rows that it uses. Each shard keeps these *declarations* in its own database, and they are read as
+part of the catalog.
+"""
 
 from dataclasses import replace
 from functools import partial
@@ -39,6 +45,7 @@ def declare_routine(
 
 
 def _checked(wanted: RoutineDeclaration, control: Control, catalog: Catalog) -> RoutineDeclaration:
+    """Check the declaration's table and parameter, and return it with the map's table name."""
     if not wanted.table:
         return wanted
     table = find_table(control.map, catalog, wanted.table)

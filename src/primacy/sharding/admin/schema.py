@@ -1,4 +1,9 @@
-"""Records the shards' tables in the map."""
+"""Records the shards' tables in the map.
+
+Routers keep the catalog until the map's `schema_version` changes, so every schema change ends by
+*publishing* a map with a higher one. If its client dies first, the store's journal still shows the
+change as *pending*, and the monitor finds it through `protect`.
+"""
 
 from functools import partial
 
@@ -23,7 +28,9 @@ async def publish_schema(store: Store, url: ShardedUrl, *, is_in_doubt: bool = F
 
 
 def record_schema(control: Control, *, is_in_doubt: bool = False) -> ShardMap:
-    """The caller holds the schema lock, unless there is only one shard.
+    """Update the guards, and publish the first shard's tables under a new schema version.
+
+    The caller holds the schema lock, unless there is only one shard.
 
     With `is_in_doubt`, a transaction that has changed the schema may still commit. Raising the
     fences waits until it has ended on every shard.
@@ -40,7 +47,13 @@ def record_schema(control: Control, *, is_in_doubt: bool = False) -> ShardMap:
 
 
 def protect(control: Control) -> None:
-    """Bring the guards up to date, and deal with a schema change whose client has died."""
+    """Bring the guards up to date, and deal with a schema change whose client has died.
+
+    - A pending transaction takes effect on all shards or on none, so its result is published.
+    - Another pending change may have reached only some shards. It stays pending, and its tables are
+      blocked if it moves rows.
+    - With nothing pending and no job running, the guards are made to match the map.
+    """
     with schema_locked(control) as journal:
         pending = control.call(read_pending(control.store))
         if pending is not None and pending.is_transaction:

@@ -1,4 +1,8 @@
-"""Adds clusters to a sharded database and removes them."""
+"""Adds clusters to a sharded database and removes them.
+
+Each shard's *identity table* holds the map's id and the shard's name. It shows later whether a new
+address leads to the same database.
+"""
 
 import re
 import secrets
@@ -67,6 +71,7 @@ async def add_shard(
 
 
 def _install(shard: Shard, report: Report, control: Control) -> None:
+    """Check that the cluster can become a shard, and create primacy's tables in it."""
     require_idle(control.map)
     if len(control.map.shards) >= SHARDS_MAX:
         raise Rejected(f"a database can have {SHARDS_MAX} shards", hint="Remove one first.")
@@ -96,10 +101,10 @@ def _update(shard: Shard, control: Control) -> None:
     session = control.connect(shard, CONNECT_WITHIN_S)
     session.query("SELECT 1")
     try:
-        found = session.query(f"SELECT name FROM {_identity_table(control)}")
+        identities = session.query(f"SELECT name FROM {_identity_table(control)}")
     except Rejected:
-        found = []
-    if found != [(f"{control.map.id}/{shard.name}",)]:
+        identities = []
+    if identities != [(f"{control.map.id}/{shard.name}",)]:
         raise Rejected(f"another database is the shard {shard.name}", hint="Choose another name.")
     control.call(store_authority(control.store, shard))
     control.publish(lambda old: replace(old, shards=old.shards | {shard.name: shard}), [shard.name])
@@ -124,6 +129,7 @@ def remove_shard(name: str, control: Control) -> ShardMap:
             raise Unavailable(f"{name} decides a transaction that is in doubt", hint="Try again.")
         return replace(old, shards={k: shard for k, shard in old.shards.items() if k != name})
 
+    # Check first, so that a refusal does not close the shard.
     control.retry(lambda: without(control.map))
     control.retry(lambda: control.switch([name], without))
     control.publish(lambda old: old, control.map.shards)

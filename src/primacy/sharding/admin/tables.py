@@ -64,8 +64,8 @@ async def declare_table(
 async def distribute(store: DeclaredStore, url: ShardedUrl, table: Table) -> None:
     """Give an unsharded table a declaration that it had before, and move its rows."""
     current = await read_map(store)
-    found = current.tables[table.name]
-    declared = replace(found, scheme=table.scheme, key=table.key, keyspace=table.keyspace)
+    unsharded = current.tables[table.name]
+    declared = replace(unsharded, scheme=table.scheme, key=table.key, keyspace=table.keyspace)
     jobs = MoveJobs(store, url)
     move = Declaration(current.first_shard, declared, None)
     await jobs.run(await jobs.create(f"Distribute {table.name} ({table.scheme})", [move]))
@@ -162,6 +162,10 @@ def find_table(current: ShardMap, catalog: Catalog, name: str) -> Table:
 
 
 def _declaration(current: ShardMap, old: Table, request: TableRequest) -> Declaration:
+    """Turn the request into a change of the map, with a new keyspace if it needs one.
+
+    If another table already uses the keyspace, the requested ranges must equal the existing ones.
+    """
     name = _keyspace_name(current, request) if request.key else ""
     table = replace(old, scheme=request.scheme, key=request.key, keyspace=name, key_type=None)
     if not name or (name in current.keyspaces and not (request.bounds or request.places)):
@@ -179,6 +183,7 @@ def _declaration(current: ShardMap, old: Table, request: TableRequest) -> Declar
 
 
 def _keyspace_name(current: ShardMap, request: TableRequest) -> str:
+    """By default, tables share a keyspace by scheme, and ordered ones also by their key's name."""
     if request.colocate_with is None:
         is_ordered = request.scheme in ORDERED_SCHEMES
         return f"{request.scheme}:{request.key.lower()}" if is_ordered else request.scheme

@@ -1,6 +1,13 @@
 """Reads and writes the rows of COPY in the text and CSV formats. No I/O.
 
 Reading finds only where each row ends and what its shard key is. The shards parse the rest.
+
+For speed, one regular expression finds all rows of a block. With the key in the second column, it
+turns the line `7,"a,b",x` into a `Record` of that line and `"a,b"`. `decode_field` later removes
+the key's quotes and escapes. Whatever follows the last complete row is the *rest*, which is kept
+for the next block unless it is the end marker or can never become a row.
+
+The writers at the end of the module format rows for COPY TO.
 """
 
 import re
@@ -15,7 +22,10 @@ BLOCK_BYTES = 1 << 20
 ROW_BYTES_MAX = 64 << 20
 
 Record = tuple[bytes, bytes, bytes]
-"""A row with its line ending, its key as it is written, and an empty string."""
+"""A row with its line ending, its key as it is written, and an empty string.
+
+These are the groups of `Reader`'s pattern. The third is filled only by a final match of the rest.
+"""
 
 _END = re.compile(rb"\\\.\r?\n")
 _ESCAPED = {b"\b": b"b", b"\f": b"f", b"\n": b"n", b"\r": b"r", b"\t": b"t", b"\v": b"v"}
@@ -63,20 +73,22 @@ class Reader:
     def blocks(self, chunks: Iterable[bytes]) -> Iterator[list[Record]]:
         parts: list[bytes] = []
         size = 0
-        wanted = self._block_bytes
+        split_at_bytes = self._block_bytes
         for chunk in chunks:
             if self._has_ended:
                 continue
             parts.append(chunk)
-            if (size := size + len(chunk)) >= wanted:
+            if (size := size + len(chunk)) >= split_at_bytes:
                 parts = [rest := (yield from self._split(b"".join(parts)))]
                 if (size := len(rest)) > ROW_BYTES_MAX:
                     raise refused(
                         f"line {self.line} of COPY is longer than {ROW_BYTES_MAX} bytes",
                         "Check for a quote that is not closed.",
                     )
-                wanted = max(self._block_bytes, min(2 * size, ROW_BYTES_MAX + 1))
+                # Doubling keeps a very long row from being scanned again for every chunk.
+                split_at_bytes = max(self._block_bytes, min(2 * size, ROW_BYTES_MAX + 1))
         rest = yield from self._split(b"".join(parts))
+        # The last row may lack its line ending. Add one, and fail if something is still left.
         if rest and (yield from self._split(rest + (self._newline or b"\n"))):
             what = "unterminated CSV quoted field" if self._layout.is_csv else "incomplete row"
             raise self._bad(what, "Check the end of the input.")
@@ -99,6 +111,7 @@ class Reader:
         return self._checked_rest(rest)
 
     def newline_of(self, row: bytes) -> bytes:
+        """Return the row's line ending. An escaped carriage return belongs to the data."""
         before = row[:-2]
         is_escaped = not self._layout.is_csv and (len(before) - len(before.rstrip(b"\\"))) % 2
         return b"\r\n" if row.endswith(b"\r\n") and not is_escaped else b"\n"
@@ -122,6 +135,7 @@ class Reader:
 
 
 def decode_field(layout: Format, written: bytes, *, may_be_null: bool = True) -> bytes | None:
+    """Remove a field's quotes and escapes. Returns None for NULL."""
     if may_be_null and written == layout.null:
         return None
     if not layout.is_csv:

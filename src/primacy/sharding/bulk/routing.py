@@ -42,22 +42,23 @@ class KeyRouter:
         self._may_be_null = not {table.key, "*"} & set(layout.force_not_null)
 
     def owners(self, keys: Sequence[bytes]) -> dict[bytes, str]:
-        """By key as it is written, the shard. It is empty for a key that needs `owners_by_cast`."""
-        found = dict.fromkeys(keys, "")
+        """Map each key, as it is written, to its shard, or to "" if it needs `owners_by_cast`."""
+        shard_of = dict.fromkeys(keys, "")
         if self._has_plain_integers:
-            numbers = [k for k in found if k.isdigit() and k[0] != _ZERO and len(k) < 20]
+            numbers = [k for k in shard_of if k.isdigit() and k[0] != _ZERO and len(k) < 20]
             positions = self._table.positions(encode_digits(numbers))
+            # `bisect_right` returns a range's index plus one, so the first item is never used.
             shards = ["", *(each.shard for each in self._keyspace.ranges)]
             places = map(bisect_right, repeat(self._keyspace.starts), positions)
-            found.update(zip(numbers, map(shards.__getitem__, places), strict=True))
-            if len(numbers) == len(found):
-                return found
-        for key in [key for key, shard in found.items() if not shard]:
+            shard_of.update(zip(numbers, map(shards.__getitem__, places), strict=True))
+            if len(numbers) == len(shard_of):
+                return shard_of
+        for key in [key for key, shard in shard_of.items() if not shard]:
             try:
-                found[key] = self._keyspace.owner(self._table.position(self._value(key)))
+                shard_of[key] = self._keyspace.owner(self._table.position(self._value(key)))
             except (InvalidKey, DataError, IntegrityError):
                 continue
-        return found
+        return shard_of
 
     def _text(self, key: bytes) -> str:
         text = decode_field(self._layout, key, may_be_null=self._may_be_null)
@@ -90,8 +91,8 @@ class KeyRouter:
                 error.args = (f"{error.what}, in {place}. {error.hint}",)
                 raise
         half = len(keys) // 2
-        found = self.owners_by_cast(run, keys[:half], line_of)
-        return found | self.owners_by_cast(run, keys[half:], line_of)
+        first_half = self.owners_by_cast(run, keys[:half], line_of)
+        return first_half | self.owners_by_cast(run, keys[half:], line_of)
 
     def _cast(self, run: Run, keys: list[bytes]) -> dict[bytes, str]:
         if any(map(RELATIVE_TIME.search, keys)) and self._kind in ("date", "time", "instant"):

@@ -91,22 +91,22 @@ def unescaped(text: bytes) -> bytes:
 
 
 def parse_copy(sql: str) -> Copy:
-    found = top_level(sql, ENGINE)
-    while found and found[-1].text == ";":
-        found.pop()
-    if len(found) < 4 or found[0].keyword != "COPY":
+    tokens = top_level(sql, ENGINE)
+    while tokens and tokens[-1].text == ";":
+        tokens.pop()
+    if len(tokens) < 4 or tokens[0].keyword != "COPY":
         raise syntax_error("expected COPY, a table, and FROM STDIN or TO STDOUT")
-    if found[1].keyword == "BINARY":
+    if tokens[1].keyword == "BINARY":
         raise _unsupported("the binary format")
     schema = table = query = ""
     columns: tuple[str, ...] = ()
-    if found[1].kind == "group":
-        query, index = found[1].text[1:-1], 2
+    if tokens[1].kind == "group":
+        query, index = tokens[1].text[1:-1], 2
     else:
-        schema, table, index = qualified_name(found, 1, ENGINE)
-        if index < len(found) and found[index].kind == "group":
-            columns, index = _names(top_level(found[index].text[1:-1], ENGINE)), index + 1
-    direction, place, *_ = [each.keyword for each in found[index : index + 2]] + ["", ""]
+        schema, table, index = qualified_name(tokens, 1, ENGINE)
+        if index < len(tokens) and tokens[index].kind == "group":
+            columns, index = _names(top_level(tokens[index].text[1:-1], ENGINE)), index + 1
+    direction, place, *_ = [each.keyword for each in tokens[index : index + 2]] + ["", ""]
     if direction not in ("FROM", "TO") or (query and direction == "FROM"):
         raise syntax_error("expected FROM STDIN or TO STDOUT")
     if place not in ("STDIN", "STDOUT"):
@@ -114,7 +114,7 @@ def parse_copy(sql: str) -> Copy:
             "COPY cannot use a server's files or programs on a sharded database",
             "Use STDIN or STDOUT, as psql's \\copy does.",
         )
-    given = dict(_options(found[index + 2 :]))
+    given = dict(_options(tokens[index + 2 :]))
     return Copy(direction == "FROM", _format(given), schema, table, columns, query)
 
 
@@ -136,6 +136,7 @@ def _options(found: list[Token]) -> Iterator[tuple[str, list[Token]]]:
                 raise syntax_error("an option of COPY is missing")
             yield identifier(parts[0], ENGINE), parts[1:]
         found = found[1:]
+    # The older syntax has no parentheses, and no commas between its options.
     while found:
         start = " ".join(each.keyword for each in found[:3]) + " "
         words = next((each for each in _OLD_OPTIONS if start.startswith(f"{each} ")), "")
@@ -147,14 +148,17 @@ def _options(found: list[Token]) -> Iterator[tuple[str, list[Token]]]:
         found = found[len(words.split()) or 1 :]
         if found and found[0].keyword == "AS":
             found = found[1:]
-        count = int(name not in ("header", "freeze"))
-        while name in _LIST_OPTIONS and found[count:] and found[count].text == ",":
-            count += 2
-        yield name, found[:count]
-        found = found[count:]
+        argument_length = int(name not in ("header", "freeze"))
+        while (
+            name in _LIST_OPTIONS and found[argument_length:] and found[argument_length].text == ","
+        ):
+            argument_length += 2
+        yield name, found[:argument_length]
+        found = found[argument_length:]
 
 
 def _text(argument: list[Token], name: str) -> bytes:
+    """Return the value of an option, written as a word or as any kind of string constant."""
     if len(argument) != 1:
         raise syntax_error(f"the option {name} needs one value")
     text = argument[0].text

@@ -107,6 +107,7 @@ class Judge:
         return ONE_SHARD if isinstance(plan, Explain) else verdict
 
     def _spread(self, run: Run, text: str) -> Verdict:
+        """Judge a statement by the number of shards in its explained plan."""
         steps = run.explain(text)
         plan = run.context.plan(text)
         may_go_anywhere = steps[-1].action != ACTION and len(steps[-1].shards) == len(SHARDS)
@@ -120,6 +121,7 @@ class Judge:
 
 
 def _reason(run: Run, text: str, steps: list[Step]) -> str:
+    """Explain why a statement needs every shard."""
     context = run.context
     if any(each.action == ACTION for each in steps):
         return "it writes to a reference table, whose writers wait for each other"

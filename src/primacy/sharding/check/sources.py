@@ -1,4 +1,13 @@
-"""Reads statements from a SQL script, or from a PostgreSQL log in any of its three formats."""
+"""Reads statements from a SQL script, or from a PostgreSQL log in any of its three formats.
+
+They are the input of `primacy shard check`. The start of the file tells whether it is a script or a
+log in the text, CSV or JSON format. Each format's reader yields `_Record`s, from which
+`_statements_of` takes the statements. For example, these lines give `SELECT * FROM t WHERE id =
+'7'`:
+
+    LOG:  execute <unnamed>: SELECT * FROM t WHERE id = $1
+    DETAIL:  parameters: $1 = '7'
+"""
 
 import csv
 import io
@@ -31,6 +40,7 @@ _CSV_PROCESS, _CSV_MESSAGE, _CSV_DETAIL = 3, 13, 14
 _FENCE = re.compile(r"\b_primacy_map_[0-9]+ AS \(SELECT [\w.()]* ?FROM [\w.]+\)(,?) ")
 _PSQL_COMMAND = re.compile(rf"{syntax('postgresql').not_code}|(?P<command>\\[^\n]*)", re.DOTALL)
 _OWN = re.compile(r"\bprimacy_shard\b|\b_primacy_|'primacy:|\bprimacy\.heartbeat\b")
+"""Matches the statements that primacy itself sends."""
 
 
 class Sent(NamedTuple):
@@ -127,6 +137,7 @@ def _text_records(lines: Iterable[str]) -> Iterator[_Record]:
 
 
 def _fields(lines: Iterable[str]) -> Iterator[tuple[int, str, str, str]]:
+    """Yield each message's line number, line prefix, label (such as LOG) and complete text."""
     start, prefix, name, parts, size = 0, "", "", list[str](), 0
     for number, line in enumerate(lines, 1):
         if line.startswith("\t"):

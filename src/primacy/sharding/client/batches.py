@@ -1,4 +1,10 @@
-"""Feeds the rows of `executemany` to the shards in batches, as its iterator produces them."""
+"""Feeds the rows of `executemany` to the shards in batches, as its iterator produces them.
+
+The iterator may be too long to keep in memory, but the call must still take effect wholly or not at
+all. Once there is more than one batch, they therefore run in an atomic block, which is a savepoint
+or a transaction of its own. The iterator is the application's code, so it may raise an error or run
+statements on the same connection between two rows.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, nullcontext, suppress
@@ -28,6 +34,7 @@ class RowBatches:
         self._size_bytes = 0
         self._result = Result(iter(()), rowcount=0)
         self._atomic: ExitStack | None = None
+        """The atomic block around the batches. It is None until `flush` sends the first one."""
         self._error: BaseException | None = None
 
     def run(self, rows: Iterable[Parameters]) -> Result:

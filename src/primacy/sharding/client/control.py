@@ -71,17 +71,17 @@ class Control:
 
     def execute(self, sql: str, parameters: Parameters) -> Result | None:
         """Returns None if the statement is one for the planner."""
-        found = list(without_comments(sql, self._engine))
-        while found and found[-1].text == ";":
-            found.pop()
-        if not found:
+        parts = list(without_comments(sql, self._engine))
+        while parts and parts[-1].text == ";":
+            parts.pop()
+        if not parts:
             return Result(iter(()))
-        word = found[0].keyword
+        word = parts[0].keyword
         if not word or word not in CONTROL_WORDS:
             return None
-        if any(each.text == ";" for each in found):
+        if any(each.text == ";" for each in parts):
             raise ProgrammingError("only one statement can run at a time", hint="Split the text.")
-        text = " ".join(each.text.upper() for each in found)
+        text = " ".join(each.text.upper() for each in parts)
         if word == "PRAGMA":
             return self._pragma(sql)
         if text.startswith("SET PASSWORD ") and DIALECTS[self._engine].is_mysql:
@@ -89,8 +89,8 @@ class Control:
         if word in ("SET", "RESET"):
             self._set(text, sql, parameters)
         else:
-            outline = " ".join(each.keyword or ("," if each.text == "," else "_") for each in found)
-            name = identifier(found[-1], self._engine)
+            outline = " ".join(each.keyword or ("," if each.text == "," else "_") for each in parts)
+            name = identifier(parts[-1], self._engine)
             is_folded = DIALECTS[self._engine].folds_unquoted_names
             self._transaction_statement(outline, name if is_folded else name.lower())
         return Result(iter(()))
@@ -104,6 +104,7 @@ class Control:
         self._add_modes(modes)
 
     def _add_modes(self, text: str) -> None:
+        """Record the modes in `text`. A new isolation level or access mode replaces the old one."""
         modes = re.findall(_MODE, f"{self._transaction.modes} {text}")
         self._transaction.modes = ", ".join({mode.split()[0]: mode for mode in modes}.values())
 
@@ -142,6 +143,7 @@ class Control:
             )
 
     def _pragma(self, sql: str) -> Result | None:
+        """Handle a pragma that sets a property of the connection. None leaves it to the planner."""
         name, argument = pragma_of(sql) or ("", None)
         if name in PRAGMAS_WRITTEN and argument is not None:
             raise NotSupportedError(
@@ -194,14 +196,14 @@ class Control:
         name = re.sub(r"^(?:RE)?SET (?:SESSION |LOCAL )?| (?:=|TO) .*", "", text, flags=re.DOTALL)
         form = _MYSQL_FORMS.match(text)
         name = form[1] if form and "=" not in text else name.replace(" . ", ".")
-        checked = re.sub("'[^']*'", "", text)
+        without_strings = re.sub("'[^']*'", "", text)
         self._state.check_setting(
-            name, f"{text} {parameters}".upper() if "SQL_MODE" in text else checked
+            name, f"{text} {parameters}".upper() if "SQL_MODE" in text else without_strings
         )
-        is_list = checked.count(" = ") > 1
-        is_computed = re.search(r"[(@]", checked.replace("SET @ @", "")) and name != "ROLE"
+        is_list = without_strings.count(" = ") > 1
+        is_computed = re.search(r"[(@]", without_strings.replace("SET @ @", "")) and name != "ROLE"
         if DIALECTS[self._engine].is_mysql and (
-            is_computed or (is_list and not form and "DEFAULT" not in checked)
+            is_computed or (is_list and not form and "DEFAULT" not in without_strings)
         ):
             self._set_computed(sql, parameters)
         else:
@@ -210,10 +212,10 @@ class Control:
     def _set_computed(self, sql: str, parameters: Parameters) -> None:
         """Evaluate MySQL's SET once, and send the resulting values to the other shards."""
         executor = self._executor
-        found = list(without_comments(sql, self._engine))
-        last = next(each for each in reversed(found) if each.text != ";")
-        items = split_list(sql[found[0].end : last.end], self._engine)
-        names = list(assigned_variables(found))
+        parts = list(without_comments(sql, self._engine))
+        last = next(each for each in reversed(parts) if each.text != ";")
+        items = split_list(sql[parts[0].end : last.end], self._engine)
+        names = list(assigned_variables(parts))
         for item in items:
             text = " ".join(each.text.upper() for each in tokens(item, self._engine))
             if assignment := _ASSIGNMENT.match(text):
@@ -244,6 +246,7 @@ class Control:
             )
 
     def _open_implicitly(self) -> None:
+        """Open a transaction, unless the connection is in autocommit mode."""
         self._transaction.check_not_aborted()
         self._transaction.is_open |= self._executor.begins_at_write
 

@@ -57,16 +57,16 @@ def _connect(url: str) -> Iterator[Executor]:
 
 def _tables(run: Run, names: Sequence[str] = (), *, is_locked: bool) -> list[CopiedTable]:
     context = run.context
-    found = {
+    references = {
         name: relation
         for name, relation in context.catalog.relations.items()
         if not relation.parent and context.table_of(relation).scheme == "reference"
     }
     for name in names:
-        if name not in found:
+        if name not in references:
             hint = "See the tables with `primacy shard status`."
             raise NotFound(f"there is no reference table {name!r}", hint=hint)
-    relations = parents_first(context, [found[name] for name in names or found])
+    relations = parents_first(context, [references[name] for name in names or references])
     tables = [CopiedTable(run, each, is_locked=is_locked) for each in relations]
     return [each for each in tables if not each.is_virtual]
 
@@ -77,13 +77,13 @@ def _new_run(executor: Executor) -> Run:
 
 def _compare(executor: Executor) -> list[CopyDifference]:
     first, *others = executor.sessions.map.shards
-    found = []
+    differences = []
     for table in _tables(_new_run(executor), is_locked=False) if others else ():
         original = table.checksums(first)
         for shard in others:
             if count := _count_lasting(table, first, shard, original):
-                found.append(CopyDifference(table.relation.name, shard, count))
-    return found
+                differences.append(CopyDifference(table.relation.name, shard, count))
+    return differences
 
 
 def _count_lasting(table: CopiedTable, first: str, shard: str, original: Counter[Row]) -> int:
@@ -105,7 +105,7 @@ def _repair(
     run = _new_run(executor)
     tables = _tables(run, names, is_locked=True)
     shards = list(run.context.map.shards)
-    found = []
+    repaired = []
     with executor.atomic():
         for shard in shards if tables else ():
             lock(run, tables, [shard])
@@ -114,5 +114,7 @@ def _repair(
             report(f"Comparing {shard} with {shards[0]}.")
             copier = Copier(run, scopes, is_repair=True)
             copier.copy(shard)
-            found += [CopyDifference(name, shard, count) for name, count in copier.counts.items()]
-    return found
+            repaired += [
+                CopyDifference(name, shard, count) for name, count in copier.counts.items()
+            ]
+    return repaired

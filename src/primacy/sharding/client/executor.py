@@ -123,6 +123,7 @@ class Executor:
             self.batches = outer
 
     def explain_eviction(self, error: BaseException) -> None:
+        """Add the likely cause to the error of a connection that an administrator has ended."""
         if isinstance(error, errors.Unavailable) and "administrator command" in error.what:
             job = self._maps.current.job
             cause = f"Job {job} moves rows, and" if job else "A `primacy shard` command"
@@ -130,6 +131,7 @@ class Executor:
             explain(error, f"{reason} Run the transaction again.")
 
     def _adopt_map(self) -> None:
+        """Change to the latest map, unless the open transaction depends on the present one."""
         ours, latest = self.sessions.map, self._maps.current
         joined = self.transaction.participants
         if self.transaction.is_snapshot:
@@ -144,11 +146,17 @@ class Executor:
         return is_same and self._sees_latest_rows()
 
     def _sees_latest_rows(self) -> bool:
-        """Whether the transaction's next statement would see rows that have just moved."""
+        """Whether the transaction's next statement would see rows that have just moved.
+
+        The safe answer is no. Subclasses that know the isolation level override it.
+        """
         return False
 
     def _start_over(self, error: BaseException, *, was_open: bool) -> bool:
-        """Handle the failure of a statement that had no work of its transaction before it."""
+        """Handle the failure of a statement that had no work of its transaction before it.
+
+        Returns whether to run the statement again.
+        """
         transaction = self.transaction
         if transaction.is_aborted:
             return False
@@ -242,7 +250,11 @@ class Executor:
         return plan
 
     def _planning_session(self, shard: str) -> ShardSession:
-        """A snapshot shows the catalog of its time, but statements use the present definitions."""
+        """Return the session on which the planner reads the catalog.
+
+        A transaction's snapshot shows the catalog of its time, but its statements use the present
+        definitions. If the two may differ, a second session is opened for the planner.
+        """
         transaction = self.transaction
         if (
             shard not in transaction.participants

@@ -2,6 +2,9 @@
 
 The watch only saves retries. Correctness rests on the fences, so statements keep working while the
 store is down.
+
+A shard's *fence* is the lowest map version that it serves. A connection whose map is too old is
+refused by the shard, and then calls `wait_for`.
 """
 
 import asyncio
@@ -36,7 +39,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class MapWatcher:
-    """Thread-safe."""
+    """Follows the map in an event loop of its own. Any thread may call its methods."""
 
     current: ShardMap
 
@@ -67,6 +70,7 @@ class MapWatcher:
             self._store.set_exception(error)
 
     def _offer(self, shard_map: ShardMap) -> None:
+        """Make a map the current one if it is newer, or if the database has been replaced."""
         with self._changed:
             known = getattr(self, "current", None)
             if known is None or known.version < shard_map.version or known.id != shard_map.id:
@@ -83,6 +87,7 @@ class MapWatcher:
                 self._loop.call_soon_threadsafe(self._task.cancel)
 
     def with_store(self, action: Callable[[Any], Awaitable[T]]) -> T:
+        """Run `action` with the store in the watcher's loop, and block until it returns."""
         store = self._store.result()
 
         async def run() -> T:
@@ -145,12 +150,12 @@ _subscriptions: WeakValueDictionary[str, Subscription] = WeakValueDictionary()
 
 def subscribe(store_url: str, timeout_s: float) -> Subscription:
     """Return a subscription that has a map. Threads that race may each get one of their own."""
-    found = _subscriptions.get(store_url)
-    if found is not None and found.watcher.is_running:
+    subscription = _subscriptions.get(store_url)
+    if subscription is not None and subscription.watcher.is_running:
         with suppress(errors.Unavailable):
-            found.watcher.refresh(min(timeout_s, REOPEN_AFTER_S))
-        return found
-    found = Subscription(store_url)
-    found.watcher.refresh(timeout_s)
-    _subscriptions[store_url] = found
-    return found
+            subscription.watcher.refresh(min(timeout_s, REOPEN_AFTER_S))
+        return subscription
+    subscription = Subscription(store_url)
+    subscription.watcher.refresh(timeout_s)
+    _subscriptions[store_url] = subscription
+    return subscription

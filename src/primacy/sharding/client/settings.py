@@ -1,4 +1,12 @@
-"""The values of a PostgreSQL connection's settings, and what a SET or RESET changes. No I/O."""
+"""The values of a PostgreSQL connection's settings, and what a SET or RESET changes. No I/O.
+
+A sharded connection has a session on each shard, and any of them can be replaced after a failover.
+`state.py` keeps their settings equal with the parts of this module:
+
+1. `command_of` finds the settings that a statement changes: `timezone` for `SET TIME ZONE 'UTC'`.
+2. After one shard has run the statement, `read_query` reads the resulting values there.
+3. `SettingValues` remembers them, and writes the SQL that gives them to another session.
+"""
 
 from dataclasses import dataclass
 
@@ -28,6 +36,7 @@ _FORMS = {
     "SCHEMA": ("search_path",),
     "NAMES": ("client_encoding",),
 }
+"""The special forms of SET, each with the settings that it changes."""
 _READ = qualified("""
 SELECT n, current_setting(n, true), current_setting('role'), current_schemas(true)::text,
   CASE WHEN strpos(n, '.') = 0 AND current_setting('role') <> 'none'
@@ -58,6 +67,7 @@ def command_of(sql: str) -> Command:
     verb, *rest = top_level(with_plain_names(sql), "postgresql")
     words = [each.keyword or each.text for each in rest]
     is_local = words[:1] == ["LOCAL"] and words[1:2] != ["."]
+    # Skip the word LOCAL or SESSION, unless it begins a dotted name.
     if is_local or (words[:1] == ["SESSION"] and " ".join(words[:2]) not in _FORMS):
         skipped = words[1:2] != ["."]
         rest, words = rest[skipped:], words[skipped:]
@@ -93,11 +103,14 @@ class SettingValues:
         """The values to which RESET returns, where they are not the server's."""
         self.values: dict[str, Value] = {}
         self.custom_names: set[str] = set()
-        """Once a session has set such a setting, it is empty instead of NULL after any reset."""
+        """The settings with a dot in their name, such as `app.user`, that have ever been set.
+
+        After any reset, such a setting is empty instead of NULL, which all sessions must show.
+        """
         self._has_changed_user = False
 
     def assign(self, name: str, value: Value | None) -> None:
-        """None resets it."""
+        """Record a setting's value, or reset it if `value` is None."""
         self._has_changed_user |= name == IDENTITY[0]
         if name == ALL:
             self.values = {key: each for key, each in self.values.items() if key in IDENTITY}
@@ -107,7 +120,7 @@ class SettingValues:
             self.values[name] = value
 
     def statements(self) -> str:
-        """They give any session of the connection these values, whatever it had before."""
+        """Return SQL that gives any session these values, whatever it had before."""
         values = {name: Value(text) for name, text in self.defaults.items()} | self.values
         statements = ["RESET SESSION AUTHORIZATION"] if self._has_changed_user else []
         statements += ["RESET ROLE", "RESET ALL"]

@@ -3,6 +3,13 @@
 A value is computed once and read back, and the other sessions receive it before their next
 statement. Advisory locks are taken on the first shard. Those that last for a transaction are then
 also taken on every shard that it uses, so that the next holder waits for its commit there.
+
+`SessionGroup.settings` lists the statements that set up a session. Clearing a session's
+`is_configured` makes it run them again. Throughout, `source` is the shard that already has the new
+value and can be spared that, or "" if there is none.
+
+On PostgreSQL, a rollback undoes a setting. Inside a transaction, the change is therefore a `Step`
+that each shard of the transaction runs, and it becomes the connection's value only at the commit.
 """
 
 import re
@@ -65,9 +72,14 @@ class SessionState:
     # Settings. Their names are in upper case.
 
     def check_setting(self, name: str, text: str) -> None:
-        """`text` is the statement or the name, in upper case."""
-        own_names = r"\w+ ?\. ?\w+" if self._engine == "postgresql" else r"(?<!@ )(?<!@)@ \w+"
-        if refused := _REFUSED_SETTING.search(re.sub(own_names, "", text)):
+        """Refuse a setting that would break routing or commits, and drop plans that depend on it.
+
+        `text` is the statement or the name, in upper case.
+        """
+        user_defined_name = (
+            r"\w+ ?\. ?\w+" if self._engine == "postgresql" else r"(?<!@ )(?<!@)@ \w+"
+        )
+        if refused := _REFUSED_SETTING.search(re.sub(user_defined_name, "", text)):
             raise NotSupportedError(
                 f"SET with {refused[0]} cannot be used on a sharded database",
                 hint="It would interfere with routing or commits. Remove the statement.",
@@ -102,7 +114,7 @@ class SessionState:
             session.is_configured &= shard == source
 
     def any_shard(self) -> str:
-        """Preferably one that is ready for a statement."""
+        """Choose a shard, preferably one in the transaction or one whose session is set up."""
         ready = [name for name, session in self._sessions.items() if session.is_configured]
         return next(iter(self._transaction.participants or ready), self._sessions.map.first_shard)
 
@@ -168,6 +180,7 @@ class SessionState:
     def _change(
         self, name: str, value: Value | None, sql: str, source: str, *, is_local: bool
     ) -> None:
+        """Record a new value at once, or as the step `sql` of the open transaction."""
         if "." in name:
             self._define({name})
         if not self._transaction.is_open:
@@ -264,6 +277,10 @@ class SessionState:
             self._note_locks(shard, [each and each.value(values) for each in effects.session_locks])
 
     def _note_locks(self, shard: str, names: list[Any]) -> None:
+        """Record whether the shard's session still holds locks that outlast transactions.
+
+        A name is None if it is not known. On MySQL, such a lock is assumed to be still held.
+        """
         if self._engine == "postgresql":
             is_holding = bool(self._ask(shard, _HELD_LOCKS))
         else:  # MySQL does not list them.
@@ -297,5 +314,6 @@ class SessionState:
 
 
 def _lock_call(high: int, low: int, keys: int, is_shared: bool) -> str:  # noqa: FBT001 - a row.
+    """Return the call that takes the lock which a row of `_HELD_LOCKS` describes."""
     arguments = f"{high}, {low}" if keys == 2 else f"'{high << 32 | low & 0xFFFFFFFF}'::bigint"
     return f"pg_catalog.pg_advisory_xact_lock{'_shared' if is_shared else ''}({arguments})"

@@ -82,8 +82,9 @@ class Difference:
     first: str
     shard: str
     before: Sequence[str]
-    """What removes the shard's own version."""
+    """The statements that remove the shard's own version."""
     after: Sequence[str]
+    """The statements that then create the first shard's version."""
 
     @property
     def label(self) -> str:
@@ -173,18 +174,19 @@ class Dump(ABC):
 def compared(
     wanted: Mapping[str, Entry], actual: Mapping[str, Entry], copy: Dump, first: str
 ) -> list[Difference]:
+    """List how `copy` differs from the shard named `first`. The mappings are keyed by label."""
     roles = {"", *(each.role for each in wanted.values())}
     differing = []
     for label, entry in ({**wanted, **actual} | dict(wanted)).items():
-        ours, theirs = wanted.get(label), actual.get(label)
+        on_first, on_copy = wanted.get(label), actual.get(label)
         change: tuple[Sequence[str], Sequence[str]]
-        if ours and theirs:
-            if ours.text == theirs.text or copy.is_equivalent(ours, theirs):
+        if on_first and on_copy:
+            if on_first.text == on_copy.text or copy.is_equivalent(on_first, on_copy):
                 continue
-            change = copy.replacement(ours, theirs)
+            change = copy.replacement(on_first, on_copy)
         elif entry.role in roles:
-            change = ((), entry.create) if ours else (copy.removal(entry), ())
+            change = ((), entry.create) if on_first else (copy.removal(entry), ())
         else:
             continue
-        differing.append(Difference(entry, ours, theirs, first, copy.shard, *change))
+        differing.append(Difference(entry, on_first, on_copy, first, copy.shard, *change))
     return differing

@@ -1,4 +1,13 @@
-"""The catalog of a MariaDB or MySQL shard, from SHOW CREATE and SHOW GRANTS."""
+"""The catalog of a MariaDB or MySQL shard, from SHOW CREATE and SHOW GRANTS.
+
+Each table, sequence, view, routine and trigger becomes an `Entry` (`base.py`), which is created by
+two statements: a SET for the modes under which it is defined, and its CREATE. `mysql_accounts.py`
+adds the accounts.
+
+Equal objects must have equal texts, so whatever rightly differs between shards is removed: the next
+AUTO_INCREMENT value, a DEFINER that is the shard's own registered user, and the SIGNAL that
+`guards/mysql.py` has put in front of a routine's body.
+"""
 
 import re
 from collections import Counter
@@ -72,7 +81,10 @@ class MySqlDump(Dump):
         return Entry(label, "; ".join(create), create, kind=kind)
 
     def _triggers(self) -> Iterator[Entry]:
-        """SHOW CREATE TRIGGER repeats the author's spelling, so its parts are compared."""
+        """List the triggers, with a text that includes their place in the order of firing.
+
+        SHOW CREATE TRIGGER repeats the author's spelling, so its parts are compared instead.
+        """
         counts = Counter[object]()
         for name, *event, body in self.session.query(_TRIGGERS):
             if _is_users(name):
@@ -132,6 +144,7 @@ class MySqlDump(Dump):
 
 
 def _is_users(name: str) -> bool:
+    """Whether an object belongs to the application, as opposed to primacy."""
     return not is_internal(name)
 
 

@@ -1,4 +1,9 @@
-"""The catalog of a PostgreSQL shard: the output of pg_dump, and the roles."""
+"""The catalog of a PostgreSQL shard: the output of pg_dump, and the roles.
+
+`base.py` explains entries and their comparison. They have three sources here: `postgresql_text.py`
+divides the dump, `postgresql_roles.py` reads the roles and the database's properties, and a query
+finds the *key triggers*, the internal triggers of foreign keys, that are not in their usual mode.
+"""
 
 import os
 import re
@@ -41,6 +46,7 @@ WHERE tgisinternal AND tgenabled <> 'O' GROUP BY 1, 2, 3 ORDER BY 1, 2, 3"""
 """pg_dump does not show that DISABLE TRIGGER ALL has turned a foreign key off."""
 _TRIGGER_MODES = {"O": "ENABLE", "D": "DISABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
 _LASTING = re.compile("permission denied|version mismatch|authentication failed")
+"""The errors of pg_dump that another attempt would not cure."""
 _INSTALL = "Put a pg_dump that is at least as new as the servers on PATH."
 
 
@@ -123,7 +129,10 @@ class PostgresDump(Dump):
         return ((), wanted.create) if wanted.is_right else super().replacement(wanted, actual)
 
     def _prepared(self, step: Step) -> list[str]:
-        """A new owner needs CREATE on the object's schema, which it may have lost since."""
+        """Return the step's statements, inside a temporary GRANT if a change of owner needs one.
+
+        A new owner needs CREATE on the object's schema, which it may have lost since.
+        """
         statements = step.executable()
         is_owner = step.entry.phase == Phase.OWNER
         if not (is_owner and (change := postgresql_text.new_owner(statements[0]))):
@@ -140,7 +149,10 @@ class PostgresDump(Dump):
 
 
 def _key_trigger(table: str, constraint: str, mode: str) -> Entry:
-    """Its first statement gives the constraint's triggers their usual mode."""
+    """Describe a constraint whose triggers are in an unusual mode.
+
+    The entry's first statement restores the usual mode, and so also serves to remove it.
+    """
     statements = [_set_trigger_mode(table, constraint, each) for each in ("O", mode)]
     label = f"disabled check of constraint {table.removeprefix('public.')}.{constraint}"
     return Entry(label, mode, statements, Phase.PRIVILEGE, kind="KEY TRIGGER")

@@ -1,6 +1,12 @@
 """The part of a PostgreSQL catalog that pg_dump leaves out: roles, settings and the database.
 
 Rows are compared whole, so that a property which a later version adds is compared too.
+
+`Globals` reads them from one server, and turns each role, membership, setting and privilege into an
+`Entry` (`base.py`) with the statement that creates it. The *registered user* is the one in a
+shard's URL. Its name and that of the database can differ between shards, so `entries` takes the
+names to use. A role is *used* if it is an ordinary role that may connect to the database, if an
+object there refers to it, or if a used role is a member of it.
 """
 
 import json
@@ -26,6 +32,7 @@ WITH RECURSIVE used (oid) AS (
 SELECT rolname, oid IN (TABLE used), rolname = current_user,
   jsonb_strip_nulls(to_jsonb(r) - '{{oid,rolname,rolpassword,rolconfig}}'::text[])
 FROM pg_roles r WHERE rolname !~ '^(pg_|primacy_(agent$|node_))' ORDER BY 1"""
+"""For each role: its name, whether it is used, whether it is the current user, its attributes."""
 _MEMBERS = """
 SELECT pg_get_userbyid(member), pg_get_userbyid(roleid), bool_or(admin_option),
   bool_or((to_jsonb(m) -> 'inherit_option')::bool), bool_or((to_jsonb(m) -> 'set_option')::bool)
@@ -102,6 +109,7 @@ class Globals:
         roles = {row[0] for row in self._roles if row[1] or row[0] == user or not only_used}
 
         def renamed(rows: Iterable[Sequence[Any]], index: int) -> Iterator[list[Any]]:
+            """Keep the rows of `roles` or of no role, and rename the user in column `index`."""
             for row in rows:
                 if row[index] in roles or not row[index]:
                     yield [names.user if n == index and e == user else e for n, e in enumerate(row)]
@@ -150,7 +158,7 @@ class Globals:
 
 
 def alter_role(wanted: Entry, actual: Entry) -> str:
-    """It names only what differs, because even naming SUPERUSER needs a superuser."""
+    """Write an ALTER ROLE with only what differs, since even naming SUPERUSER needs a superuser."""
     options = _options(json.loads(wanted.text), json.loads(actual.text))
     return f"ALTER ROLE {_name(wanted.role)} {options}"
 
@@ -170,6 +178,7 @@ def _options(wanted: Mapping[str, Any], actual: Mapping[str, Any]) -> str:
 
 
 def _member(names: Names, first_user: str, member: str, *grant: Any) -> Entry | None:
+    """Return the entry of a membership, or None if it only results from creating the role."""
     role, is_admin, inherits, may_set = grant
     role = names.user if role == first_user else role
     if member == names.user:  # From version 16 on, the creator of a role becomes its admin.

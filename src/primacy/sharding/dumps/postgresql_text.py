@@ -49,6 +49,7 @@ _REMOVALS = (
     (rf"CREATE (VIEW|TYPE|DOMAIN|SCHEMA|COLLATION|STATISTICS) ({_PATH}).*", r"DROP \1 \2"),
     (rf"(COMMENT ON (?:{_NAME}|[.\s])+? IS) E?'.*", r"\1 NULL"),
 )
+"""Patterns of statements that create something, each with the statement that undoes it."""
 _ROLE_STATEMENT = re.compile(
     r"GRANT|REVOKE|ALTER DEFAULT|SET SESSION|CREATE POLICY|ALTER .* OWNER TO", re.DOTALL
 )
@@ -64,19 +65,22 @@ def parse(text: str, user: str = "", new_user: str = "") -> Iterator[Entry]:
     for (header, token), end in zip(headers, ends, strict=False):
         name, kind, schema, owner = header.groups()
         parts = [sql for _, sql in statements(text[token.end : end], ENGINE)]
-        own = [each for each in parts if not each.startswith("SET default_table")]
+        definition = [each for each in parts if not each.startswith("SET default_table")]
         if user != new_user:
-            own = [_renamed(each, user, new_user) for each in own]
+            definition = [_renamed(each, user, new_user) for each in definition]
         if kind == "TABLE" and method != "heap":
-            own = [f"SET LOCAL default_table_access_method = {method}", *own]
+            definition = [f"SET LOCAL default_table_access_method = {method}", *definition]
         if not _is_own(name, kind, schema):
-            yield from _entries(name, kind, schema, new_user if owner == user else owner, own)
+            yield from _entries(
+                name, kind, schema, new_user if owner == user else owner, definition
+            )
         for each in parts:  # It applies to the tables that follow.
             if each.startswith("SET default_table_access_method"):
                 method = each.rpartition(" = ")[2]
 
 
 def _is_own(name: str, kind: str, schema: str) -> bool:
+    """Whether the object is one of primacy's, which are not compared."""
     is_ours = is_internal(name.rpartition(" ")[2]) and kind in ("TRIGGER", "STATISTICS")
     return is_ours or schema in ("primacy", "primacy_shard")
 
@@ -115,7 +119,7 @@ def _entries(name: str, kind: str, schema: str, owner: str, parts: list[str]) ->
 
 
 def _with_grantors(parts: list[str]) -> Iterator[str]:
-    """pg_dump switches to a grantor in a way that only a superuser may."""
+    """Wrap grants in SET ROLE, because pg_dump's SET SESSION AUTHORIZATION needs a superuser."""
     role = ""
     for sql in parts:
         if sql.startswith(("SET SESSION AUTHORIZATION", "RESET SESSION AUTHORIZATION")):

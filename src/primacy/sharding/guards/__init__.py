@@ -36,7 +36,10 @@ def schema_locked(control: Control) -> Iterator[Journal]:
 
 
 async def are_supported(store: Store) -> bool:
-    """Agents of release 0.2.0 would not remove the guard of a table that they distribute."""
+    """Whether guards may be created.
+
+    Agents of release 0.2.0 would not remove the guard of a table that they distribute.
+    """
     return await level_of_store(store) >= Level.V4
 
 

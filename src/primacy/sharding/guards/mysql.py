@@ -47,10 +47,10 @@ class MySqlGuards(TriggerGuards):
         if not catalog.routines:
             return
         may_create = may_create and bool(self.session.query(_KEEPS_GRANTS)[0][0])
-        ours = {(kind, name): code for kind, name, code in self.session.query(_ROUTINES)}
+        bodies_here = {(kind, name): code for kind, name, code in self.session.query(_ROUTINES)}
         for kind, name, original in first.query(_ROUTINES):
             absent = sorted(named(catalog, original).reads.keys() & tables)
-            code = ours.get((kind, name))
+            code = bodies_here.get((kind, name))
             if code is not None and without_guard(code) != original:
                 continue  # The shards have drifted, which `primacy shard schema` reports.
             is_guarded = code not in (None, original)
@@ -75,9 +75,10 @@ class MySqlGuards(TriggerGuards):
         return True
 
     def _replace(self, first: ShardSession, routine: str, absent: list[str]) -> None:
+        """Create a routine from the first shard's text, with a guard if `absent` names a table."""
         session = self.session
         [(_, mode, original, _, collation, _)] = first.query(f"SHOW CREATE {routine}")
-        [(user, version, *own)] = session.query(
+        [(user, version, *previous_settings)] = session.query(
             "SELECT current_user(), version(), @@sql_mode, @@collation_connection"
         )
         definer = "@".join(map(session.quote, user.rsplit("@", 1)))
@@ -96,9 +97,10 @@ class MySqlGuards(TriggerGuards):
             except Rejected:
                 session.execute(original)
         finally:
-            session.execute(settings, own)
+            session.execute(settings, previous_settings)
 
     def _guarded(self, sql: str, table: str) -> str:
+        """Wrap the routine's body in a block that first raises the error about `table`."""
         parameters = next(each for each in top_level(sql, "mysql") if each.kind == "group")
         found = _CHARACTERISTICS.match(sql, parameters.end)
         start = found.end() if found else parameters.end

@@ -1,4 +1,4 @@
-"""Guards on PostgreSQL.
+"""Makes PostgreSQL refuse the use of an unsharded table on the shards that lack its rows.
 
 The server simplifies the expressions of a table's extended statistics whenever it plans a scan of
 the table, for any user and however the table was reached. A guard is such an expression: a call of

@@ -2,6 +2,14 @@
 
 Folding may also join strings that the collation tells apart. They then share a shard, which is
 harmless. Unicode 3.2 data is used because it is the same in every Python release.
+
+The shard of a key follows from its bytes, so without this `WHERE name = 'ANN'` could miss the shard
+that holds 'Ann'. The foldings are:
+
+- `exact` changes nothing, and `padded` removes trailing spaces.
+- `ascii` puts ASCII letters in lower case, as SQLite's NOCASE does.
+- `unicode` removes trailing spaces, letter case and accents.
+- `general` does the same, but takes ß for one s, as MySQL's general collations do.
 """
 
 import re
@@ -47,19 +55,19 @@ _VARIANTS = {
 def folding_of(engine: str, type_name: str, collation: str) -> Folding:
     """Choose the folding of a text column, or raise `Rejected` for an unknown collation."""
     name = collation.lower()
-    found = None
+    folding = None
     if engine == "sqlite":
-        found = _SQLITE.get(name)
+        folding = _SQLITE.get(name)
     elif engine != "postgresql":
-        found = next((f for pattern, f in _MYSQL.items() if re.fullmatch(pattern, name)), None)
+        folding = next((f for pattern, f in _MYSQL.items() if re.fullmatch(pattern, name)), None)
     elif _POSTGRESQL.fullmatch(collation):
-        found = "unicode" if type_name == "citext" else "padded"
-    if found is None:
+        folding = "unicode" if type_name == "citext" else "padded"
+    if folding is None:
         raise Rejected(
             f"a shard key cannot have the collation {collation}",
             hint="Use a binary collation, or a Unicode one that is not specific to a language.",
         )
-    return found
+    return folding
 
 
 def fold(text: str, folding: Folding) -> str:

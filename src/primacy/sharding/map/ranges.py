@@ -1,4 +1,10 @@
-"""Creates, changes and describes the ranges of a keyspace."""
+"""Creates, changes and describes the ranges of a keyspace.
+
+A *position* is the byte string that a key becomes, and a *keyspace* divides all positions among the
+shards (`model.py`). It stores only where each range starts. A `Span` also has the end, and its
+labels are the keys at both ends, for display. The next position after any other is that one with a
+zero byte added, which allows a span for a single key, such as one large tenant.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -57,10 +63,12 @@ def spans(keyspace: Keyspace) -> Iterator[Span]:
 
 def dedicated_shards(current: ShardMap) -> set[str]:
     """The shards that hold only individually placed keys of some keyspace."""
-    found: set[str] = set()
+    dedicated: set[str] = set()
     for keyspace in current.keyspaces.values():
-        found |= set(keyspace.shards) - {s.shard for s in spans(keyspace) if not s.is_single_key}
-    return found if len(found) < len(current.shards) else set()
+        dedicated |= set(keyspace.shards) - {
+            s.shard for s in spans(keyspace) if not s.is_single_key
+        }
+    return dedicated if len(dedicated) < len(current.shards) else set()
 
 
 def assign(keyspace: Keyspace, span: Span) -> Keyspace:

@@ -1,4 +1,10 @@
-"""Changes to the tables of a shard map."""
+"""Returns copies of a shard map with tables added, replaced or read anew. No I/O.
+
+A table's entry has two sources. Its *declaration* (the scheme, key and keyspace) comes from the
+user, and its columns come from the database. Either can come first. Once both are there, the key's
+type is known, and the keys that the user gave with `--place` or `--bounds`, which the keyspace has
+kept as *pending*, become ranges.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -83,6 +89,7 @@ def _position(table: Table, key: str) -> bytes:
 
 
 def _placed(keyspace: Keyspace, table: Table, keys: Sequence[tuple[str, str]]) -> Keyspace:
+    """Apply pairs of key and shard. A key starts a range, or gets its own if keys are hashed."""
     for position, shard, key in sorted((_position(table, key), shard, key) for key, shard in keys):
         if table.scheme in ORDERED_SCHEMES:
             keyspace = assign(keyspace, Span(position, None, shard, key))

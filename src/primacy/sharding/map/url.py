@@ -111,7 +111,10 @@ class ShardedUrl:
         return Shard(name=name, url=public, sealed_password=sealed)
 
     def _check_address(self, name: str, scheme: str, place: str, options: dict[str, str]) -> None:
-        """Applications can write the map, and an agent's own socket would trust the agent."""
+        """Refuse another engine's URL, and a PostgreSQL URL that could borrow the agent's login.
+
+        Applications can write the map, and an agent's own socket would trust the agent.
+        """
         if scheme not in (allowed := DIALECTS[self.engine].url_schemes):
             raise Rejected(
                 f"a {scheme}:// URL cannot be a shard of this {self.engine} database",
@@ -158,6 +161,7 @@ def map_key(cluster_secret: bytes) -> str:
 
 
 def _split(url: str) -> tuple[str, str, str, str, dict[str, str]]:
+    """Return the scheme, the user, the password, the hosts with the path, and the options."""
     found = _URL.fullmatch(url.strip()) if len(url) <= URL_CHARACTERS_MAX else None
     if found is None or _QUESTION_MARK_IN_PASSWORD.match(url):
         raise Rejected("the URL is malformed", hint="Percent-encode special characters.")

@@ -2,6 +2,11 @@
 
 Only identities are reported. The mover reads the current rows itself, so neither the order of the
 changes nor a repetition matters.
+
+A row's *identity* is its primary key, or its shard key if it has none. `TriggerLog` serves
+PostgreSQL, MariaDB and MySQL, and `FeedLog` serves SQLite. One call of `pending` is a *pass*, which
+yields batches until it has caught up. A change is reported again in the next pass, unless the
+caller has run the batch's `deletions` or passes its `position`.
 """
 
 from collections import defaultdict

@@ -18,6 +18,11 @@ RECHECK_AFTER_S = 0.5
 
 
 def check_move(control: Control, move: Move, tables: list[Table], targets: list[str]) -> None:
+    """Raise `Rejected` unless the rows of `tables` can go from the move's source to `targets`.
+
+    The shards must replicate synchronously and have equal schemas. Each table needs columns that
+    identify its rows, and the mover must be able to write without firing triggers or foreign keys.
+    """
     after = move.apply(control.map)
     if tables:
         check_durability(control, move, [move.source, *targets], Rejected)
@@ -64,6 +69,7 @@ def check_schemas(control: Control, shards: list[str], tables: Collection[Table]
 
 
 def _drift(control: Control, shards: list[str]) -> list[str]:
+    """Describe each difference between the catalogs of these shards and the first shard's."""
     names = dict.fromkeys([control.map.first_shard, *shards])
     with dumped(control.url, map(control.shard, names)) as dumps:
         return described(differences(dumps))

@@ -1,4 +1,10 @@
-"""Runs a list of moves as one job, which can be resumed and cancelled."""
+"""Runs a list of moves as one job, which can be resumed and cancelled.
+
+Each move contributes the steps in `_STEPS`, which `mover.py` explains, and the last step of all
+also releases the map for other changes. The job's progress is in the store, so another process can
+resume it. Cancelling abandons the move in progress, and is refused once the last one has *cut
+over*, that is, changed the owner of its rows in the map.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial

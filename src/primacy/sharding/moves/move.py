@@ -1,4 +1,8 @@
-"""A move: a change of the map for which rows have to be copied from one shard to others."""
+"""A move: a change of the map for which rows have to be copied from one shard to others.
+
+The three kinds have the same methods. `apply` returns the map as it will be after the move. Given
+that map, `tables` returns the tables whose rows are copied, and `targets` the shards that get them.
+"""
 
 import msgspec
 from msgspec.structs import replace

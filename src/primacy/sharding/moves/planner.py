@@ -135,19 +135,20 @@ class Planner:
         table = self._only_table(("tenant",))
         name = table.keyspace
         source = self._map.shard_for(table, tenant)
-        own = single_key(table.position(tenant), source, tenant)
-        rest = spans(assign(self._keyspaces[name], own))
-        neighbors = [each for each in rest if each.shard == source and each != own]
+        tenant_span = single_key(table.position(tenant), source, tenant)
+        rest = spans(assign(self._keyspaces[name], tenant_span))
+        neighbors = [each for each in rest if each.shard == source and each != tenant_span]
         if target is None and not neighbors:
             return
         used = {shard for each in self._keyspaces.values() for shard in each.shards}
         target = target or next((each for each in self._map.shards if each not in used), None)
-        self._give(name, own, target or source)
+        self._give(name, tenant_span, target or source)
         if target is None:
             for span in neighbors:
                 self._give(name, span, self._emptiest({source}))
 
     def _only_table(self, preferred: Collection[str] = ()) -> Table:
+        """Return a table of the only keyspace, or of the only one with a `preferred` scheme."""
         tables = list(self._tables.values())
         tables = [each for each in tables if each.scheme in preferred] or tables
         if len(tables) > 1:
@@ -157,12 +158,12 @@ class Planner:
 
     def _table_that_places(self, key: str) -> Table | None:
         """The table with a range of its own for this region or tenant, if there is just one."""
-        found = [
+        tables = [
             table
             for name, table in self._tables.items()
             if any(s.is_single_key and s.label == key for s in spans(self._keyspaces[name]))
         ]
-        return found[0] if len(found) == 1 else None
+        return tables[0] if len(tables) == 1 else None
 
     def _span_at(self, table: Table, key: str, shard: str | None) -> Span:
         position = table.position(key)
@@ -193,10 +194,10 @@ class Planner:
         keyspace = self._keyspaces[name]
         cut = None
         moved = 0.0
-        own = {
+        movable = {
             n: s for n, s in enumerate(spans(keyspace)) if s.shard == shard and not s.is_single_key
         }
-        samples = [each for each in self._samples(name) if keyspace.index(each.position) in own]
+        samples = [each for each in self._samples(name) if keyspace.index(each.position) in movable]
         for _, group in groupby(sorted(samples, reverse=True), key=lambda each: each.position):
             same = list(group)
             weight = sum(each.rows for each in same)
@@ -205,7 +206,7 @@ class Planner:
             cut = same[0]
             moved = moved + weight
         if cut is not None:
-            for span in own.values():
+            for span in movable.values():
                 if span.start >= cut.position:
                     self._give(name, span, target)
                 elif cut.position in span:

@@ -1,4 +1,13 @@
-"""The temporary objects of one move, and the token that keeps a former mover from writing."""
+"""The temporary objects of one move, and the token that keeps a former mover from writing.
+
+The *mover* is the process that runs a move's job. If it stalls and loses the job's lock, another
+takes over, and the first may still wake up and write. Each shard therefore has a table with the
+highest fencing token of that lock. A new mover raises it with `take_tokens`, and `writing` checks
+and locks that row in every transaction.
+
+The other temporary objects are the lists of hidden keys, the logs of changed rows and their
+triggers. All their names start with `MOVE_PREFIX`, by which `sweep` finds them.
+"""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -47,6 +56,7 @@ class Workspace:
         self._confirm_lock()
 
     def _confirm_lock(self) -> None:
+        """Make an empty update of the job, which fails if this process has lost the job's lock."""
         self.control.call(self.run.update())
 
     @contextmanager

@@ -1,4 +1,9 @@
-"""What the query layer needs from a sharded connection, and what it returns."""
+"""What the query layer needs from a sharded connection, and what it returns.
+
+Plans reach the databases only through `Shards`, which `client/executor.py` implements. A shard's
+*fence* is the lowest map version that it serves, and the *registered user* is the one with which it
+was added to the map.
+"""
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager

@@ -1,4 +1,8 @@
-"""Refuses constraints that the shards cannot enforce, since each sees only its own rows."""
+"""Refuses constraints that the shards cannot enforce, since each sees only its own rows.
+
+A unique key of a sharded table must include the shard key, so that any duplicates would be on one
+shard. A foreign key must find its parent row on the child's own shard.
+"""
 
 from collections.abc import Iterable
 
@@ -46,20 +50,28 @@ def check_relation(catalog: Catalog, shard_map: ShardMap, relation: Relation) ->
 
 
 def _is_local(catalog: Catalog, shard_map: ShardMap, table: Table, key: ForeignKey) -> bool:
+    """Whether the parent row of a foreign key of `table` is always on the child's shard.
+
+    That holds for a reference table as the parent, unless a referential action could change the
+    child's shard key. It holds for a co-located parent if the foreign key pairs the two shard keys.
+    """
     if (parent := shard_map.table(key.parent)) is None:
         return False
-    ours = _keys(catalog, key.columns)
-    own_key, parent_key = _keys(catalog, (table.key, parent.key))
+    child_columns = _keys(catalog, key.columns)
+    child_key, parent_key = _keys(catalog, (table.key, parent.key))
     if parent.scheme == "reference":
-        return not (key.changes_child and own_key in ours)
+        return not (key.changes_child and child_key in child_columns)
     if not table.is_sharded or parent.keyspace != table.keyspace:
         return False
     if table.key_type and parent.key_type and not table.is_colocated_with(parent):
         return False
     relation = catalog.relations.get(parent.name)
-    theirs = key.parent_columns or (relation.primary_key if relation else (parent.key,))
-    return (own_key, parent_key) in zip(ours, _keys(catalog, theirs), strict=False)
+    parent_columns = key.parent_columns or (relation.primary_key if relation else (parent.key,))
+    return (child_key, parent_key) in zip(
+        child_columns, _keys(catalog, parent_columns), strict=False
+    )
 
 
 def _keys(catalog: Catalog, columns: Iterable[str]) -> list[str]:
+    """The columns' names in a form that ignores letter case where the engine does."""
     return [name_key(each, catalog.engine) for each in columns]

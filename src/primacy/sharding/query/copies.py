@@ -2,6 +2,11 @@
 
 Values are read in a form that can be written back without loss. The rows of a table without a
 primary key are identified by all their columns, so one key can stand for several rows.
+
+A reference table has a full copy on every shard, and the first shard's is the *original*. This
+module has the SQL, and `writes/copier.py` decides when to run it. `checksums` finds the keys that
+differ, `read` fetches their rows from both sides, `compare` turns these into `Changes`, and `send`
+applies them. A row starts with its key's columns.
 """
 
 import re
@@ -88,15 +93,15 @@ class CopiedTable:
     def read_where(
         self, shard: str, items: Sequence[Row], condition: Callable[[Run, Sequence[Row]], str]
     ) -> Rows:
-        found: Rows = {}
+        rows: Rows = {}
         for batch in _batches(items):
             run = self._fresh()
             source = f"{self.name} WHERE {condition(run, batch)}"
             part: Rows = defaultdict(list)
             for row in self._select(run, shard, self.columns, source):
                 part[row[: len(self.key)]].append(row)
-            found |= part
-        return found
+            rows |= part
+        return rows
 
     def checksums(self, shard: str, keys: Iterable[Row] | None = None) -> Counter[Row]:
         """A checksum for each key. Without `keys`, it reads the whole table."""
@@ -113,19 +118,20 @@ class CopiedTable:
     def compare(self, original: Rows, copy: Rows) -> Changes:
         changes = Changes()
         for key in original | copy:
-            ours = original.get(key, [])
-            theirs = copy.get(key, [])
-            if repr(ours) == repr(theirs):  # Unlike ==, it tells 1 from 1.0.
+            wanted = original.get(key, [])
+            actual = copy.get(key, [])
+            if repr(wanted) == repr(actual):  # Unlike ==, it tells 1 from 1.0.
                 continue
-            if len(ours) == len(theirs) == 1:
-                pairs = enumerate(zip(ours[0], theirs[0], strict=True))
+            if len(wanted) == len(actual) == 1:
+                pairs = enumerate(zip(wanted[0], actual[0], strict=True))
                 positions = tuple(n for n, (new, old) in pairs if repr(new) != repr(old))
-                changes.updated[positions].append(ours[0])
-            elif Counter(map(repr, theirs)) - Counter(map(repr, ours)):
+                changes.updated[positions].append(wanted[0])
+            # The copy has a surplus row. Rows that share a key can only be deleted together.
+            elif Counter(map(repr, actual)) - Counter(map(repr, wanted)):
                 changes.deleted.append(key)
-                changes.inserted += ours
+                changes.inserted += wanted
             else:
-                changes.inserted += (Counter(ours) - Counter(theirs)).elements()
+                changes.inserted += (Counter(wanted) - Counter(actual)).elements()
         return changes
 
     def _fresh(self) -> Run:
@@ -185,6 +191,7 @@ class CopiedTable:
         return f"DELETE FROM {self.name} WHERE {where}"
 
     def _is_unused(self, child: Relation, key: ForeignKey) -> str:
+        """Return the condition that no row of `child` refers to the row through `key`."""
         quote = self.quote
         theirs = key.parent_columns or self.relation.primary_key
         names = ", ".join(map(quote, key.columns))
@@ -229,7 +236,11 @@ class CopiedTable:
         *,
         may_retry: bool,
     ) -> IntegrityError | None:
-        """Apply as many rows as the constraints allow for now, and return the error of another."""
+        """Run `statement` for `rows` in batches. Returns the last constraint violation, if any.
+
+        With `may_retry`, a batch that violates a constraint is halved until the offending rows are
+        alone, and those are left for a later pass. Without it, the violation is raised.
+        """
         needs_savepoint = may_retry and self._context.engine == "postgresql"
         pending = list(_batches(rows))[::-1]
         failure = None

@@ -2,6 +2,11 @@
 
 Each counter is a key in the store. A client reserves a block with a compare-and-swap, so a client
 that dies leaves a gap but never a duplicate.
+
+A column's counter is named `table.column`, and that of `next_id()` has no dot in its name. A
+counter's *floor* is the highest id that is known to be in use, such as one that the application
+chose itself. On PostgreSQL, a sequence can *adopt* a counter and take its place, which
+`writes/sequences.py` explains.
 """
 
 from collections.abc import Callable
@@ -37,7 +42,10 @@ class Counter(NamedTuple):
 
 
 class IdAllocator:
-    """Blocks grow with use, so that short-lived connections do not exhaust a 32-bit column."""
+    """The blocks of ids that one connection has reserved.
+
+    Blocks grow with use, so that short-lived connections do not exhaust a 32-bit column.
+    """
 
     def __init__(self) -> None:
         self._blocks: dict[str, range] = {}

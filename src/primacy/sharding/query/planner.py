@@ -131,11 +131,11 @@ class Explain(Plan):
 
 
 def plan_statement(context: Context, text: str) -> Plan:
-    found = top_level(text, context.engine)
-    _check_single(found)
-    start = " ".join(each.keyword for each in found[:6])
+    tokens = top_level(text, context.engine)
+    _check_single(tokens)
+    start = " ".join(each.keyword for each in tokens[:6])
     verb = start.partition(" ")[0]
-    main = find(found, *_DML)
+    dml_index = find(tokens, *_DML)
     if unsupported := _UNSUPPORTED.match(start):
         raise refused(
             f"{unsupported[0]} is not supported on a sharded database",
@@ -144,21 +144,21 @@ def plan_statement(context: Context, text: str) -> Plan:
     if _MAINTENANCE.match(start):
         return Maintenance(text)
     if context.engine == "postgresql" and verb in ("TRUNCATE", "LOCK", "DO", "REFRESH", "NOTIFY"):
-        return _plan_postgresql_command(context, text, found)
-    if verb in _DDL or (not found and text.strip()):  # MySQL executes some comments.
+        return _plan_postgresql_command(context, text, tokens)
+    if verb in _DDL or (not tokens and text.strip()):  # MySQL executes some comments.
         return SchemaChange(text)
     _check_not_blocked(context, text)
-    if verb == "EXPLAIN" and main < len(found):
-        if find(found[:main], *_DDL, "DECLARE", "EXECUTE") < main:
+    if verb == "EXPLAIN" and dml_index < len(tokens):
+        if find(tokens[:dml_index], *_DDL, "DECLARE", "EXECUTE") < dml_index:
             raise refused("only a query or a change of rows can be explained", "Explain its query.")
-        return Explain(context.plan(text[found[min(main, find(found, "WITH"))].start :]))
-    if not found or verb in ("SHOW", "PRAGMA", "DESC", "DESCRIBE", "EXPLAIN"):
+        return Explain(context.plan(text[tokens[min(dml_index, find(tokens, "WITH"))].start :]))
+    if not tokens or verb in ("SHOW", "PRAGMA", "DESC", "DESCRIBE", "EXPLAIN"):
         return FirstShard(context, writes=False)
     if verb == "TABLE":
-        return context.plan(f"SELECT * FROM {text[found[0].end :]}")
+        return context.plan(f"SELECT * FROM {text[tokens[0].end :]}")
     if verb in ("WITH", ""):
-        verb = found[main].keyword if main < len(found) else "SELECT"
-    return _plan_data_access(context, text, found, verb)
+        verb = tokens[dml_index].keyword if dml_index < len(tokens) else "SELECT"
+    return _plan_data_access(context, text, tokens, verb)
 
 
 def _check_not_blocked(context: Context, text: str) -> None:

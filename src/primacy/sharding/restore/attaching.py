@@ -77,14 +77,17 @@ async def _restored_map(store: Store) -> tuple[ShardMap, Revision]:
 
 
 def _check_identity(shard: Shard, notes: Notes, control: Control) -> None:
+    """Refuse a cluster unless it is this shard, in a state no later than the restore point."""
     hint = f"Give the cluster that was started from the restored {shard.name}."
     session = control.connect(shard, CONNECT_WITHIN_S)
     session.query("SELECT 1")
     try:
-        found = session.query(f"SELECT name FROM {DIALECTS[control.map.engine].identity_table}")
+        identities = session.query(
+            f"SELECT name FROM {DIALECTS[control.map.engine].identity_table}"
+        )
     except Rejected:
-        found = []
-    if found != [(f"{control.map.id}/{shard.name}",)]:
+        identities = []
+    if identities != [(f"{control.map.id}/{shard.name}",)]:
         raise Rejected(f"that cluster does not hold the restored shard {shard.name}", hint=hint)
     if read_serial(session) > notes.serials[shard.name]:
         what = f"that cluster is the original shard {shard.name}, or a copy from a later time"
@@ -94,6 +97,7 @@ def _check_identity(shard: Shard, notes: Notes, control: Control) -> None:
 async def _activate(
     store: Store, url: ShardedUrl, restored: ShardMap, notes: Notes, report: Report
 ) -> None:
+    """Clean up after any move that was running, and put the restored keys and map into use."""
     items = (await read_all(store, RESTORED + PREFIX)).items
     values = {each.key.removeprefix(RESTORED): each.value for each in items}
     del values[MAP_KEY], values[NOTES_KEY]
@@ -140,12 +144,12 @@ def _foreign_rows(
 ) -> list[tuple[Table, str | None]]:
     """Tables with rows that the shard does not own, each with its list of keys or None for all."""
     current = control.map
-    found: list[tuple[Table, str | None]] = []
+    tables: list[tuple[Table, str | None]] = []
     for table in current.tables.values():
         keys = current.hidden_keys(shard, table)
         if table.scheme == "unsharded":
             if table.name in declaring and shard != current.first_shard:
-                found.append((table, None))
+                tables.append((table, None))
         elif keys and any(keys.rpartition(".")[2] in sql for sql in leftovers):
-            found.append((table, keys))  # Without its list, an earlier attempt has deleted them.
-    return found
+            tables.append((table, keys))  # Without its list, an earlier attempt has deleted them.
+    return tables

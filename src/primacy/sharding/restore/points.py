@@ -1,4 +1,10 @@
-"""A restore point, and the objects that hold them in the archive of the map's cluster."""
+"""A restore point, and the objects that hold them in the archive of the map's cluster.
+
+Each shard has its own backups. Restoring all of them to the same time of day could keep only a part
+of a transaction. A *restore point* instead has a log position for each shard, read while no
+transaction was partly committed (`transactions/barrier.py`), and the shard map of that moment.
+`recording.py` takes one, and `restoring.py` uses it.
+"""
 
 import re
 from typing import TYPE_CHECKING

@@ -1,4 +1,11 @@
-"""Takes a restore point of a running database. It blocks; see `primacy.sharding.control`."""
+"""Takes a restore point of a running database. It blocks; see `primacy.sharding.control`.
+
+1. Read each shard's log position under the commit barrier, while no transaction is partly
+   committed.
+2. Read the database's keys in the store, and check that the map has not changed meanwhile.
+3. Raise a counter on each shard, its *serial*. A copy that is restored to the point has the old
+   value, so that `attaching.py` cannot mistake the running original for it.
+"""
 
 import math
 from contextlib import closing, suppress
@@ -65,8 +72,8 @@ def _positions(control: Control) -> dict[str, int]:
 
     with closing(barrier.sessions):
         barrier.sessions.in_parallel(position, names)  # A shard that is slow now holds no gate.
-        found = barrier.run(read, monotonic_s() + WITHIN_S, control.stopped)
-    return dict(zip(names, found, strict=True))
+        positions = barrier.run(read, monotonic_s() + WITHIN_S, control.stopped)
+    return dict(zip(names, positions, strict=True))
 
 
 def _count_point(session: ShardSession) -> int:
@@ -75,11 +82,13 @@ def _count_point(session: ShardSession) -> int:
     if serial := read_serial(session):
         session.execute(f"UPDATE {table} SET decided_s = decided_s + 1 WHERE id = '{SERIAL_ROW}'")
     else:
+        # The value 2 marks a row that is neither a commit nor an abort.
         session.execute(f"INSERT INTO {table} VALUES ('{SERIAL_ROW}', 2, 1)")
     return serial
 
 
 def _declaring(control: Control) -> list[str]:
+    """The tables that the running job, if there is one, is distributing for the first time."""
     with suppress(NotFound):
         if control.map.job:
             job = control.call(

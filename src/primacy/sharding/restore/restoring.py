@@ -2,6 +2,10 @@
 
 The output is a directory with each shard's file or data directory, named after the shard, and a
 manifest. The map and the counters are in the first shard's copy of the store's keys.
+
+A *restore point* has a log position for each shard (`points.py`). `choose` picks one, and `run`
+replays each shard's archive up to its position. Transactions that are prepared there were not yet
+decided, and are rolled back. `attaching.py` later joins the restored shards again.
 """
 
 import math
@@ -63,7 +67,7 @@ def read_manifest(directory: Path) -> Manifest | None:
 
 
 def check_names(names: list[str], source: object) -> None:
-    """They become file names."""
+    """Refuse shard names that would not be safe as file names."""
     if not names or not all(re.fullmatch(r"[A-Za-z0-9][\w-]{0,31}", each) for each in names):
         raise Corrupt(f"{source} has no valid list of shards", hint="Restore again.")
 
@@ -125,6 +129,7 @@ class DatabaseRestore:
         )
 
     def _obstacle(self, point: RestorePoint) -> str:
+        """Say why a shard's archive cannot reach the point, or return "" if all can."""
         for shard, sequence in point.positions.items():
             source = self._source(shard)
             if (engine := source.archive.label.engine) != point.map.engine:
@@ -137,7 +142,7 @@ class DatabaseRestore:
         return ""
 
     def _started(self, time_s: float | None) -> str:
-        """The point of an interrupted attempt at the same restore."""
+        """The name of the point of an interrupted attempt at the same restore, or ""."""
         output = self._output
         if (output / _STARTED).is_file() and not (output / MANIFEST).exists():
             archive_id, _, name = (output / _STARTED).read_text().partition(" ")

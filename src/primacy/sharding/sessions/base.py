@@ -8,6 +8,9 @@ check keeps the fence from being raised until it ends, also while it is prepared
 
 The schema fence is checked in the same way, but only when a transaction starts to use the shard.
 Raising it therefore waits for nothing.
+
+A transaction on several shards commits in two phases. Its outcome is a *commit row* or an *abort
+row* in one shard's table of decisions, as `transactions/commit.py` explains.
 """
 
 import select
@@ -188,6 +191,15 @@ class ShardSession(ABC):
             return self._call(partial(self._execute_many, sql, rows, version), commits=False)
 
     def _call(self, run: Callable[[], T], *, commits: bool) -> T:
+        """Make a request, connecting first if necessary. `commits` says that it may commit.
+
+        If the connection is lost, the first of these applies:
+
+        1. A request that may have committed raises `OutcomeUnknown`.
+        2. If a transaction had begun, that is lost, and it raises `Unavailable`.
+        3. If the connection held advisory locks, it raises `LocksLost`.
+        4. Otherwise the request is repeated, until `timeout_s` has passed or it is interrupted.
+        """
         if self._stream is not None or self.is_aborted:
             self._make_ready()
         deadline_s, pause_s = 0.0, RETRY_PAUSE_S
@@ -226,6 +238,7 @@ class ShardSession(ABC):
         return nullcontext()
 
     def _make_ready(self) -> None:
+        """Free the connection of unread rows, and raise if the transaction was rolled back."""
         if self._stream is not None:
             try:
                 self._stream.free_connection()
@@ -254,12 +267,12 @@ class ShardSession(ABC):
     @contextmanager
     def also_configured(self, statements: Sequence[tuple[str, Parameters]]) -> Iterator[None]:
         """Change `_reset`'s settings for a block, also on a connection that is opened during it."""
-        own, self.settings = self.settings, [*self.settings, *statements]
+        previous, self.settings = self.settings, [*self.settings, *statements]
         self.is_configured = False
         try:
             yield
         finally:
-            self.settings = own
+            self.settings = previous
             try:
                 self.query(self._reset)
             except Error:

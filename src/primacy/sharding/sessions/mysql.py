@@ -4,6 +4,10 @@ The fence is a row. Its check is a statement that overflows if the map is outdat
 the same packet as the client's statement, and the server stops at the first error. A write checks
 first and keeps a shared lock on the row. A query checks afterwards and needs no lock.
 The schema fence is a second row, which is read without a lock and before the transaction begins.
+
+`base.py` explains the two fences. In the check, `~0` is the largest unsigned integer, so adding a
+true comparison to it is an error. Outside a transaction, a write or a streamed query is *wrapped*
+in one, which holds the lock until it ends.
 """
 
 import math
@@ -83,6 +87,7 @@ class MySqlSession(ServerSession):
     def _open(self) -> None:
         super()._open()
         if self.lock_timeout_s:  # The application's settings may have replaced it.
+            # No timeout equals -1, so the next request sets it again.
             self._lock_timeout_set_s = -1.0
 
     def _connect(self) -> None:
@@ -203,6 +208,7 @@ class MySqlSession(ServerSession):
             self._connection.rollback()
 
     def _preamble(self, version: int, *, begins: bool) -> list[str]:
+        """What to send before the client's statement: a new lock timeout, BEGIN and the checks."""
         statements = []
         if self.lock_timeout_s != self._lock_timeout_set_s:
             self._lock_timeout_set_s = self.lock_timeout_s

@@ -1,4 +1,12 @@
-"""A shard session on PostgreSQL, through psycopg. `postgresql_fence.py` has its fences."""
+"""A shard session on PostgreSQL, through psycopg. `postgresql_fence.py` has its fences.
+
+`base.py` describes the methods. The *fence* makes the shard refuse a statement that was routed with
+an outdated map. `_fenced` checks it in one of three ways:
+
+- A transaction checks it once, in the request that has its BEGIN.
+- A single statement gets the check as a WITH query, which saves a round trip.
+- A statement that cannot have a WITH clause is wrapped in a transaction.
+"""
 
 import math
 import re
@@ -155,10 +163,11 @@ class PostgresSession(ServerSession):
         if fence_sql.is_stale(state, message):
             self._fences_read_for = 0
             return StaleMap()
+        # A deadlock, or a lock that is not available.
         if state in ("40P01", "55P03"):
             is_ours = state == "40P01" or self.lock_timeout_s
             return LockTimeout(message) if is_ours else LockRefused(message)
-        if state == "40001":
+        if state == "40001":  # A serialization failure.
             return TransactionConflict(message)
         if state == "25006" and self._connection.info.parameter_status("in_hot_standby") == "on":
             return Disconnected(message, may_have_run=False)
@@ -168,7 +177,10 @@ class PostgresSession(ServerSession):
     # Waits for locks.
 
     def limit_lock_waits(self, timeout_s: float) -> None:
-        """`lock_timeout` cannot be used, because any statement or function can change it."""
+        """Have another connection watch for long waits, and cancel the statement.
+
+        `lock_timeout` cannot be used, because any statement or function can change it.
+        """
         self._watched_s = timeout_s
 
     def _call(self, run: Callable[[], T], *, commits: bool) -> T:
@@ -186,7 +198,10 @@ class PostgresSession(ServerSession):
             raise self._handle(LockTimeout("a lock was not granted in time")) from error
 
     def _waits(self, *, commits: bool) -> Generator[float, None, None]:
-        """Runs in another thread. A statement about which nothing is known counts as waiting."""
+        """Yield how long the statement has been waiting for a lock. It runs in another thread.
+
+        A statement about which nothing is known counts as waiting.
+        """
         with self._sibling() as other:
             while True:
                 locks, waited_s = 0, 0.0

@@ -1,4 +1,10 @@
-"""The result of a statement on one shard, which may still be arriving."""
+"""The result of a statement on one shard, which may still be arriving.
+
+A long result is a `Stream`, which occupies its connection until all rows have been read. If the
+application sends another statement before that, the remaining rows are moved to a temporary file,
+or skipped if their cursor has been closed. A result that is cut short must raise an error, and
+never look complete.
+"""
 
 import pickle
 import re

@@ -1,6 +1,10 @@
 """A shard session on the SQLite engine, whose server implements the fence and PREPARE itself.
 
 The driver follows failovers and classifies errors, so little is left to do here.
+
+The server's commands for this are special statements, defined in `sqlwire/shards.py`. The session
+uses the driver's I/O-free `Core` with a blocking runner, so that it can send the check of the fence
+in the same request as the statement. `base.py` describes the methods.
 """
 
 import re

@@ -1,6 +1,6 @@
 """The transaction of one connection: which shards it uses, its savepoints and its lock waits.
 
-A shard joins when a statement first goes to it. The first shard holds the decision.
+A shard joins when a statement first goes to it. The first to join normally holds the decision.
 
 No shard can see a deadlock that spans shards. But any such cycle contains a transaction that waits
 on one shard while holding locks on a shard with a later name, so only those waits are cut short.
@@ -184,6 +184,7 @@ class Coordinator:
             raise
 
     def _limit_lock_waits(self, shard: str) -> bool:
+        """Limit the waits on `shard` if they could be part of a deadlock, and say whether so."""
         may_deadlock = self.holds_barrier or shard < max(self.participants)
         self.participants[shard].session.limit_lock_waits(
             self._deadlock_timeout_s if may_deadlock else 0.0
@@ -201,7 +202,10 @@ class Coordinator:
         )
 
     def _lock_contended_before(self, shard: str) -> None:
-        """A SQLite shard has a single lock, so a plain retry would mostly deadlock again."""
+        """Lock the shards of a recent deadlock whose names precede `shard`, in order.
+
+        A SQLite shard has a single lock, so a plain retry would mostly deadlock again.
+        """
         contended, self._contended = self._contended, set()
         for name in sorted(contended & self._sessions.map.shards.keys()):
             if name < shard:
@@ -299,7 +303,7 @@ class Coordinator:
         self.check_not_aborted()
         is_in_doubt = True
         try:
-            late = self._commit()
+            notifications = self._commit()
             is_in_doubt = False
             for step in self._steps:
                 if step.on_commit is not None:
@@ -315,9 +319,9 @@ class Coordinator:
             raise
         finally:
             self.rollback(is_in_doubt=is_in_doubt)
-        if late:
+        if notifications:
             with suppress(Error):  # The commit stands, and a failover ends all listening anyway.
-                self._sessions[self._sessions.map.first_shard].execute(late)
+                self._sessions[self._sessions.map.first_shard].execute(notifications)
 
     def commit_sessions(self, shards: list[str]) -> None:
         """Commit a schema change that has been run on the sessions themselves."""
@@ -341,7 +345,11 @@ class Coordinator:
         return ""
 
     def _commit(self) -> str:
-        """Returns the notifications that are still to be sent."""
+        """Commit, and return the notifications that are still to be sent.
+
+        Shards that do not vote end first. A single writer then commits by itself. Several writers,
+        or one with a receipt, go through `commit.py`, which records a decision.
+        """
         participants = self.participants
         branch = self._branch
         self.is_aborted = self.is_broken or any(p.session.is_failed for p in participants.values())
@@ -350,7 +358,7 @@ class Coordinator:
             self.schema_changes.prepare()
         if self.needs_tickets:
             self._use_tickets()
-        late = self._send_notifications()
+        notifications = self._send_notifications()
         voters = [name for name, p in participants.items() if p.has_written and p.session.has_begun]
         if len(voters) > 1:
             voters = self._ready_to_vote(voters)
@@ -362,9 +370,10 @@ class Coordinator:
             self._committer.commit(Branch(branch.id, voters[0]), voters[1:], is_slow=is_slow)
         elif voters:
             participants[voters[0]].session.commit()
-        return late
+        return notifications
 
     def _use_tickets(self) -> None:
+        """Read or write the rows that make SERIALIZABLE hold across shards. See `tickets.py`."""
         joined = {name: each for name, each in self.participants.items() if each.session.has_begun}
         for shard, sql, writes in ticket_requests(
             [name for name, each in joined.items() if each.has_used_own_rows],

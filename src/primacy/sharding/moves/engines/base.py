@@ -1,7 +1,11 @@
-"""Reads and writes the rows of one shard in batches, past its fence.
+"""Reads and writes the rows of one shard in batches, whatever the map says about them.
 
 A row's *identity* is its primary key. In a table without one it is the shard key, and all rows that
 share it are handled together. Values are read in a form that can be written back without loss.
+
+This is the SQL of a move, with a subclass for each engine. A *key list* is a table of the shard
+keys whose rows a shard holds but does not own (`mover.py`). The *token* table has one row, which
+keeps a former mover from writing (`workspace.py`).
 """
 
 from abc import ABC, abstractmethod
@@ -153,9 +157,11 @@ class ShardRows(ABC):
         return self.session.query(sql, values)
 
     def _output(self, name: str, _type: str) -> str:
+        """Return the expression that reads a column without loss."""
         return name
 
     def _inputs(self, columns: Iterable[Column], qualifier: str = "t.") -> str:
+        """List the columns' names, without the conversions of `outputs`."""
         return ", ".join(qualifier + self.quote(each.name) for each in columns)
 
     def _marks(self, columns: Sequence[Column]) -> str:
@@ -166,10 +172,12 @@ class ShardRows(ABC):
         return f"VALUES {marks}", [value for row in rows for value in row]
 
     def _among(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
+        """Return a condition that `columns` equal one of `rows`, and its parameters."""
         source, values = self._values(columns, rows)
         return f"({self._inputs(columns, '')}) IN (SELECT * FROM ({source}) AS v)", values
 
     def _after(self, columns: Sequence[Column], last: Row) -> tuple[str, Row]:
+        """Return a condition that `columns` sort after `last`, and its parameters."""
         return f"({self._inputs(columns)}) > {self._marks(columns)}", last
 
     def _is_listed(self, table: Table, name: str) -> str:

@@ -1,4 +1,12 @@
-"""Moving rows on MariaDB and MySQL."""
+"""Moving rows on MariaDB and MySQL.
+
+`base.py` describes the methods. Two properties of these servers need extra work:
+
+- Triggers cannot be turned off. The mover's session sets `@primacy_move`, and a table can move only
+  if its INSERT and DELETE triggers mention that variable.
+- Changes are recorded by triggers, but ON DELETE CASCADE and the like fire none. Each table from
+  which such an action can reach the moving table therefore gets triggers too.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -93,6 +101,7 @@ class MySqlRows(TriggerRows):
 
     def create_key_list(self, name: str, table: Table) -> None:
         key = column(table, table.key)
+        # A TEXT column, or one of 700 characters or more, may be too long for a primary key.
         is_long = re.search(r"text|\(([7-9]\d\d|\d{4,})\)", key.type)
         index = "id serial PRIMARY KEY, KEY (k(60))" if is_long else "PRIMARY KEY (k)"
         sql = f"CREATE TABLE IF NOT EXISTS {name} (k {_definition(key)} NOT NULL, {index})"
@@ -128,9 +137,9 @@ class MySqlRows(TriggerRows):
         names = [self.name(table), *(self.quote(key.parent) for key in path)]
         aliases = [*names[:-1], "OLD"]
         where = " AND ".join(
-            f"{aliases[n]}.{self.quote(ours)} = {aliases[n + 1]}.{self.quote(theirs)}"
+            f"{aliases[n]}.{self.quote(in_child)} = {aliases[n + 1]}.{self.quote(in_parent)}"
             for n, key in enumerate(path)
-            for ours, theirs in zip(key.columns, key.parent_columns, strict=True)
+            for in_child, in_parent in zip(key.columns, key.parent_columns, strict=True)
         )
         record = (
             f"{insert} SELECT {self._inputs(identity(table), f'{names[0]}.')}"
@@ -166,8 +175,10 @@ def _cascade_paths(
     for key in catalog.relations[visited[-1]].foreign_keys:
         if (visited[-1], key.parent) not in cascades:
             continue
-        renames = key.changes_child and set(key.columns) & set(table.primary_key) - {table.key}
-        if key.parent in visited or (renames and not path):
+        changes_identity = key.changes_child and set(key.columns) & set(table.primary_key) - {
+            table.key
+        }
+        if key.parent in visited or (changes_identity and not path):
             why = "a referential action is circular or can change the primary key"
             raise unmovable(table.name, why, f"Remove it from the foreign key to {key.parent}.")
         yield (*path, key)

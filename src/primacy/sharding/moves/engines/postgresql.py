@@ -1,4 +1,11 @@
-"""Moving rows on PostgreSQL. Values travel as text, which every type can read back."""
+"""Moving rows on PostgreSQL. Values travel as text, which every type can read back.
+
+`base.py` describes the methods. A batch is sent as one array for each column, which the statement
+unnests and casts to the column's type. The mover writes with `session_replication_role = replica`,
+so that triggers and foreign keys do not act on rows that only change their shard. It turns row
+security off, so that a policy causes an error instead of hiding rows that would then be left
+behind.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -186,6 +193,7 @@ class PostgresRows(TriggerRows):
 
 
 def _carrier(declared: str) -> str:
+    """The type in which a column's values travel."""
     return "bytea" if declared == "bytea" else "text"
 
 

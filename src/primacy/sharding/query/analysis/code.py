@@ -72,39 +72,39 @@ def scan(catalog: Catalog, code: str) -> Uses:
 
 def named(catalog: Catalog, code: str) -> Uses:
     """What the code names, and what the views that it names do."""
-    found = scan(catalog, code)
+    uses = scan(catalog, code)
     seen = set[tuple[str, bool]]()
-    while views := {(n, n in found.writes) for n, r in found.reads.items() if r.view} - seen:
+    while views := {(n, n in uses.writes) for n, r in uses.reads.items() if r.view} - seen:
         seen |= views
         for name, is_written in views:
-            view = found.reads[name]
+            view = uses.reads[name]
             inner = scan(catalog, view.view)
             if view.view.isspace():
                 inner.unknown = f"uses the view {name}, whose query this user may not see"
-            found.add(replace(inner, writes=inner.reads) if is_written else inner)
-    return found
+            uses.add(replace(inner, writes=inner.reads) if is_written else inner)
+    return uses
 
 
 def reach(catalog: Catalog, code: str) -> Uses:
     """What the code uses, also through routines, policies, triggers, defaults and constraints."""
-    found = Uses()
+    uses = Uses()
     seen = set[str]()
     pending = {code}
     while pending:
         seen |= pending
         for each in pending:
-            found.add(named(catalog, each))
-        pending = {catalog.routines.get(name, "") for name in found.calls}
-        for relation in found.reads.values():
+            uses.add(named(catalog, each))
+        pending = {catalog.routines.get(name, "") for name in uses.calls}
+        for relation in uses.reads.values():
             pending.update(relation.policies.values())
-        for relation in found.writes.values():
+        for relation in uses.writes.values():
             for table in catalog.changed_with(relation):
                 pending.update([table.expressions, *table.triggers.values()])
-                found.calls.update(table.trigger_functions.values())
+                uses.calls.update(table.trigger_functions.values())
         pending -= seen
-    reasons = (catalog.unreadable.get(name) for name in sorted(found.calls))
-    found.unknown = found.unknown or next(filter(None, reasons), "")
-    return found
+    reasons = (catalog.unreadable.get(name) for name in sorted(uses.calls))
+    uses.unknown = uses.unknown or next(filter(None, reasons), "")
+    return uses
 
 
 @dataclass
@@ -192,6 +192,7 @@ class _Scanner:
         self._keyword(before, word, after)
 
     def _lock(self, index: int) -> None:
+        """Record the tables that a FOR UPDATE locks: those after its OF, or all of its query."""
         listed = set[str]()
         while self._texts[index] == ("," if listed else "OF"):
             listed.add(self._texts[index + 1].strip('"`').upper())

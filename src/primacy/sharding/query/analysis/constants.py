@@ -1,4 +1,8 @@
-"""Recognizes the expressions whose value is known without asking a server."""
+"""Recognizes the expressions whose value is known without asking a server.
+
+A statement can be routed by `id = 7`, by `id = ?` and by `id = '7'::bigint`, but not by `id = 3 +
+4`. Plans are reused with other parameters, so a `Constant` gives its value only at execution.
+"""
 
 import re
 from decimal import Decimal
@@ -33,17 +37,24 @@ _UNKNOWN = object()
 
 
 class Constant(NamedTuple):
+    """A parameter, by the name of its marker, or else a literal. `Constant()` is NULL."""
+
     marker: str = ""
     literal: Any = None
 
     def value(self, values: Values) -> Any:
-        found = values[self.marker] if self.marker else self.literal
-        if isinstance(found, Encoded):
-            return found.value
-        return _UNKNOWN if isinstance(found, Sql) else found
+        """Its value in one execution. A marker that stands for SQL gives no valid shard key."""
+        given = values[self.marker] if self.marker else self.literal
+        if isinstance(given, Encoded):
+            return given.value
+        return _UNKNOWN if isinstance(given, Sql) else given
 
 
 def constant_of(text: str, engine: str, key: KeyType | None = None) -> Constant | None:
+    """Read a parameter, a number, a string without backslashes or NULL, or else return None.
+
+    With `key`, it also reads a cast that leaves a shard key of that type unchanged.
+    """
     if found := MARKER.fullmatch(text):
         return Constant(found[1])
     if found := _STRING.fullmatch(text):

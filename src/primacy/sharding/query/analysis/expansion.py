@@ -24,7 +24,7 @@ ADDED_CHARS_MAX = 100_000
 
 
 def expanded(context: Context, text: str) -> tuple[Names, str]:
-    """Also returns why the result may only choose a shard, and must not be run, or ""."""
+    """Return the parsed statement after the rewrite, and its loss, or "" if there is none."""
     loss = ""
     limit = len(text) + ADDED_CHARS_MAX
     for _ in range(EXPANSIONS_MAX):
@@ -108,12 +108,15 @@ def _expand_views(names: Names, editor: Editor) -> None:
 
 
 def _inline_ctes(names: Names, editor: Editor) -> bool:
-    """Inline the statement's WITH clause, unless evaluating a CTE twice could change the result."""
-    found = list(names.tree.find_all(exp.With))
-    if len(found) != 1 or found[0].parent is not names.tree:
+    """Inline the statement's WITH clause, unless evaluating a CTE twice could change the result.
+
+    Returns whether it has done so. Either all its CTEs are inlined or none is.
+    """
+    with_clauses = list(names.tree.find_all(exp.With))
+    if len(with_clauses) != 1 or with_clauses[0].parent is not names.tree:
         return False
-    ctes = found[0].expressions
-    start, end = span(found[0])
+    ctes = with_clauses[0].expressions
+    start, end = span(with_clauses[0])
     tokens = top_level(names.text[start:end], names.engine)
     bodies = [each for each in tokens if each.kind == "group"]
     if len(bodies) != len(ctes) or find(tokens, "SEARCH", "CYCLE") < len(tokens):

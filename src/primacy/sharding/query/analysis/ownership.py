@@ -2,6 +2,11 @@
 
 A statement that is restricted to one shard's keys cannot match such rows. Every statement that
 goes to several shards is sent through `ShardStatement`.
+
+During a move, a row can exist on two shards and would be counted twice. The map then names, for
+each shard and table, a table that lists the keys to skip. `SELECT count(*) FROM t` becomes:
+
+    SELECT count(*) FROM t WHERE t.id NOT IN (SELECT k FROM that_list)
 """
 
 from primacy.sharding.query.analysis.expansion import replace_source, source_span
@@ -16,6 +21,7 @@ class ShardStatement:
     def __init__(self, text: str) -> None:
         self.text = text
         self._filtered: dict[str, tuple[dict[str, str], str]] = {}
+        """By shard, the rewritten text, after the key lists for which it was written."""
 
     def requests(self, run: Run, shards: list[str]) -> list[Request]:
         return [run.request(shard, self._text_for(run.context, shard)) for shard in shards]
@@ -33,6 +39,11 @@ class ShardStatement:
 
 
 def _filter_scope(names: Names, editor: Editor, scope: Scope, shard: str) -> None:
+    """Add the filters for the tables of one SELECT, UPDATE or DELETE.
+
+    They go into its WHERE clause, except for a table on the nullable side of an outer join, whose
+    hidden rows must count as absent. That one is filtered in its ON clause or in a derived table.
+    """
     filters = []
     for source in scope.sources:
         if not (condition := _owned(names, source, shard)):
@@ -56,6 +67,7 @@ def _filter_scope(names: Names, editor: Editor, scope: Scope, shard: str) -> Non
 
 
 def _owned(names: Names, source: Source, shard: str) -> str:
+    """Return the condition that the shard owns a row of the table, or "" if it hides none."""
     table = source.table
     if table is None or not (keys := names.context.map.hidden_keys(shard, table)):
         return ""

@@ -73,13 +73,13 @@ class KeyConditions:
     is_key: Callable[[Node], bool]
 
     def restrictions(self, conditions: list[Node]) -> list[Restriction]:
-        found = [each for node in conditions if (each := self._restriction(node))]
+        understood = [each for node in conditions if (each := self._restriction(node))]
         # A shard may own ranges on both sides of an interval, so the bounds are used together.
-        ranges = [each for each in found if isinstance(each, Between)]
+        ranges = [each for each in understood if isinstance(each, Between)]
         low = next((each.low for each in ranges if each.low), None)
         for each in ranges:
             each.low = each.low or low
-        return found
+        return understood
 
     def _restriction(self, node: Node) -> Restriction | None:
         if node.args.get("negate") or node.args.get("symmetric"):

@@ -1,4 +1,9 @@
-"""A shard's schema, in the same form for all engines."""
+"""A shard's schema, in the same form for all engines.
+
+Each engine's module in this package fills a `Catalog`. The planner uses it to resolve names, and to
+find the stored code that a statement can run. It says nothing about where rows are, which is the
+shard map's part.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -140,6 +145,7 @@ class Catalog:
     _paths: dict[tuple[str, str], Relation] = field(default_factory=dict)
 
     def add(self, relation: Relation, name: str, *schemas: str) -> None:
+        """Register a relation under `name` in each schema. "" stands for an unqualified name."""
         self.relations[relation.name] = relation
         for schema in schemas:
             self._paths[self._path(schema, name)] = relation
@@ -164,10 +170,10 @@ class Catalog:
 
     @cached_property
     def _by_bare_name(self) -> dict[str, list[Relation]]:
-        found: dict[str, dict[str, Relation]] = {}
+        relations: dict[str, dict[str, Relation]] = {}
         for (_, name), relation in self._paths.items():
-            found.setdefault(name, {})[relation.name] = relation
-        return {name: list(each.values()) for name, each in found.items()}
+            relations.setdefault(name, {})[relation.name] = relation
+        return {name: list(each.values()) for name, each in relations.items()}
 
     @cached_property
     def mentions_notify(self) -> bool:
@@ -177,24 +183,25 @@ class Catalog:
 
     def changed_with(self, relation: Relation) -> list[Relation]:
         """A table, and the partitions and children whose rows a write to it can change."""
-        found = {relation.name: relation}
+        reached = {relation.name: relation}
         pending = [relation]
         while pending:
             for child in self._dependents.get(pending.pop().name, ()):
-                if child.name not in found:
-                    found[child.name] = child
+                if child.name not in reached:
+                    reached[child.name] = child
                     pending.append(child)
-        return list(found.values())
+        return list(reached.values())
 
     @cached_property
     def _dependents(self) -> dict[str, list[Relation]]:
-        found: dict[str, list[Relation]] = {}
+        """By table name, the tables that inherit from it or have a referential action on it."""
+        children: dict[str, list[Relation]] = {}
         for child in self.relations.values():
             parents = (self.find("", k.parent) or k for k in child.foreign_keys if k.has_action)
             names = [each.name if isinstance(each, Relation) else each.parent for each in parents]
             for name in (*child.inherits, *names):
-                found.setdefault(name, []).append(child)
-        return found
+                children.setdefault(name, []).append(child)
+        return children
 
     def column(self, relation: Relation, name: str) -> Column | None:
         key = name_key(name, self.engine)

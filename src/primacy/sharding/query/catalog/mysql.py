@@ -1,4 +1,10 @@
-"""Reads a MariaDB or MySQL schema from information_schema."""
+"""Reads a MariaDB or MySQL schema from information_schema.
+
+The server hides code from a user without the right privileges, and the planner must not take hidden
+code for absent code. A hidden view therefore gets a single space as its query, and a hidden routine
+is listed as unreadable. Hidden triggers may not be listed at all, so primacy's own `GATE_TRIGGER`
+serves as a test. A user who cannot see it reads the triggers from `CODE_TABLE`.
+"""
 
 import re
 from collections.abc import Sequence
@@ -210,8 +216,14 @@ def _add_foreign_keys(catalog: Catalog, fetch: Fetch) -> None:
     for (table, name, parent), group in groupby(rows, key=lambda row: row[:3]):
         if (relation := catalog.relations.get(table)) and (table, name) in actions:
             on_update, on_delete = actions[table, name]
-            ours, theirs = zip(*(row[3:] for row in group), strict=True)
-            changes = on_update.startswith(("SET", "CASCADE")) or on_delete.startswith("SET")
-            key = ForeignKey(ours, parent, theirs, changes, changes or on_delete == "CASCADE")
+            columns, parent_columns = zip(*(row[3:] for row in group), strict=True)
+            changes_child = on_update.startswith(("SET", "CASCADE")) or on_delete.startswith("SET")
+            key = ForeignKey(
+                columns,
+                parent,
+                parent_columns,
+                changes_child,
+                changes_child or on_delete == "CASCADE",
+            )
             relation.foreign_keys.append(key)
             catalog.definitions[f"constraint {table}.{name}"] = repr((key, on_update, on_delete))

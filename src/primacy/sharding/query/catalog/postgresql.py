@@ -1,4 +1,10 @@
-"""Reads a PostgreSQL schema from the system catalogs."""
+"""Reads a PostgreSQL schema from the system catalogs.
+
+`postgresql_relations.py` reads the tables and views. This module adds all other code that a
+statement can run, so that the planner can check which tables it uses. The planner does not resolve
+types, so the code of all routines with one name is joined. A domain's checks and a type's casts
+count as a routine with the type's name.
+"""
 
 from primacy.sharding.query.catalog.model import ROUTINES_TABLE, Catalog, Fetch, is_internal
 from primacy.sharding.query.catalog.postgresql_relations import (
@@ -16,6 +22,7 @@ SELECT array_agg(lower(proname)) FILTER (WHERE prokind = 'a'),
     FROM pg_database d WHERE datname = current_database()),
   to_regclass('primacy_shard.{ROUTINES_TABLE}') IS NOT NULL
 FROM pg_proc"""
+"""The aggregate, volatile and stable functions, the collation, and whether declarations exist."""
 
 # Compiled functions of extensions are taken to use no tables, except those in analysis/code.py.
 _ROUTINES = f"""
@@ -35,6 +42,7 @@ SELECT lower(proname),
   prokind = 'p' AND proargmodes && '{{o,b}}'
 FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace JOIN pg_language l ON l.oid = prolang
 WHERE p.oid >= {FIRST_USER_OID} AND {USER_SCHEMA}"""
+"""One row for each of the application's routines. `_add_code` names the columns."""
 
 _OTHER_CODE = f"""
 SELECT 'name', lower(typname), pg_get_constraintdef(c.oid)
@@ -50,6 +58,7 @@ UNION ALL SELECT 'operator', oprname, lower(proname)
 FROM pg_operator JOIN pg_proc p ON p.oid = oprcode WHERE p.oid >= {FIRST_USER_OID}
   AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (p.tableoid, p.oid, 'e'))
 """
+"""The kind, name and code of what runs without a call: types, materialized views and operators."""
 
 _OTHER_OBJECTS = f"""
 SELECT 'function', proname, p.oid::regprocedure::text,
@@ -60,6 +69,7 @@ UNION ALL SELECT 'type', typname, t.oid::regtype::text,
 FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace
   WHERE {USER_SCHEMA} AND typtype = ANY ('{{e,d,r}}')
 UNION ALL SELECT 'schema', nspname, nspname, '' FROM pg_namespace n WHERE {USER_SCHEMA}"""
+"""The kind, name, label and definition of the objects that are compared between shards."""
 
 
 def load(catalog: Catalog, fetch: Fetch) -> None:

@@ -4,6 +4,10 @@ Printing a definition is slow and waits for the lock of its table. A process the
 relations that it has read, each with a stamp of its rows in the system catalogs, and reads again
 only those whose stamps differ. Definitions also contain the names of other objects, so after a
 rename it reads those that depend on the renamed object.
+
+A *stamp* is a hash that changes when any of those rows is written. A `_Reading` has the stamps and
+the relations of one moment. One is remembered for each *point of view*: a server, a database and
+the settings that affect how definitions are printed. Start at `add_relations`.
 """
 
 from collections.abc import Collection, Mapping
@@ -88,7 +92,10 @@ SELECT coalesce(string_agg(concat(relation, ':', stamp), ' '), '') FROM (
     UNION ALL SELECT oid, hash_record(ROW(ctid, xmin)), false FROM ({_VERSIONS}) v OFFSET 0
   ) parts (relation, hash, is_listed) GROUP BY relation HAVING bool_or(is_listed)
 ) stamps (relation, stamp)"""
-"""A changed row has another place or creator. One text is much quicker to read than many rows."""
+"""Returns `OID:stamp` for all relations as one text, which is much quicker to read than rows.
+
+A catalog row that has changed has another `ctid` or `xmin`.
+"""
 
 # In the following two queries, %s stands for any objects.
 _DEPENDENTS = """
@@ -191,7 +198,11 @@ _remembered: dict[str, _Reading] = {}
 
 
 def add_relations(catalog: Catalog, fetch: Fetch) -> None:
-    """The stamps are read first, so a concurrent change leaves an entry with an outdated one."""
+    """Add the tables and views to `catalog`, reading only those that have changed.
+
+    The stamps are read before the definitions. After a change in between, the remembered stamp is
+    outdated, and so the next call reads the relation again.
+    """
     [(point_of_view,)] = fetch(qualified(_POINT_OF_VIEW))
     reading = _remembered.get(point_of_view, _NOTHING)
     names: dict[int, str] = {row[0]: row[1] for row in fetch(qualified(_NAMES))}
@@ -277,6 +288,7 @@ def _assembled(entries: dict[int, _Entry]) -> Catalog:
 
 
 def _restricted(fetch: Fetch, oids: Collection[int]) -> Fetch:
+    """Return a `fetch` that replaces each %s in a query with an array of these OIDs."""
     array = f"'{{{','.join(map(str, oids))}}}'::pg_catalog.oid[]"
     return lambda sql: fetch(qualified(sql).replace("%s", array))
 
@@ -310,18 +322,20 @@ def _add_constraints(fetch: Fetch, entries: dict[int, _Entry], names: dict[int, 
             relation.primary_key = tuple(columns)
         if is_unique:
             relation.unique_keys.append(UniqueKey(name, tuple(columns)))
-    for oid, name, definition, parent, ours, theirs, changes, cascades in fetch(_CONSTRAINTS):
+    for oid, name, definition, parent, referring, referenced, changes, cascades in fetch(
+        _CONSTRAINTS
+    ):
         relation = entries[oid].relation
         entries[oid].definitions[f"constraint {relation.name}.{name}"] = definition
         if parent in names:
-            columns = tuple(ours), names[parent], tuple(theirs)
+            columns = tuple(referring), names[parent], tuple(referenced)
             relation.foreign_keys.append(ForeignKey(*columns, changes, changes or cascades))
         elif not parent:
             relation.expressions += f"{definition};"
 
 
 def _add_code(fetch: Fetch, entries: dict[int, _Entry]) -> None:
-    """An object that has just been dropped has no code."""
+    """Add the triggers, policies and rules. Those that have just been dropped have no code."""
     for oid, name, definition, code, function in fetch(_TRIGGERS):
         if definition is not None:
             relation = entries[oid].relation

@@ -1,6 +1,9 @@
 """Reads a SQLite schema by recreating each table in an empty database in memory.
 
 The result depends only on the statements that create the table, so a process does that only once.
+
+One query fetches all CREATE statements from a shard. SQLite's pragmas then describe each table's
+columns, indexes and foreign keys locally, without further requests and without a parser of our own.
 """
 
 import re
@@ -63,20 +66,27 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
                 catalog.add(Relation(name, view=_view_query(sql)), name, "", "main")
     for kind, name, table, sql in objects:
         if kind == "trigger" and (owner := catalog.find("", table)):
-            found = top_level(sql, "sqlite")
-            triggers = owner.triggers | {name: sql[found[find(found, "WHEN", "BEGIN")].start :]}
+            tokens = top_level(sql, "sqlite")
+            triggers = owner.triggers | {name: sql[tokens[find(tokens, "WHEN", "BEGIN")].start :]}
             catalog.add(replace(owner, triggers=triggers), owner.name, "", "main")
 
 
 def _described(database: apsw.Connection, name: str, statements: dict[str, list[str]]) -> Relation:
-    """`statements` has those of every table and its indexes. `database` is left empty."""
-    own = statements[name]
-    if content := _EXTERNAL_CONTENT.match(own[0]):  # FTS4 may take its columns from that table.
+    """Create a table in the empty `database`, describe it, and roll back.
+
+    `statements` has, by table name, the statements that create the table and its indexes.
+    """
+    definition = statements[name]
+    if content := _EXTERNAL_CONTENT.match(
+        definition[0]
+    ):  # FTS4 may take its columns from that table.
         source = content[1].strip("'\"").lower()
-        own = [each[0] for other, each in statements.items() if other.lower() == source] + own
-    if (relation := _remembered.get(key := tuple(own))) is None:
+        definition = [
+            each[0] for other, each in statements.items() if other.lower() == source
+        ] + definition
+    if (relation := _remembered.get(key := tuple(definition))) is None:
         database.execute("BEGIN")
-        for sql in own:
+        for sql in definition:
             with suppress(apsw.SQLError):  # Only the servers may have its module.
                 database.execute(sql)
         relation = _table(database, name)
@@ -139,10 +149,10 @@ def result_names(database: apsw.Connection, sql: str) -> list[str]:
 
 
 def _view_query(sql: str) -> str:
-    found = top_level(sql, "sqlite")
-    index = find(found, "AS")
-    query = sql[found[index].end : found[-1].end]
-    if (names := found[index - 1]).kind == "group":
+    tokens = top_level(sql, "sqlite")
+    index = find(tokens, "AS")
+    query = sql[tokens[index].end : tokens[-1].end]
+    if (names := tokens[index - 1]).kind == "group":
         return f"WITH _view{names.text} AS ({query}) SELECT * FROM _view"
     return query
 
@@ -155,7 +165,9 @@ def _table(database: apsw.Connection, name: str) -> Relation:
     indexes = pragma("index_list", name)
     primary_key = tuple(row[1] for row in sorted(columns, key=lambda row: row[5]) if row[5])
     relation = Relation(name, primary_key=primary_key)
+    # Only an INTEGER PRIMARY KEY has no index of its own.
     is_rowid = bool(primary_key) and all(row[3] != "pk" for row in indexes)
+    # `hidden` is 1 for a virtual table's hidden column, and 2 or 3 for a generated one.
     for _, column, declared, is_required, default, key_position, hidden in columns:
         collation = database.column_metadata("main", name, column)[1].upper()
         is_auto = is_rowid and bool(key_position)
@@ -183,10 +195,14 @@ def _table(database: apsw.Connection, name: str) -> Relation:
                 UniqueKey(label, tuple(p[0] for p in parts if p in comparable))
             )
     for _, group in groupby(pragma("foreign_key_list", name), key=lambda row: row[0]):
-        _, _, parent, ours, theirs, on_update, on_delete, _ = zip(*group, strict=True)
+        _, _, parent, child_columns, parent_columns, on_update, on_delete, _ = zip(
+            *group, strict=True
+        )
         changes = on_update[0].startswith(("SET", "CASCADE")) or on_delete[0].startswith("SET")
         has_action = changes or on_delete[0] == "CASCADE"
         relation.foreign_keys.append(
-            ForeignKey(ours, parent[0], tuple(filter(None, theirs)), changes, has_action)
+            ForeignKey(
+                child_columns, parent[0], tuple(filter(None, parent_columns)), changes, has_action
+            )
         )
     return relation

@@ -1,4 +1,9 @@
-"""The kinds of schema change whose effect on the placement of rows is known."""
+"""Recognizes the kind of a schema change, and the tables that it renames, from its tokens.
+
+A change of an unknown kind could leave rows on a shard that does not own them, so only the kinds
+that are listed here are accepted. The patterns are matched against tokens that are joined by single
+spaces, with words in upper case.
+"""
 
 import re
 
@@ -15,6 +20,7 @@ _PREFIX = (
     r"|ONLINE |AGGREGATE (?=FUNCTION)|ALGORITHM = \w+ |DEFINER = \S+ (?:@ \S+ (?:\. \S+ )*|\( \) )?"
     r"|SQL SECURITY \w+ )*"
 )
+"""The modifiers that can stand between the verb and the kind of object."""
 _COMMON = "TABLE|INDEX|VIEW|TRIGGER|FUNCTION|PROCEDURE|SEQUENCE"
 _POSTGRESQL = (
     "ROUTINE|AGGREGATE|TYPE|DOMAIN|SCHEMA|EXTENSION|POLICY|COLLATION|STATISTICS|CAST|OPERATOR"
@@ -37,18 +43,19 @@ def executed_text(sql: str, engine: str) -> str:
 
 
 def significant(sql: str, engine: str) -> list[Token]:
+    """The top-level tokens, without optional words such as IF NOT EXISTS."""
     return [each for each in top_level(sql, engine) if each.keyword not in _NOISE]
 
 
 def kind_of(sql: str, engine: str) -> tuple[str, str]:
     """The verb and the kind of object, such as ALTER and TABLE. Refuses an unknown kind."""
-    found = [each for each, _ in zip(without_comments(sql, engine), range(30), strict=False)]
-    start = " ".join(each.keyword or re.sub(r"\s", "_", each.text) for each in found) + " "
+    first_tokens = [each for each, _ in zip(without_comments(sql, engine), range(30), strict=False)]
+    start = " ".join(each.keyword or re.sub(r"\s", "_", each.text) for each in first_tokens) + " "
     kinds = f"{_COMMON}|{_POSTGRESQL}" if engine == "postgresql" else _COMMON
-    if known := re.match(rf"(CREATE|ALTER|DROP|RENAME) {_PREFIX}({kinds})S? ", start):
-        return known[1], known[2]
+    if match := re.match(rf"(CREATE|ALTER|DROP|RENAME) {_PREFIX}({kinds})S? ", start):
+        return match[1], match[2]
     if re.match("COMMENT ON|TRUNCATE|DROP (MATERIALIZED VIEW|RULE|FOREIGN TABLE) ", start):
-        return found[0].keyword, ""
+        return first_tokens[0].keyword, ""
     raise refused(
         f"{' '.join(start.split()[:3])} is not supported on a sharded database",
         "docs/reference/sharded-sql.md#schema-changes lists the changes that are.",
@@ -78,15 +85,15 @@ def renames(sql: str, engine: str) -> list[tuple[Name, Name]]:
     verb, kind = kind_of(sql, engine)
     if kind != "TABLE" or verb not in ("ALTER", "RENAME"):
         return []
-    found = significant(sql, engine)
-    start = table_position(found)
+    tokens = significant(sql, engine)
+    start = table_position(tokens)
     if verb == "RENAME":
         pairs = (
-            significant(each, engine) for each in split_list(sql[found[start - 1].end :], engine)
+            significant(each, engine) for each in split_list(sql[tokens[start - 1].end :], engine)
         )
         return [(_name(each, 0, engine), _last_name(each, engine)) for each in pairs]
-    schema, name, end = qualified_name(found, start, engine)
-    for action in split_list(sql[found[end - 1].end :], engine):
+    schema, name, end = qualified_name(tokens, start, engine)
+    for action in split_list(sql[tokens[end - 1].end :], engine):
         words = top_level(action, engine)
         is_rename = len(words) > 1 and words[0].keyword == "RENAME"
         if is_rename and (
@@ -102,4 +109,5 @@ def _name(found: list[Token], index: int, engine: str) -> Name:
 
 
 def _last_name(found: list[Token], engine: str) -> Name:
+    """Read the `[schema.]name` with which the tokens end."""
     return _name(found, len(found) - (3 if found[-2:-1] and found[-2].text == "." else 1), engine)

@@ -177,6 +177,7 @@ class Journal:
         await self.confirm(store, Delete(PENDING_KEY))
 
     async def confirm(self, store: Store, *operations: Op) -> None:
+        """Apply `operations` if this client still holds the lock, and otherwise raise Conflict."""
         if not (
             await store.txn(Txn((holds_value(_OWNER_KEY, self._owner),), operations))
         ).is_success:

@@ -2,6 +2,11 @@
 
 A declaration belongs to a name. A table that gets a new name, leaves its partitioned table or
 inherits from another therefore needs a declaration for that name, before any router can see it.
+
+A *declaration* is the shard map's entry that says how a table is distributed. A name without one
+counts as unsharded. After `ALTER TABLE orders RENAME TO sales`, queries of `sales` would thus read
+only the first shard. `after_renames` and `after_change` find the entries that are needed, and
+`announce` stores them. An entry without `columns` is that of a table which does not exist.
 """
 
 from collections.abc import Callable
@@ -67,26 +72,28 @@ def after_change(
         for name, each in after.relations.items()
         if not each.view and each is not before.relations.get(name)
     ]
-    found: list[Table] = []
-    changed = shard_map
+    needed: list[Table] = []
+    new_map = shard_map
     for relation in sorted(tables, key=lambda each: bool(each.parent)):
         old = earlier.get(relation.oid or relation.name)
         new: list[Table] = []
         if old is None:
-            new = [] if relation.parent else _for_new_table(changed, relation)
+            new = [] if relation.parent else _for_new_table(new_map, relation)
         elif (old.name, old.parent) != (relation.name, relation.parent):
-            was = declaration(shard_map, old.parent or old.name)
+            old_declaration = declaration(shard_map, old.parent or old.name)
             if relation.parent:
-                _check_partition(was, declaration(changed, relation.parent), relation, has_rows)
+                _check_partition(
+                    old_declaration, declaration(new_map, relation.parent), relation, has_rows
+                )
             else:
-                new = _carried(shard_map, _with_columns(was, relation), relation.name)
-        found += new
-        changed = with_tables(changed, new)
+                new = _carried(shard_map, _with_columns(old_declaration, relation), relation.name)
+        needed += new
+        new_map = with_tables(new_map, new)
     for relation in tables:
         old = earlier.get(relation.oid or relation.name)
         if not relation.parent and (old is None or old.inherits != relation.inherits):
-            _check_parents(changed, relation)
-    return found
+            _check_parents(new_map, relation)
+    return needed
 
 
 def _with_columns(table: Table, relation: Relation) -> Table:
@@ -112,17 +119,18 @@ def _carried(shard_map: ShardMap, table: Table, name: str) -> list[Table]:
 
 def _for_new_table(shard_map: ShardMap, relation: Relation) -> list[Table]:
     """A child is distributed like its parent, and Alembic's copy of a table like the original."""
-    own = declaration(shard_map, relation.name)
+    declared = declaration(shard_map, relation.name)
     sources = [declaration(shard_map, name) for name in relation.inherits]
     if REBUILD_PREFIX in relation.name:
         sources += [each for each in shard_map.tables.values() if _rebuilt(each) == relation.name]
-    source = next((each for each in (own, *sources) if each.scheme != "unsharded"), None)
-    if source is None or (own.columns and own.scheme == "unsharded"):
+    source = next((each for each in (declared, *sources) if each.scheme != "unsharded"), None)
+    if source is None or (declared.columns and declared.scheme == "unsharded"):
         return []
     return [replace(_with_columns(source, relation), name=relation.name)]
 
 
 def _rebuilt(table: Table) -> str:
+    """The name of the copy that Alembic makes to rebuild the table."""
     schema, dot, name = table.name.rpartition(".")
     return schema + dot + f"{REBUILD_PREFIX}{name}"[:_REBUILD_NAME_CHARS_MAX]
 

@@ -1,4 +1,12 @@
-"""Plans for the statements that go to every shard."""
+"""Plans for the statements that go to every shard.
+
+- `Broadcast` is an ordinary write on all shards, for PostgreSQL's TRUNCATE and LOCK.
+- `Maintenance` is for statements such as VACUUM, GRANT and CREATE USER. They leave the tables'
+  definitions alone, and are not finished by anyone else if the client dies.
+- `SchemaChange` is for DDL. In an explicit PostgreSQL transaction, it becomes part of that
+  (`transaction.py`). Otherwise it runs by itself, and is recorded in the store so that it can be
+  resumed (`change.py`).
+"""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -86,6 +94,7 @@ class SchemaChange(Broadcast):
 
     def execute(self, run: Run) -> Result:
         context = run.context
+        # Only the markers of parameters contain NUL.
         if "\0" in self.text:
             raise refused("a schema change cannot have parameters", "Write the values as literals.")
         if len(self.text.encode()) > DDL_BYTES_MAX:
@@ -100,6 +109,7 @@ class SchemaChange(Broadcast):
         text = with_fixed_defaults(run, self.text)
         context.is_outdated = True
         with schema_lock(run.shards, context.engine) as changer:
+            # If this very statement was interrupted earlier, resuming it is all that is needed.
             if changer.resume(again=self.text) == self.text:
                 return Result()
             context.map = run.shards.with_store(read_map)  # DDL is not fenced.

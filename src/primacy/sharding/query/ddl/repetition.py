@@ -21,8 +21,8 @@ def shows_in_schema(sql: str, engine: str) -> bool:
     """Whether a shard with an unchanged schema lacks the change, or can safely get it again."""
     if engine == "sqlite":
         return True
-    found, actions = _parts(sql, engine)
-    start = " ".join(each.keyword for each in found[:4])
+    tokens, actions = _parts(sql, engine)
+    start = " ".join(each.keyword for each in tokens[:4])
     if moves_rows(sql, engine) and not start.startswith("DROP "):
         return False
     if not actions:
@@ -35,16 +35,16 @@ def shows_in_schema(sql: str, engine: str) -> bool:
 
 def moves_rows(sql: str, engine: str) -> bool:
     """Whether it deletes, converts or swaps the rows or columns that its tables have by then."""
-    found, actions = _parts(sql, engine)
+    tokens, actions = _parts(sql, engine)
     if (
-        not found
-        or find(found, "TRUNCATE", "DROP TABLE", "DROP TABLES", _REPLACES_TABLE, "DO") == 0
+        not tokens
+        or find(tokens, "TRUNCATE", "DROP TABLE", "DROP TABLES", _REPLACES_TABLE, "DO") == 0
     ):
-        return bool(found)
-    if find(found, "RENAME") == 0:
+        return bool(tokens)
+    if find(tokens, "RENAME") == 0:
         return len(forms.renames(sql, engine)) > 1
-    if find(found, "DROP") == 0:
-        return found[-1].keyword == "CASCADE"
+    if find(tokens, "DROP") == 0:
+        return tokens[-1].keyword == "CASCADE"
     return _reuses_column(actions, engine) or any(
         find(each, *_PARTITION_ROWS, "CONVERT TABLE") == 0
         or (each[0].keyword == "ALTER" and find(each, "USING") < len(each))
@@ -54,10 +54,10 @@ def moves_rows(sql: str, engine: str) -> bool:
 
 def empties(sql: str, engine: str) -> bool:
     """Whether its result is the same on a shard that has run it before."""
-    found, actions = _parts(sql, engine)
+    tokens, actions = _parts(sql, engine)
     if actions:
         return find(actions[0], "TRUNCATE PARTITION") == 0
-    return bool(found) and find(found, "TRUNCATE", _REPLACES_TABLE) == 0
+    return bool(tokens) and find(tokens, "TRUNCATE", _REPLACES_TABLE) == 0
 
 
 def _reuses_column(actions: list[list[Token]], engine: str) -> bool:
@@ -90,9 +90,9 @@ def _may_cancel_out(actions: list[list[Token]]) -> bool:
 def _parts(sql: str, engine: str) -> tuple[list[Token], list[list[Token]]]:
     """The statement's tokens, and those of each action if it is ALTER TABLE."""
     sql = forms.executed_text(sql, engine)
-    found = forms.significant(sql, engine)
-    if find(found[:3], "ALTER TABLE", "ALTER ONLINE TABLE") != 0 or len(found) < 4:
-        return found, []
-    end = qualified_name(found, forms.table_position(found), engine)[2]
-    items = split_list(sql[found[end - 1].end :], engine)
-    return found, [action for each in items if (action := top_level(each, engine))]
+    tokens = forms.significant(sql, engine)
+    if find(tokens[:3], "ALTER TABLE", "ALTER ONLINE TABLE") != 0 or len(tokens) < 4:
+        return tokens, []
+    end = qualified_name(tokens, forms.table_position(tokens), engine)[2]
+    items = split_list(sql[tokens[end - 1].end :], engine)
+    return tokens, [action for each in items if (action := top_level(each, engine))]

@@ -39,6 +39,10 @@ def replacing(run: Run, sql: str) -> Iterator[Table | None]:
 
 
 def _replaced(context: Context, sql: str) -> Table | None:
+    """If the statement gives an unsharded table a dropped table's name, return that declaration.
+
+    Refuses the statement if the table's columns or constraints do not fit the declaration.
+    """
     pairs = [] if first_word(sql, context.engine) == "DO" else renames(sql, context.engine)
     relation = context.catalog.find(*pairs[0][0]) if len(pairs) == 1 else None
     if relation is None or relation.view or relation.parent or context.map.job:

@@ -3,6 +3,11 @@
 The transaction holds the schema lock from its first change to its end. Until then it plans with a
 map of its own, which has the tables as it sees them. The journal names no statements to repeat: if
 the client dies, two-phase commit settles the shards and an agent publishes the result.
+
+1. The constructor takes the lock and records the transaction in the journal (`journal.py`).
+2. `apply` runs each change, and notes the declarations that new or renamed tables need.
+3. `prepare` puts those into the real map, before the commit makes the tables visible.
+4. `end` publishes the new schema if a commit was attempted, and releases the lock.
 """
 
 from collections.abc import Callable, Iterator
@@ -21,6 +26,7 @@ from primacy.sharding.query.ddl.validation import check_result
 from primacy.sharding.query.refusal import refused
 
 _FAIL = "SELECT 'a schema change has failed'::integer"
+"""A statement that always fails, and so aborts the transaction on the server."""
 BUSY_WAIT_S = 3.0
 """A transaction that has begun must not wait long for the lock, whose holder waits for it."""
 

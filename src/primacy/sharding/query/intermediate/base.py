@@ -1,4 +1,10 @@
-"""What differs between the engines when results are combined."""
+"""The interface for carrying the rows of several shards into one further statement.
+
+If the shards' results cannot simply be merged, they are gathered in the client, and a database runs
+the last step of the query over them. There, the values must keep their types and collations. Each
+engine has a `Transport` for this: `probe` finds the types, `exported` makes the shards return the
+values without loss, and `inline` writes the SQL that reads them back.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
@@ -11,6 +17,7 @@ from primacy.sharding.query.context import Run
 from primacy.sharding.query.sql.parameters import Sql
 
 EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[])
+"""Decimal arithmetic without rounding."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +55,7 @@ class Gathered:
 
 class Transport(ABC):
     sum_for_average = "sum({})"
+    """The sum that each shard returns for `avg()`, along with its count."""
     count_type = "bigint"
 
     @abstractmethod

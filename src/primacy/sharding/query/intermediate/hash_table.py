@@ -2,6 +2,14 @@
 
 It is a jsonb object from hashes of keys to arrays of rows. An uncorrelated subquery builds it, so
 the server does that once in a statement, and finds a hash in it by binary search.
+
+`reads/correlation.py` uses it for gathered rows that a subquery would otherwise scan for each outer
+row. With the object written out, a lookup has this form:
+
+    SELECT CAST(_row ->> 0 AS integer) AS id, CAST(_row ->> 1 AS text) AS name
+    FROM jsonb_array_elements({"hash of 7": [["7", "Ann"]], ...} -> hash of the wanted key)
+
+Different keys can have one hash, so the query must still compare the keys.
 """
 
 from typing import NamedTuple

@@ -60,16 +60,16 @@ class PostgresTransport(Transport):
         sql = f"SELECT {_FORMATS}, {facts} FROM (SELECT) _one LEFT JOIN ({empty}) _q ON true"
         with run.shards.bookkeeping():
             [(style, digits, *row)] = run.on_coordinator(sql).rows
-        found = []
+        types = []
         for name, collation in zip(row[::2], row[1::2], strict=True):
             explicit = "" if collation in (None, '"default"') else collation
             effective = explicit.strip('"') or run.context.catalog.default_collation
-            is_known = name not in _TEXTS or effective.lower() in _CODE_POINT_ORDER
+            can_sort = name not in _TEXTS or effective.lower() in _CODE_POINT_ORDER
             is_number = name in (*_INTEGERS, "numeric", "double precision")
-            sort_key = _SORT_KEYS.get(name) if is_known else None
+            sort_key = _SORT_KEYS.get(name) if can_sort else None
             lossy = _lossy_setting(name, style, int(digits))
-            found.append(ColumnType(name, explicit, sort_key, is_number, lossy))
-        return found
+            types.append(ColumnType(name, explicit, sort_key, is_number, lossy))
+        return types
 
     def exported(self, query: str, types: list[ColumnType]) -> str:
         if any(each.is_anonymous for each in types):
@@ -110,7 +110,10 @@ class PostgresTransport(Transport):
         return f"* FROM (WITH _rows AS MATERIALIZED ({rows}) SELECT * FROM _rows) _rows"
 
     def average(self, total: Any, count: int) -> Any:
-        """A numeric quotient has at least 16 significant digits, estimated in base 10000."""
+        """Divide with as many fractional digits as PostgreSQL's own `avg()` returns.
+
+        Its numeric quotient has at least 16 significant digits, estimated in base 10000.
+        """
         if isinstance(total, float) or not (total := Decimal(total)).is_finite():
             return total / count
         weight, digit = _leading(total)
@@ -120,6 +123,7 @@ class PostgresTransport(Transport):
 
 
 def _lossy_setting(type_name: str, style: str, digits: int) -> str:
+    """The setting under which this type's text may not give its value back, or "" if none."""
     if type_name in _UNFORMATTED:
         return ""
     if not style.startswith("ISO") and type_name not in _FRACTIONS:

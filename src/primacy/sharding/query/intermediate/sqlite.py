@@ -57,16 +57,16 @@ class SqliteTransport(Transport):
             database.execute(f"CREATE TEMP TABLE _probe AS {head} SELECT * FROM _q LIMIT 0", nulls)
             affinities = [row[2] for row in database.execute("PRAGMA temp.table_info(_probe)")]
             database.execute("DROP TABLE temp._probe")
-            found = []
+            types = []
             for name, affinity in zip(names, affinities, strict=True):
                 distinct = database.execute(
                     f"{head} SELECT {name} FROM _q WHERE 0 UNION {_SAMPLES}", nulls
                 )
                 collation, fold = _COLLATIONS[len(distinct.fetchall())]
-                found.append(
+                types.append(
                     ColumnType(affinity, collation, partial(_sort_key, fold), is_number=True)
                 )
-        return found
+        return types
 
     def inline(self, run: Run, gathered: Gathered) -> str:
         rows = list(gathered.rows)
@@ -100,6 +100,8 @@ class SqliteTransport(Transport):
 
 
 def _evaluate(run: Run, query: str, inputs: Iterable[Gathered], result: Result) -> Iterator[Row]:
+    """Load the inputs and run the query. Yields an empty row once it has begun, then the result."""
+
     def describe(cursor: apsw.Cursor, *_: object) -> bool:
         result.description = tuple((name, *[None] * 6) for name, _ in cursor.get_description())
         return True

@@ -46,6 +46,7 @@ class CopyLocks(Plan):
         self._names = names
         self._locks = list(locked_copies(names))
         self._is_local = not any(each.is_partial for each in names.sources)
+        # In sqlglot's tree, `wait` is False for SKIP LOCKED.
         self._skips = any(each.args.get("wait") is False for each in names.tree.find_all(exp.Lock))
         self._has_keys = all(self._is_identifiable(*each) for each in self._locks)
         is_repeatable = self._is_local and not (self._skips or names.is_volatile(names.tree))
@@ -54,6 +55,7 @@ class CopyLocks(Plan):
         self._prepared: tuple[str, Plan] | None = None
 
     def _is_identifiable(self, lock: exp.Lock, source: Source) -> bool:
+        """Whether the primary key of the locked table can be added to the select list."""
         names = self._names
         tree = names.tree
         if lock.parent is not tree or not isinstance(tree, exp.Select):
@@ -115,6 +117,7 @@ class CopyLocks(Plan):
     def _lock(
         self, run: Run, tables: list[CopiedTable], rows: Sequence[Row], done: list[set[Row]]
     ) -> None:
+        """Lock on every shard the keys with which `rows` end, except those already in `done`."""
         start = -sum(len(each.key) for each in tables)
         for table, (lock, _), locked in zip(tables, self._locks, done, strict=True):
             keys = {row[start:][: len(table.key)] for row in rows}

@@ -3,6 +3,11 @@
 Without an index, each row of the outer query would cause a scan of all gathered rows. MariaDB and
 MySQL index them by themselves. The embedded SQLite gets ordinary indexes. On PostgreSQL, where the
 last step is a read-only query, the rows become a hash table that the subquery looks up.
+
+Take `SELECT (SELECT max(b.n) FROM b WHERE b.k = a.k) FROM a`, with `b` gathered. The equality is a
+*link* from `b` to `a`. `HashTables` replaces `b` with a query for only those rows whose `k` has the
+hash of `a.k` (`intermediate/hash_table.py`). A further table that is linked only to `b` is then
+looked up *via* those rows of `b`.
 """
 
 from collections.abc import Iterator
@@ -41,10 +46,10 @@ def index_columns(names: Names, conditions: list[Node], source: Source) -> list[
     ordered: dict[str, None] = {}
     for condition in conditions:
         if isinstance(condition, _COMPARISONS) and not is_filter(names, condition, source):
-            found = ordered if isinstance(condition, _COMPARISONS[3:]) else equal
+            columns = ordered if isinstance(condition, _COMPARISONS[3:]) else equal
             for reference in map(names.resolve, (condition.this, condition.expression)):
                 if reference and reference[0] is source and reference[1] in (source.columns or ()):
-                    found[names.context.quote(reference[1])] = None
+                    columns[names.context.quote(reference[1])] = None
     combined = list(equal | ordered)
     return [[each] for each in combined[1:]] + ([combined] if combined else [])
 
@@ -175,13 +180,13 @@ class HashTables:
         return transport_of(names.engine).probe(self._run, query, len(items))
 
     def _keys(self, source: Source, links: list[_Link]) -> list[Key]:
-        found = []
+        keys = []
         for link in links:
-            [own] = self._types(source, [self._names.text_of(link.own)])
-            [other] = self._types(link.other_source, [self._names.text_of(link.other)])
-            if common := key_type(own, other):
-                found.append(Key(self._editor.of(link.own), self._editor.of(link.other), common))
-        return found
+            [own_type] = self._types(source, [self._names.text_of(link.own)])
+            [other_type] = self._types(link.other_source, [self._names.text_of(link.other)])
+            if common := key_type(own_type, other_type):
+                keys.append(Key(self._editor.of(link.own), self._editor.of(link.other), common))
+        return keys
 
     def _text(self, source: Source) -> str:
         return self._editor.between(*source_span(source))
@@ -189,6 +194,7 @@ class HashTables:
     def _look_up(
         self, source: Source, links: list[_Link], gathered: dict[Source, Input | None]
     ) -> None:
+        """Replace a gathered table with a lookup if possible, and record which rows can match."""
         editor = self._editor
         via = self._matching.get(links[0].other_source, "")
         if source in gathered and (table := self._hash_table(source, links, gathered[source], via)):

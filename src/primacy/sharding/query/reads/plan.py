@@ -1,4 +1,9 @@
-"""Chooses how to run a query: on one shard, as a merge of streams, or over gathered rows."""
+"""Chooses how to run a query: on one shard, as a merge of streams, or over gathered rows.
+
+`ReadPlan` is the plan of a SELECT. If its parameters leave more than one shard, it needs a
+*strategy*, and `_choose` lists those in order of cost. Each raises `CannotSplit` if it does not
+apply. A query that locks rows, as with FOR UPDATE, counts as one that `writes`.
+"""
 
 from collections.abc import Hashable
 from contextlib import suppress
@@ -64,6 +69,7 @@ class ReadPlan(Plan):
         return self._lock(run, strategy) if self.writes else strategy.execute(run)
 
     def _lock(self, run: Run, strategy: Strategy) -> Result:
+        """Run a query that locks rows, in one transaction on all its shards."""
         names = self._names
         tree = names.tree
         waits = all(each.args.get("wait") is None for each in tree.find_all(exp.Lock))
@@ -98,7 +104,7 @@ class ReadPlan(Plan):
         return None if text == self._names.text else text
 
     def _strategy(self, run: Run) -> Strategy:
-        """The types of the result depend on those of the parameters, and so does the strategy."""
+        """Return the strategy. It depends on the parameters' types, and is cached by those."""
         shards = self._placement.shards(run.values)
         first = run.context.map.first_shard
         run.coordinator = first if first in shards else shards[0]

@@ -4,6 +4,8 @@ The shard that combines the rows has these tables, so they are not gathered. For
 `orders o JOIN items i ON i.id = o.item WHERE i.brand = 'x'`, it is first asked for the ids of that
 brand, and the shards then get `o.item IN (...)`. The last step is restricted to the same ids:
 otherwise an item that changed its brand in between would appear to have no orders.
+
+Such a table is called *present*. The result is a list of `KeyFilter`s, which `semijoin.py` applies.
 """
 
 from sqlglot import exp
@@ -69,13 +71,17 @@ class PresentKeys:
         resolve = self._names.resolve
         pairs = ((resolve(a), resolve(b)) for a, b in equalities(self._names, conditions))
         return [
-            (own, other)
-            for own, other in pairs
-            if own and other and own[0] is source and other[0] in self._conditions
-            if self._names.stored_column(own) and self._names.stored_column(other)
+            (column, other)
+            for column, other in pairs
+            if column and other and column[0] is source and other[0] in self._conditions
+            if self._names.stored_column(column) and self._names.stored_column(other)
         ]
 
     def _limit(self, column: InputColumn, other: Reference) -> None:
+        """Restrict a gathered `column` to the values of the present column `other`, if possible.
+
+        The first use of these values also adds their restriction to the last step.
+        """
         if other not in self._keys:
             self._keys[other] = self._key_input(other)
         if (keys := self._keys[other]) is None or not compare_alike(column.type, keys.type):
@@ -89,6 +95,7 @@ class PresentKeys:
         self._found.append(KeyFilter(column.name, keys, column.input))
 
     def _key_input(self, reference: Reference) -> InputColumn | None:
+        """The query for a present column's values, or None if nothing filters its table."""
         if not (rows := self._filtered(reference[0], set())):
             return None
         text = f"SELECT DISTINCT {self._names.sql_of(reference)} FROM {rows} LIMIT {KEYS_MAX + 2}"
@@ -101,12 +108,14 @@ class PresentKeys:
         seen.add(source)
         conditions = self._conditions[source]
         parts = [filter_sql(names, conditions, source)]
-        for own, other in self._links(source, conditions):
+        for column, other in self._links(source, conditions):
             is_sibling = other[0].node.parent_select is source.node.parent_select
             if other[0] in seen or not is_sibling or not (rows := self._filtered(other[0], seen)):
                 continue
-            if compare_alike(self._type(own), self._type(other)):
-                parts.append(f"{names.sql_of(own)} IN (SELECT {names.sql_of(other)} FROM {rows})")
+            if compare_alike(self._type(column), self._type(other)):
+                parts.append(
+                    f"{names.sql_of(column)} IN (SELECT {names.sql_of(other)} FROM {rows})"
+                )
         where = " AND ".join(filter(None, parts))
         return where and f"{self._table(source)} WHERE {where}"
 

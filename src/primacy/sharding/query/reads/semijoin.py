@@ -94,6 +94,7 @@ class SemiJoins:
         def priority(table: GatheredTable) -> tuple[bool, bool]:
             return not usable(table), not (table.is_filtered or limits[table.input])
 
+        # Order the tables: first one whose keys an earlier input supplies, then a filtered one.
         pending = sorted(tables, key=lambda each: each.scope.node.depth)
         while pending:
             table = min(pending, key=priority)
@@ -105,18 +106,22 @@ class SemiJoins:
             self.inputs.append(table.input)
 
     def _links(self, table: GatheredTable) -> Iterator[KeyFilter]:
-        for ours, theirs in self._equated(table):
+        for column, keys in self._equated(table):
             if (
-                ours
-                and theirs
-                and ours.input is table.input
-                and compare_alike(ours.type, theirs.type)
+                column
+                and keys
+                and column.input is table.input
+                and compare_alike(column.type, keys.type)
             ):
-                yield KeyFilter(ours.name, theirs, ours.input)
+                yield KeyFilter(column.name, keys, column.input)
 
     def _equated(
         self, table: GatheredTable
     ) -> Iterator[tuple[InputColumn | None, InputColumn | None]]:
+        """Yield pairs of columns whose first must have one of the second's values.
+
+        A side is None if it is not a gathered column.
+        """
         for left, right in equalities(self._names, table.conditions):
             yield self._of_node(left), self._of_node(right)
         for node in table.conditions:
@@ -149,10 +154,10 @@ class SemiJoins:
         return self._output(source.query or source.node, source.columns.index(name))
 
     def _output(self, node: Node, index: int) -> InputColumn | None:
-        found = self._replaced.get(id(node))
-        if found is None or (position := found.outputs[index]) is None:
+        gathered = self._replaced.get(id(node))
+        if gathered is None or (position := gathered.outputs[index]) is None:
             return None
-        return InputColumn(found, position)
+        return InputColumn(gathered, position)
 
     def gather(self, run: Run) -> Iterator[Gathered]:
         """The caller must read the rows of each input before it asks for the next."""

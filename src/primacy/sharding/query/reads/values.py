@@ -1,4 +1,9 @@
-"""Runs a query and turns its values into constants for another statement."""
+"""Runs a query and turns its values into constants for another statement.
+
+A write may need values before it can be sent: the keys of an INSERT ... SELECT decide where its
+rows go, and `now()` must be the same on all shards. They are fetched in a form that loses nothing,
+and `Value.sql` binds each as a parameter, with a cast to its type where that is needed.
+"""
 
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -51,7 +56,12 @@ def read_consistently(run: Run, query: str) -> Result:
 def fetch_values(
     run: Run, query: str, width: int, *, is_kept: bool = True, are_locked: bool = False
 ) -> Iterator[list[Value]]:
-    """With `is_kept`, the rows count against the memory budget. Locked rows need no snapshot."""
+    """Run a query of `width` columns, and return its rows as `Value`s.
+
+    With `is_kept`, the rows count against the memory budget. Locked rows need no snapshot. On
+    PostgreSQL, and for a FLOAT of MySQL, the types are probed and the query runs in a lossless
+    form.
+    """
 
     def execute(text: str) -> Result:
         return run.execute(text) if are_locked else read_consistently(run, text)
@@ -66,19 +76,19 @@ def fetch_values(
         close_all([result])
         result = None
     if result is None:  # The driver's own conversion would change the values.
-        types[:] = found = transport.probe(run, query, width)
-        result = execute(transport.exported(query, found))
+        types[:] = probed = transport.probe(run, query, width)
+        result = execute(transport.exported(query, probed))
     rows = run.collect([result]) if is_kept else result.rows
     return (list(map(Value, row, types)) for row in rows)
 
 
 def evaluate(run: Run, expressions: list[str]) -> list[Value]:
     """Evaluate each expression once."""
-    found = []
+    values = []
     for start in range(0, len(expressions), EXPRESSIONS_PER_QUERY):
         part = expressions[start : start + EXPRESSIONS_PER_QUERY]
         rows = list(fetch_values(run, f"SELECT {', '.join(part)}", len(part)))
         if len(rows) != 1:
             raise refused("a function in VALUES returns a set", "Use INSERT ... SELECT.")
-        found += rows[0]
-    return found
+        values += rows[0]
+    return values

@@ -1,4 +1,9 @@
-"""Finds the shard key in each call of a routine that is declared to concern one key."""
+"""Finds the shard key in each call of a routine that is declared to concern one key.
+
+If `balance` is declared with its parameter `account` as the key, the result for both `balance(7,
+'EUR')` and `balance(currency => 'EUR', account => 7)` is the text `7` with its offset in the
+statement. `keyed.py` routes by it.
+"""
 
 from typing import NamedTuple
 
@@ -19,10 +24,10 @@ class KeyArgument(NamedTuple):
 
 def key_arguments(context: Context, text: str) -> list[KeyArgument]:
     declarations = context.catalog.declarations
-    found = list(without_comments(text, context.engine)) if declarations else []
+    tokens = list(without_comments(text, context.engine)) if declarations else []
     calls = []
-    for index, token in enumerate(found[:-1]):
-        if token.kind not in ("word", "quoted") or found[index + 1].text != "(":
+    for index, token in enumerate(tokens[:-1]):
+        if token.kind not in ("word", "quoted") or tokens[index + 1].text != "(":
             continue
         declared = declarations.get(identifier(token, context.engine).lower())
         if declared and declared.parameter and declared.name in context.catalog.routines:
@@ -32,13 +37,14 @@ def key_arguments(context: Context, text: str) -> list[KeyArgument]:
                     f"{declared.name} is declared for {declared.table}, which is not sharded",
                     "Change its declaration with `primacy shard function`.",
                 )
-            key = _key(context, declared, _arguments(found, index + 2))
+            key = _key(context, declared, _arguments(tokens, index + 2))
             start = key[0].start
             calls.append(KeyArgument(declared.name, table, text[start : key[-1].end], start))
     return calls
 
 
 def _arguments(found: list[Token], start: int) -> list[list[Token]]:
+    """Divide the tokens from `start` up to the closing parenthesis into arguments."""
     arguments: list[list[Token]] = [[]]
     depth = 0
     for token in found[start:]:
@@ -55,6 +61,7 @@ def _arguments(found: list[Token], start: int) -> list[list[Token]]:
 def _key(
     context: Context, declared: RoutineDeclaration, arguments: list[list[Token]]
 ) -> list[Token]:
+    """Return the tokens of the key's argument, given by position or by name, or refuse the call."""
     overloads = context.catalog.parameters.get(declared.name, [])
     positions = {declared.position(each) for each in overloads}
     if len(positions) == 1 and (position := positions.pop()) is not None:

@@ -44,6 +44,7 @@ _OTHER_RESULT = re.compile(
 
 
 def assigns_key(context: Context, table: Table, code: str, row: str = "NEW") -> bool:
+    """Whether the code may assign to the key of `row`, also by passing it to a procedure."""
     target = rf"{row} \. {_key_pattern(table)}"
     outline = _outline(context, code)
     calls = re.findall(rf"CALL (?:\S+ \. )?(\S+) (?=(?:[^;]* )?[(,>] {target} [,)])", outline)
@@ -107,13 +108,14 @@ def is_confined(context: Context, relation: Relation, code: str, *, is_condition
 
 def _row_fields(context: Context, code: str) -> Iterator[tuple[Token, Token]]:
     """The two names in each `NEW.column` and `OLD.column`."""
-    found = list(without_comments(code, context.engine))
-    for row, dot, column in zip(found, found[1:], found[2:], strict=False):
+    tokens = list(without_comments(code, context.engine))
+    for row, dot, column in zip(tokens, tokens[1:], tokens[2:], strict=False):
         if row.keyword in ("NEW", "OLD") and dot.text == ".":
             yield row, column
 
 
 def _with_parameters(context: Context, table: Table, code: str) -> str:
+    """Replace the key of NEW and OLD with `_KEY`, and their other columns with unknown values."""
     editor = Editor(code)
     for row, column in _row_fields(context, code):
         name = context.column_key(identifier(column, context.engine))
@@ -133,18 +135,18 @@ def _is_confined(context: Context, code: str) -> bool:
     """Check the statements in procedural code, and the subqueries in the rest of it."""
     if not _uses_sharded(context, code):
         return True
-    found = top_level(code, context.engine)
+    tokens = top_level(code, context.engine)
     rest = []
-    while found:
-        token = found[0]
-        is_function = token.keyword == "REPLACE" and found[1:2] and found[1].kind == "group"
+    while tokens:
+        token = tokens[0]
+        is_function = token.keyword == "REPLACE" and tokens[1:2] and tokens[1].kind == "group"
         if token.keyword in _STATEMENTS and not is_function:
-            ends = (n for n, each in enumerate(found) if each.text.upper() in (";", "LOOP"))
-            end = next(ends, len(found))
-            if not _is_statement_confined(context, code[token.start : found[end - 1].end]):
+            ends = (n for n, each in enumerate(tokens) if each.text.upper() in (";", "LOOP"))
+            end = next(ends, len(tokens))
+            if not _is_statement_confined(context, code[token.start : tokens[end - 1].end]):
                 return False
-            del found[:end]
-        elif found.pop(0).kind != "group":
+            del tokens[:end]
+        elif tokens.pop(0).kind != "group":
             rest.append(token.text)
         elif not _is_confined(context, token.text[1:-1]):
             return False
@@ -174,16 +176,17 @@ def _is_statement_confined(context: Context, text: str) -> bool:
 
 def _without_variables(text: str, engine: str) -> str:
     """Remove the clause that stores a statement's result in variables."""
-    found = top_level(text, engine)
-    start = 0 if found[0].keyword in ("SELECT", "WITH") else find(found, "RETURNING")
-    into = find(found, "INTO", start=start)
-    if into == len(found):
+    tokens = top_level(text, engine)
+    start = 0 if tokens[0].keyword in ("SELECT", "WITH") else find(tokens, "RETURNING")
+    into = find(tokens, "INTO", start=start)
+    if into == len(tokens):
         return text
-    end = find(found, "FROM", "WHERE", "FOR", "LOCK", start=into)
-    return text[: found[into].start] + (text[found[end].start :] if end < len(found) else "")
+    end = find(tokens, "FROM", "WHERE", "FOR", "LOCK", start=into)
+    return text[: tokens[into].start] + (text[tokens[end].start :] if end < len(tokens) else "")
 
 
 def _is_insert_confined(context: Context, text: str) -> bool:
+    """Whether every new row gets the key `_KEY`, and all its queries are confined too."""
     engine = context.engine
     insert = parse_insert(text, top_level(text, engine), engine)
     relation = context.catalog.find(insert.schema, insert.table)

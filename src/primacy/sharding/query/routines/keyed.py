@@ -44,7 +44,7 @@ class KeyedCalls(Plan):
         self._has_tables = bool(uses.writes) or any(each.scheme != "reference" for each in tables)
 
     def _constant(self, call: KeyArgument) -> Constant | None:
-        """None for a key column."""
+        """Return the call's key, or None if it is a co-located key column. Refuses any other."""
         engine, kind = self._context.engine, call.table.key_type
         if constant := constant_of(call.text, engine, kind):
             return constant

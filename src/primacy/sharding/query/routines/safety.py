@@ -39,7 +39,9 @@ class Site:
     is_declared: bool = False
     """Whether the user has vouched for it, and so for the routines that it calls."""
     is_for_row: bool = False
+    """Whether it runs for one row, as a trigger, a policy or a default does."""
     may_write_copies: bool = False
+    """Whether it runs in a write to a reference table, whose changes reach all copies."""
 
 
 def check_statement(context: Context, uses: Uses) -> set[str]:
@@ -57,14 +59,14 @@ def check_block(context: Context, code: str, label: str, *, is_on_first: bool = 
 
 def _is_on_first(context: Context, uses: Uses) -> bool:
     """Whether no shard but the first can take part. A plan is not kept when that changes."""
-    found = Uses()
-    found.add(uses)
+    with_views = Uses()
+    with_views.add(uses)
     for relation in uses.reads.values():
         if relation.view:
-            found.add(named(context.catalog, relation.view))
-    declared = (context.catalog.declarations.get(name) for name in found.calls)
+            with_views.add(named(context.catalog, relation.view))
+    declared = (context.catalog.declarations.get(name) for name in with_views.calls)
     tables = [context.map.table(each.table) for each in declared if each and each.parameter]
-    tables += map(context.table_of, found.reads.values())
+    tables += map(context.table_of, with_views.reads.values())
     return all(_is_only_on_first(context, each) for each in tables if each and each.is_sharded)
 
 
@@ -159,6 +161,7 @@ class _Checker:
             self._routine(name, site)
 
     def _check_readable(self, uses: Uses, site: Site) -> None:
+        """Refuse code that cannot be examined, or whose commands must not run on just one shard."""
         context = self._context
         if len(context.map.shards) == 1:
             return
@@ -216,8 +219,10 @@ class _Checker:
             if self._context.table_of(relation).scheme == "reference" and not is_written:
                 site = replace(site, is_on_first=caller.is_on_first)
             for name, code in relation.policies.items():
-                own = replace(site, label=f"the policy {name} on {relation.name}", name=name)
-                self._for_row(relation, code, self._declared(own, name), is_condition=True)
+                policy_site = replace(
+                    site, label=f"the policy {name} on {relation.name}", name=name
+                )
+                self._for_row(relation, code, self._declared(policy_site, name), is_condition=True)
         if is_written and self._is_new(relation.name):
             for each in self._catalog.changed_with(relation):
                 self._written(each)
@@ -228,20 +233,23 @@ class _Checker:
         self._for_row(relation, relation.expressions, site, is_condition=True)
         for name, code in relation.triggers.items():
             function = relation.trigger_functions.get(name, name)
-            own = replace(
+            trigger_site = replace(
                 site,
                 label=f"the trigger {name} on {relation.name}",
                 name=function,
                 may_write_copies=table.scheme == "reference",
             )
-            own = self._declared(own, function, name)
+            trigger_site = self._declared(trigger_site, function, name)
             if table.is_sharded:
                 definition = self._catalog.definitions.get(f"trigger {relation.name}.{name}", "")
-                self._check_trigger(table, code, definition, own)
-            self._for_row(relation, code, own, self._catalog.unreadable.get(function, ""))
+                self._check_trigger(table, code, definition, trigger_site)
+            self._for_row(relation, code, trigger_site, self._catalog.unreadable.get(function, ""))
 
     def _check_trigger(self, table: Table, code: str, definition: str, site: Site) -> None:
-        """Only PostgreSQL has a `definition`, transition tables, and rows as values."""
+        """Refuse a trigger that may change the shard key, or that needs the rows of all shards.
+
+        Only PostgreSQL has a `definition`, transition tables, and rows as values.
+        """
         if " AFTER " not in definition and assigns_key(self._context, table, code):
             raise refused(
                 f"{site.label} changes the shard key {table.key} after the row has been routed",

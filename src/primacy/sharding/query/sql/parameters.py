@@ -2,6 +2,10 @@
 
 A marker is a string literal that contains a name between NUL characters. It parses wherever a value
 does, survives when text is cut and reordered, and cannot occur in the application's SQL.
+
+`template_of` turns `id = ?` or `id = %s` into a text with the marker `p0`, whose *slot* is index 0
+of the application's parameters. The planner cuts that text up and may add markers of its own.
+`render` then gives each shard's statement just the parameters that are left in it.
 """
 
 import re
@@ -59,7 +63,7 @@ class Template:
         try:
             if isinstance(parameters, str | bytes):
                 raise TypeError
-            found = {name: parameters[slot] for name, slot in self.slots.items()}
+            by_marker = {name: parameters[slot] for name, slot in self.slots.items()}
             if parameters and not isinstance(parameters, Mapping):
                 last = max((int(slot) for slot in self.slots.values()), default=-1)
                 if len(parameters) != last + 1:
@@ -69,7 +73,7 @@ class Template:
                 f"the parameters do not match the statement's {len(self.slots)} placeholders",
                 hint="Give one value for each: in order, or in a dict if they have names.",
             ) from None
-        return found
+        return by_marker
 
 
 def template_of(sql: str, parameters: Parameters, engine: str) -> Template:
@@ -98,6 +102,7 @@ def template_of(sql: str, parameters: Parameters, engine: str) -> Template:
 
 
 def _mark_percents(sql: str) -> tuple[str, dict[int | str, str]]:
+    """Replace `%s` and `%(name)s`. Returns the text, and the name of each slot's marker."""
     slots: dict[int | str, str] = {}
 
     def replace(found: re.Match[str]) -> str:
@@ -109,6 +114,7 @@ def _mark_percents(sql: str) -> tuple[str, dict[int | str, str]]:
 
 
 def _mark_symbols(sql: str, engine: str, *, is_named: bool) -> tuple[str, dict[int | str, str]]:
+    """As `_mark_percents`, for placeholders such as `?`, `?1`, `$1` and `:name`."""
     slots: dict[int | str, str] = {}
     numbers: dict[str, int] = {}
     parts = []

@@ -2,6 +2,11 @@
 
 SQL for the shards is cut from the application's text and never generated from the tree, because
 sqlglot's generator changes some casts, literals and functions even within one dialect.
+
+sqlglot knows the positions of tokens, but not those of most nodes. `_parser` therefore makes a
+subclass of its parser, whose grammar rules note each node's *span*, its range of characters.
+`_locate` and `_complete` add spans that no rule gives. An `Editor` then rewrites a statement by
+replacing spans.
 """
 
 from collections.abc import Callable, Iterator
@@ -46,6 +51,8 @@ class Unparsable(Exception):
 
 
 def _recording(rule: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Wrap a rule of the parser, so that its node gets the span of the tokens that it consumed."""
+
     def parse_rule(self: Any, *arguments: Any, **options: Any) -> Any:
         first = self._curr
         node = rule(self, *arguments, **options)
@@ -109,8 +116,8 @@ def _without(rules: dict[Any, Any], keys: set[Any]) -> dict[Any, Any]:
 def parse(text: str, engine: str) -> Node:
     dialect, parser = _parser(engine)
     try:
-        found = corrected(text, dialect.tokenize(text), engine)
-        tree: Node = parser(dialect=dialect).parse(found, text)[0]
+        tokens = corrected(text, dialect.tokenize(text), engine)
+        tree: Node = parser(dialect=dialect).parse(tokens, text)[0]
     except ParseError as error:
         near = error.errors[0].get("highlight") if error.errors else ""
         raise Unparsable(f"unexpected text near {near!r}") from None
@@ -120,7 +127,7 @@ def parse(text: str, engine: str) -> Node:
         raise Unparsable("its form is unknown")
     if isinstance(tree, exp.DML) and not tree.this:
         raise Unparsable("it names no table to change")
-    keywords = [token.start for token in found if token.token_type == TokenType.SELECT]
+    keywords = [token.start for token in tokens if token.token_type == TokenType.SELECT]
     for select in tree.find_all(exp.Select):
         _locate(select, keywords)
     for node in list(tree.find_all(exp.Column, exp.Paren, exp.Anonymous)):
@@ -154,11 +161,11 @@ def _locate(select: exp.Select, keywords: list[int]) -> None:
 
 def clauses(node: Node, *names: str) -> list[Node]:
     """The children under the given argument names, as one list."""
-    found: list[Node] = []
+    children: list[Node] = []
     for name in names:
         if child := node.args.get(name):
-            found += child if isinstance(child, list) else [child]
-    return found
+            children += child if isinstance(child, list) else [child]
+    return children
 
 
 def has_span(node: Node) -> bool:
@@ -226,6 +233,7 @@ class Editor:
         return any(first <= start and end <= last for first, last in self.edits)
 
     def of(self, *nodes: Node) -> str:
+        """The text of the nodes, with the replacements inside them."""
         return " ".join(self.between(*span(node)) for node in nodes)
 
     def between(self, start: int, end: int) -> str:

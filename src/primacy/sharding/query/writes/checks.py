@@ -47,7 +47,10 @@ def check_writable(context: Context, relation: Relation) -> None:
 
 
 def check_defaults(context: Context, relation: Relation, assigned: dict[str, str]) -> None:
-    """`assigned` has the values of a SET list by `Context.column_key`."""
+    """Refuse `SET column = DEFAULT` if each shard would draw the value from its own sequence.
+
+    `assigned` has the values of a SET list by `Context.column_key`.
+    """
     for column in relation.columns if context.table_of(relation).is_sharded else ():
         is_reset = assigned.get(context.column_key(column.name), "").upper() == "DEFAULT"
         if is_reset and has_sequence(context, column):
@@ -55,13 +58,14 @@ def check_defaults(context: Context, relation: Relation, assigned: dict[str, str
 
 
 def _trigger_problem(context: Context, table: Table, code: str) -> str:
-    found = list(without_comments(code, context.engine))
-    for index, token in enumerate(found[:-1]):
+    """Say which differently distributed table a trigger of `table` uses, or return ""."""
+    tokens = list(without_comments(code, context.engine))
+    for index, token in enumerate(tokens[:-1]):
         if token.keyword not in ("INTO", "UPDATE", "FROM", "JOIN"):
             continue
-        if relation := context.catalog.find(*qualified_name(found, index + 1, context.engine)[:2]):
+        if relation := context.catalog.find(*qualified_name(tokens, index + 1, context.engine)[:2]):
             other = context.table_of(relation)
-            writes = token.keyword in ("INTO", "UPDATE") or found[index - 1].keyword == "DELETE"
+            writes = token.keyword in ("INTO", "UPDATE") or tokens[index - 1].keyword == "DELETE"
             is_alike = (other.scheme, other.keyspace) == (table.scheme, table.keyspace)
             if not is_alike and (writes or other.scheme != "reference"):
                 return f"uses {relation.name}, which is distributed differently"

@@ -6,6 +6,9 @@ REPEATABLE READ, updating it also fails if the writer's snapshot lacks another w
 
 Triggers are suspended on the copies where that is possible. What they change otherwise is found by
 the next comparison.
+
+`reference.py` uses this after each write, and `primacy shard repair` for whole tables. The *table
+of decisions* is where a shard records the outcomes of two-phase commits.
 """
 
 import re
@@ -133,8 +136,11 @@ class Copier:
         """Compare and change until nothing differs. Constraints may call for several passes.
 
         `has_run` says that the shard has run the statement itself.
+
+        Each pass takes the rows in the opposite order, in case one has to precede another. It gives
+        up after two passes in a row that find no fewer differences than an earlier one.
         """
-        where = ""
+        differing_rows = ""
         fewest = None
         stalls = 0
         is_reversed = False
@@ -145,7 +151,7 @@ class Copier:
                 if changes := self._changes(scope, shard):
                     name = scope.table.relation.name
                     keys = (f", such as {str(key)[:200]}," for key in changes.deleted)
-                    where = name + next(keys, "")
+                    differing_rows = name + next(keys, "")
                     count += len(changes)
                     self.counts[name] = max(self.counts[name], len(changes))
                     self._check(scope, changes, has_run=has_run)
@@ -156,7 +162,7 @@ class Copier:
                 return
             stalls = stalls + 1 if fewest is not None and count >= fewest else 0
             if stalls == 2:
-                raise failure or self._cannot_copy(where, shard)
+                raise failure or self._cannot_copy(differing_rows, shard)
             fewest = min(count, fewest or count)
             is_reversed = not is_reversed
 
@@ -200,6 +206,7 @@ class Copier:
         self, table: CopiedTable, shard: str, changes: Changes, *, is_reversed: bool
     ) -> IntegrityError | None:
         delete = partial(table.delete, only_unused=self._is_repair)
+        # The third item says whether foreign keys must act, in which case triggers stay on.
         steps: list[tuple[Callable[[Run, Sequence[Row]], str], list[Row], bool]] = [
             (delete, changes.deleted, bool(table.referenced))
         ]

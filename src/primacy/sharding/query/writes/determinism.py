@@ -27,15 +27,17 @@ _DEFAULTS_TO_NOW = re.compile("UNIX_TIMESTAMP|UNIXEPOCH|JULIANDAY|DATE|TIME|DATE
 
 def _calls(text: str, engine: str) -> list[tuple[Token, list[Token]]]:
     """Each word, with the parenthesized tokens that follow it."""
-    found = list(without_comments(text, engine))
+    tokens = list(without_comments(text, engine))
     open_at = []
     closing: dict[int, int] = {}
-    for index, token in enumerate(found):
+    for index, token in enumerate(tokens):
         if token.text == "(":
             open_at.append(index)
         elif token.text == ")" and open_at:
             closing[open_at.pop()] = index + 1
-    return [(each, found[n : closing.get(n, 0)]) for n, each in enumerate(found, 1) if each.keyword]
+    return [
+        (each, tokens[n : closing.get(n, 0)]) for n, each in enumerate(tokens, 1) if each.keyword
+    ]
 
 
 def clock_reads(text: str, engine: str) -> dict[Span, str]:
@@ -45,51 +47,52 @@ def clock_reads(text: str, engine: str) -> dict[Span, str]:
     a time argument. On SQLite, that argument can also be 'now', or a parameter that may have this
     value.
     """
-    found = {}
+    places = {}
     for word, rest in _calls(text, engine):
         where = word.start, (rest[-1] if rest else word).end
         if _DEFAULTS_TO_NOW.fullmatch(word.keyword):
+            # The time is the first argument, except that strftime() has its format before it.
             given = [each for each in rest if each.text not in "(,)"][word.keyword == "STRFTIME" :]
             first = given[0].text.lower() if given else ""
             if rest and first in ("", "'subsec'", "'subsecond'"):
-                found[where] = text[slice(*where)]
+                places[where] = text[slice(*where)]
             elif first == "'now'" and engine == "sqlite":
-                found[given[0].start, given[0].end] = _SQLITE_NOW
+                places[given[0].start, given[0].end] = _SQLITE_NOW
             elif MARKER.fullmatch(first) and engine == "sqlite":
-                found[given[0].start, given[0].end] = (
+                places[given[0].start, given[0].end] = (
                     f"iif({first} LIKE 'now', {_SQLITE_NOW}, {first})"
                 )
         elif _KEYWORD.fullmatch(word.keyword) or (rest and _CLOCK.fullmatch(word.keyword)):
-            found[where] = text[slice(*where)]
-    return found
+            places[where] = text[slice(*where)]
+    return places
 
 
 def calls_where(text: str, engine: str, is_wanted: Callable[[str], bool]) -> dict[Span, str]:
     """The innermost function calls whose text passes a test."""
-    found: dict[Span, str] = {}
+    places: dict[Span, str] = {}
     end = 0
     for word, rest in reversed(_calls(text, engine)):
-        if rest and (not found or rest[-1].end <= end):
+        if rest and (not places or rest[-1].end <= end):
             start = word.start
             if qualifier := _QUALIFIER.search(text, max(start - 70, 0), start):
                 start = qualifier.start()
             if is_wanted(call := text[start : rest[-1].end]):
-                found[start, rest[-1].end] = call
+                places[start, rest[-1].end] = call
                 end = start
-    return found
+    return places
 
 
 def code_with_routines(catalog: Catalog, text: str) -> list[str]:
     """The text, and the code of the routines and views that it uses."""
-    found = [text]
+    codes = [text]
     if not catalog.operators and not _may_name_code(catalog, text):
-        return found
-    for code in found:  # It grows.
+        return codes
+    for code in codes:  # It grows.
         uses = named(catalog, code)
         routines = (catalog.routines.get(name) for name in sorted(uses.calls))
         views = (each.view for each in uses.reads.values())
-        found += {each: 0 for each in (*routines, *views) if each and each not in found}
-    return found
+        codes += {each: 0 for each in (*routines, *views) if each and each not in codes}
+    return codes
 
 
 def _may_name_code(catalog: Catalog, text: str) -> bool:
@@ -147,7 +150,7 @@ class Hoisted:
         self.text = str(editor)
 
     def bind(self, run: Run) -> None:
-        for name, found in zip(
+        for name, value in zip(
             self.expressions, evaluate(run, list(self.expressions.values())), strict=True
         ):
-            run.values[name] = Sql(found.sql(run))
+            run.values[name] = Sql(value.sql(run))

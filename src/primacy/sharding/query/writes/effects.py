@@ -102,15 +102,15 @@ def effects_of(context: Context, text: str) -> Effects | None:
     if verb == "NOTIFY" and context.engine == "postgresql":
         return Effects(writes=True, notification=Notification(text))
     if verb in _SCHEMA_WORDS:
-        found = _schema_effects(context, text)
+        effects = _schema_effects(context, text)
     elif verb not in _CODE_WORDS:
         return None
     elif context.engine == "sqlite":
         _check_sqlite_counters(context, text, verb)
         return None
     else:
-        found = _statement_effects(context, text, verb)
-    return None if found == Effects() else found
+        effects = _statement_effects(context, text, verb)
+    return None if effects == Effects() else effects
 
 
 def _statement_effects(context: Context, text: str, verb: str) -> Effects:
@@ -121,12 +121,12 @@ def _statement_effects(context: Context, text: str, verb: str) -> Effects:
     _check_trigger_state(context, text)
     codes = code_with_routines(context.catalog, text)
     is_plain = len(codes) == 1 and verb != "DO" and not _MAY_HAVE_EFFECT.search(text)
-    found = Effects() if is_plain else _code_effects(context, codes, verb)
+    effects = Effects() if is_plain else _code_effects(context, codes, verb)
     if is_postgresql and may_notify(context.catalog, text):
-        found.may_notify = found.writes = True
-        if len(codes) == 1 and not (found.needs_one_shard or found.uses_sequence):
-            found.notification = notification_of(text)
-    return found
+        effects.may_notify = effects.writes = True
+        if len(codes) == 1 and not (effects.needs_one_shard or effects.uses_sequence):
+            effects.notification = notification_of(text)
+    return effects
 
 
 def _unquoted(string: str) -> str:
@@ -166,69 +166,75 @@ def _check_sqlite_counters(context: Context, text: str, verb: str) -> None:
 
 def _code_effects(context: Context, codes: list[str], verb: str) -> Effects:
     """`codes` has the statement first, and then the routines and views that it uses."""
-    found = Effects()
+    effects = Effects()
     for code in codes:
-        _scan(context, code, found)
-    found.uses_sequence = uses_sequence(context, codes[0])
-    if not (found.has_locks or found.uses_sequence or len(codes) > 1):
-        return found
+        _scan(context, code, effects)
+    effects.uses_sequence = uses_sequence(context, codes[0])
+    if not (effects.has_locks or effects.uses_sequence or len(codes) > 1):
+        return effects
     uses = reach(context.catalog, codes[0])
     is_sharded = any(context.table_of(each).is_sharded for each in uses.reads.values())
-    found.writes |= bool(uses.writes)
-    if found.has_locks and is_sharded:
+    effects.writes |= bool(uses.writes)
+    if effects.has_locks and is_sharded:
         raise refused(
             "a statement that uses a sharded table cannot take or release an advisory lock",
             "Do that in a statement of its own.",
         )
-    if found.uses_sequence:
+    if effects.uses_sequence:
         if is_sharded and verb not in _ROW_WRITES and not _is_row_write(context, codes[0]):
-            found.setval = _split_setval(context, codes[0])
-        found.columns = _sequence_columns(context, codes) if context.engine == "postgresql" else []
+            effects.setval = _split_setval(context, codes[0])
+        effects.columns = (
+            _sequence_columns(context, codes) if context.engine == "postgresql" else []
+        )
     for name in sorted(uses.calls & context.catalog.routines.keys()) if is_sharded else ():
         if reach(context.catalog, code := context.catalog.routines[name]).writes and code in codes:
             check_stored_code(context, code, f"the routine {name}")
-    return found
+    return effects
 
 
 def _split_setval(context: Context, text: str) -> tuple[str, str]:
-    """The usual way to continue after loaded rows is `setval(name, max(id))`."""
-    found = top_level(text, context.engine)
-    end = find(found, "FROM")
+    """Return a query for the arguments of `SELECT setval(...) FROM t`, and the result's name.
+
+    `setval(name, max(id))` is the usual way to continue after loaded rows. Other forms are refused.
+    """
+    parts = top_level(text, context.engine)
+    end = find(parts, "FROM")
     outline = " ".join(
-        each.keyword or ("()" if each.kind == "group" else ".") for each in found[:end]
+        each.keyword or ("()" if each.kind == "group" else ".") for each in parts[:end]
     )
     if context.engine == "postgresql" and re.fullmatch(
         r"SELECT (PG_CATALOG \. )?SETVAL \(\)( AS \S+)?", outline
     ):
-        arguments = next(each.text[1:-1] for each in found if each.kind == "group")
-        query = f"SELECT {arguments} {text[found[end - 1].end :]}"
+        arguments = next(each.text[1:-1] for each in parts if each.kind == "group")
+        query = f"SELECT {arguments} {text[parts[end - 1].end :]}"
         if not uses_sequence(context, query):
-            return query, found[end - 1].text if " AS " in outline else "setval"
+            return query, parts[end - 1].text if " AS " in outline else "setval"
     raise sequence_refusal("a query on a sharded table")
 
 
 def _is_row_write(context: Context, text: str) -> bool:
     """Whether a statement that starts with WITH or EXPLAIN changes rows."""
-    found = [each.keyword for each in top_level(text, context.engine)]
-    return next((each for each in found if each in (*_ROW_WRITES, "SELECT")), "") in _ROW_WRITES
+    keywords = [each.keyword for each in top_level(text, context.engine)]
+    return next((each for each in keywords if each in (*_ROW_WRITES, "SELECT")), "") in _ROW_WRITES
 
 
 def _sequence_columns(context: Context, codes: list[str]) -> list[tuple[Relation, Column]]:
     """The generated columns whose table or sequence is named, also in a string."""
     text = " ".join(codes).lower()
     is_named_later = "\0" in text or "cascade" in text
-    found = []
+    columns = []
     for relation in context.catalog.relations.values():
         if relation.parent or context.table_of(relation).scheme == "unsharded":
             continue
         for column in relation.columns:
             names = re.findall(r"\w+(?=\"?(?:'|$))", f"{column.default or ''} {relation.name}")
             if column.is_auto and (is_named_later or any(each.lower() in text for each in names)):
-                found.append((relation, column))
-    return found
+                columns.append((relation, column))
+    return columns
 
 
 def _scan(context: Context, code: str, found: Effects) -> None:
+    """Add the locks, settings and variables of one piece of code to `found`."""
     engine = context.engine
     all_tokens = list(without_comments(code, engine))
     if _UPDATES_SETTINGS.search(" ".join(t.text for t in all_tokens if t.kind != "string")):

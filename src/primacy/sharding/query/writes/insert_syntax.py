@@ -107,6 +107,7 @@ def _read_body(insert: Insert, text: str, body: list[Token], engine: str) -> Non
         insert.conflict = f"{text[body[alias].start : body[-1].end]} {insert.conflict}"
         body = body[:alias]
     rest = [each for each in body[1:] if each.keyword != "ROW"]
+    # A list of rows has groups that alternate with commas.
     is_list = len(rest) % 2 and all(
         e.text == "," if n % 2 else e.kind == "group" for n, e in enumerate(rest)
     )
@@ -135,15 +136,15 @@ def assignments(text: str, engine: str) -> list[tuple[str, str]]:
     """The columns and values of a SET list. A value is empty if a subquery gives several."""
     pairs: list[tuple[str, str]] = []
     for item in split_list(text, engine):
-        found = top_level(item, engine)
-        if (equals := next((each for each in found if each.text == "="), None)) is None:
+        tokens = top_level(item, engine)
+        if (equals := next((each for each in tokens if each.text == "="), None)) is None:
             raise syntax_error("an assignment has no =")
         value = item[equals.end :].strip()
-        if found[0].kind != "group":
+        if tokens[0].kind != "group":
             pairs.append((column_name(item[: equals.start], engine), value))
             continue
-        names = split_list(found[0].text[1:-1], engine)
-        inner = found[-1].text[1:-1]
+        names = split_list(tokens[0].text[1:-1], engine)
+        inner = tokens[-1].text[1:-1]
         values = (
             [] if first_word(inner, engine) in ("SELECT", "WITH") else split_list(inner, engine)
         )
@@ -154,10 +155,10 @@ def assignments(text: str, engine: str) -> list[tuple[str, str]]:
 
 
 def conflict_assignments(conflict: str, engine: str) -> list[tuple[str, str]]:
-    found = top_level(conflict, engine)
+    tokens = top_level(conflict, engine)
     pairs = []
     index = 0
-    while (index := find(found, "UPDATE SET", "KEY UPDATE", start=index) + 2) < len(found):
-        end = find(found, "WHERE", "ON CONFLICT", start=index)
-        pairs += assignments(conflict[found[index].start : found[end - 1].end], engine)
+    while (index := find(tokens, "UPDATE SET", "KEY UPDATE", start=index) + 2) < len(tokens):
+        end = find(tokens, "WHERE", "ON CONFLICT", start=index)
+        pairs += assignments(conflict[tokens[index].start : tokens[end - 1].end], engine)
     return pairs

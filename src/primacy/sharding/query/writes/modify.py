@@ -81,6 +81,8 @@ class ModifyPlan(Plan):
             for name, value in assignments(set_list, names.engine)
         }
         self._check_rowid()
+        # The text and the node of the value that is assigned to the shard key. The text is None if
+        # the key is left alone.
         self._new_key = self._assigned.get(self._context.column_key(table.key))
         self._key_value = None
         if self._new_key is not None:
@@ -88,6 +90,7 @@ class ModifyPlan(Plan):
         if kept_key.is_own_key(names, self._key_value, self._target):
             self._new_key = None
         self._is_reference = table.scheme == "reference"
+        # Whether it takes values from a sequence, which only the first shard may do.
         self._draws = table.is_sharded and uses_sequence(self._context, names.text)
         if self._target.relation:
             check_defaults(self._context, self._target.relation, self._assigned)
@@ -325,6 +328,7 @@ class ModifyPlan(Plan):
             )
 
     def _is_one_row(self) -> bool:
+        """Whether its WHERE clause fixes the whole primary key, and it has no subquery."""
         names = self._names
         fixed = {
             names.resolve(each.this)

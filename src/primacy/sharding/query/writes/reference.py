@@ -83,30 +83,34 @@ def write_reference(run: Run, write: Write) -> Result:
     changed = _changed_tables(context, target, cascades=_may_cascade(context, target, write))
     tables = [CopiedTable(run, each) for each in parents_first(context, [target, *changed])]
     scopes = [Scope(each) for each in tables if not each.is_virtual]
-    own = next((each for each in scopes if each.table.relation is target), None)
+    target_scope = next((each for each in scopes if each.table.relation is target), None)
     copier = Copier(run, scopes)
     lock(run, tables, [first])
-    is_narrow = own is not None and target not in changed
-    if own and copier.formats:
-        is_narrow &= all(PLAIN_TYPE.match(each.type) for each in own.table.key)
+    is_narrow = target_scope is not None and target not in changed
+    if target_scope and copier.formats:
+        is_narrow &= all(PLAIN_TYPE.match(each.type) for each in target_scope.table.key)
     with copier.same_time(first):
         with _explaining_reads():
-            before = (
-                own.table.keys(first, write.source) if own and is_narrow and write.source else None
+            keys_before = (
+                target_scope.table.keys(first, write.source)
+                if target_scope and is_narrow and write.source
+                else None
             )
             for scope in scopes:
-                if scope is own and is_narrow and (write.source or write.keys):
-                    scope.old_keys = set(before or ())
+                if scope is target_scope and is_narrow and (write.source or write.keys):
+                    scope.old_keys = set(keys_before or ())
                 elif scope.table.referenced:
                     with copier.exact_formats(first):
                         scope.old_keys = set(scope.table.keys(first))
         result = total(run.shards.write([write.request(run, first)]))
-    if before == [] and not (changed or result.rowcount):
+    if keys_before == [] and not (changed or result.rowcount):
         return result
     lock(run, tables, others)
     with _explaining_reads(), copier.exact_formats(first):
-        if own and is_narrow:
-            own.rows = _changed_rows(own.table, first, write, before, result.rowcount)
+        if target_scope and is_narrow:
+            target_scope.rows = _changed_rows(
+                target_scope.table, first, write, keys_before, result.rowcount
+            )
         for shard in others:
             with copier.same_time(shard):
                 if has_run := _runs_on_copy(context, write, tables, copier.fires_triggers(shard)):
@@ -142,6 +146,12 @@ def _runs_on_copy(
     tables: list[CopiedTable],
     fires_triggers: bool,  # noqa: FBT001 - the others are positional too.
 ) -> bool:
+    """Whether a copy runs the statement itself before it is compared.
+
+    It does if the write changes referenced keys or virtual tables, or if its triggers would fire
+    anyway, provided that the statement chooses the same rows on each shard. One that may not is
+    refused if it concerns a virtual table, or keys to which sharded tables refer.
+    """
     name = context.table_of(write.relation).name
     table = next(each for each in tables if each.relation.name == name)
     key = {each.name.lower() for each in table.key}
@@ -180,6 +190,7 @@ def _changed_rows(
 
 
 def _may_cascade(context: Context, target: Relation, write: Write) -> bool:
+    """Whether the write may set off a referential action."""
     referenced = {
         name.lower()
         for child in context.catalog.relations.values()
@@ -195,11 +206,11 @@ def _may_cascade(context: Context, target: Relation, write: Write) -> bool:
 def _changed_tables(context: Context, target: Relation, *, cascades: bool) -> list[Relation]:
     """The reference tables in which the triggers and foreign keys of `target` can change rows."""
     catalog = context.catalog
-    found: dict[str, Relation] = {}
+    changed: dict[str, Relation] = {}
     pending = [target]
     while pending:
         relation = pending.pop()
-        children = catalog.changed_with(relation)[1:] if cascades or found else []
+        children = catalog.changed_with(relation)[1:] if cascades or changed else []
         reached = [each for each in children if each.parent != relation.name]
         if cascades and any(
             k.has_action and catalog.find("", k.parent) is relation for k in relation.foreign_keys
@@ -209,10 +220,10 @@ def _changed_tables(context: Context, target: Relation, *, cascades: bool) -> li
             uses = reach(catalog, code)
             reached += catalog.relations.values() if uses.unknown else uses.writes.values()
         for table in map(context.table_of, reached):
-            if table.scheme == "reference" and table.name not in found:
-                found[table.name] = catalog.relations[table.name]
-                pending.append(found[table.name])
-    return list(found.values())
+            if table.scheme == "reference" and table.name not in changed:
+                changed[table.name] = catalog.relations[table.name]
+                pending.append(changed[table.name])
+    return list(changed.values())
 
 
 def may_replace(context: Context, relation: Relation, head: str) -> bool:

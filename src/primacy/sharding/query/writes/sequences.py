@@ -82,7 +82,7 @@ def check_stored_code(context: Context, code: str, place: str) -> None:
 
 
 def _generated_column(context: Context, relation: Relation, text: str) -> str:
-    """A column whose id the statement may leave to the server."""
+    """A column whose id the statement may leave to the server, or "" if there is none."""
     if not context.table_of(relation).is_sharded:
         return ""
     columns = [each.name for each in relation.columns if has_sequence(context, each)]
@@ -184,19 +184,20 @@ def adopt_sequence(run: Run, relation: Relation, column: Column) -> SequenceStat
         sequence = f"pg_catalog.pg_get_serial_sequence({run.bind(table)}, {run.bind(column.name)})"
     [(name, step, start, limit, may_use, may_read, may_set)] = _ask(run, _DESCRIBE.format(sequence))
     state = SequenceState(name, step, may_use=may_use, may_read=may_read)
-    if may_use and (used := run.shards.with_store(partial(ids.unadopted, counter=counter))):
-        floor = max(used.last, _largest(run, relation, column)) if step > 0 else 0
+    if may_use and (stored := run.shards.with_store(partial(ids.unadopted, counter=counter))):
+        floor = max(stored.last, _largest(run, relation, column)) if step > 0 else 0
         if floor >= max(start, 1):
             _advance(run, state, floor, may_set=may_set)
         limit = min(limit, {"smallint": 2**15, "integer": 2**31}.get(column.type, limit))
         ahead = max(floor, start) + min((limit - max(floor, start)) // 2, COUNTER_LEAD_MAX)
-        if not run.shards.with_store(partial(ids.adopt, counter=counter, seen=used, last=ahead)):
+        if not run.shards.with_store(partial(ids.adopt, counter=counter, seen=stored, last=ahead)):
             return adopt_sequence(run, relation, column)
     context.ids.sequences[counter] = state
     return state
 
 
 def _advance(run: Run, state: SequenceState, floor: int, *, may_set: bool) -> None:
+    """Move the sequence forward, so that its next value is above `floor`."""
     name = f"{run.bind(state.name)}::pg_catalog.regclass"
     last = f"coalesce(pg_catalog.pg_sequence_last_value({name}), pg_catalog.nextval({name}))"
     [(missing,)] = _ask(run, f"SELECT ({floor} - {last} + {state.step - 1}) / {state.step}")
@@ -209,11 +210,14 @@ def _advance(run: Run, state: SequenceState, floor: int, *, may_set: bool) -> No
 
 
 def _draw(run: Run, state: SequenceState, count: int) -> list[int]:
-    """Returns nothing if the current role may not use the sequence."""
+    """Take `count` values from the sequence, or none if the current role may not use it.
+
+    The same query waits for replicas (`DURABLY`), unless all values lie within `state.durable`.
+    """
     name = f"{run.bind(state.name)}::pg_catalog.regclass"
     is_joined = run.context.map.first_shard in run.shards.joined()
     logged = f"SELECT NULL::bigint WHERE {DURABLY} IS NOT NULL"
-    if reads := state.may_read and state.step > 0 and not is_joined:
+    if reads_log_count := state.may_read and state.step > 0 and not is_joined:
         # The server logs values ahead of their use, so that one wait covers several calls.
         end = f"least(last_value + log_cnt::numeric * {state.step}, {2**63 - 1})::bigint"
         logged = f"SELECT {end} FROM {state.name} WHERE {DURABLY} IS NOT NULL"
@@ -232,7 +236,7 @@ def _draw(run: Run, state: SequenceState, count: int) -> list[int]:
     try:
         [(values, end)] = _ask(run, sql)
     except ProgrammingError:
-        if not reads:
+        if not reads_log_count:
             raise
         state.may_read = False  # The privilege has been revoked.
         return _draw(run, state, count)

@@ -2,6 +2,10 @@
 
 The shard enforces it, so it also stops the clients of earlier releases. The shard releases it if
 its holder is silent for too long.
+
+A transaction on several shards is decided when its *commit row* is committed on one of them.
+`barrier.py` locks all gates to get a moment without decisions, in which snapshots or log positions
+of all shards can be taken that agree. A `Gate` has one engine's SQL for the lock and for those.
 """
 
 import re
@@ -22,6 +26,8 @@ _NAME = re.compile(rf"(?:primacy:)?({ID_PATTERN}):([\w-]+)(?::\d+)?")
 
 
 class Reading(NamedTuple):
+    """What a shard reports at its gate. `fence` is the lowest map version that it serves."""
+
     fence: int
     stamp: int | None = None
     """It changes, for good, before a further commit row is visible. Not every engine has one."""

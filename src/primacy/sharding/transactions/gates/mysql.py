@@ -2,6 +2,10 @@
 
 LOCK TABLES cannot serve: its shared form starves behind overlapping commits, and its exclusive
 form waits for dumps and backups.
+
+`base.py` says what a gate is for. Its row is in the table of decisions, with the id 'gate', and
+only the insertion of a commit row takes the shared lock. `lock` selects the row FOR UPDATE, and
+sets a short idle timeout, so that the server disconnects a holder that has frozen.
 """
 
 from primacy.driver.exceptions import Error, Unavailable
@@ -26,7 +30,9 @@ _UNLOCK = (
     " COMMIT; SET SESSION wait_timeout = DEFAULT"
 )
 _EVICTABLE = "DO GET_LOCK(CONCAT('primacy_router_', CONNECTION_ID()), 0)"
+"""Takes the user lock by which a move finds the connections that it may end."""
 _PIN = f"SELECT version INTO @_primacy FROM {FENCE_TABLE} WHERE id = 1 LOCK IN SHARE MODE"
+"""Keeps the fence from being raised until the transaction ends."""
 
 
 class MySqlGate(Gate):

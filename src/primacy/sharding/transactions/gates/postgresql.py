@@ -1,7 +1,11 @@
 """The gate on PostgreSQL is a lock on an empty table, which a trigger takes for each commit row.
 
 Locking the table of decisions itself would also wait for autovacuum, and need more privileges.
-The stamp is the time of the last passage. It is kept in a sequence, which is not transactional.
+`base.py` says what a gate is for. The triggers' locks do not conflict with each other, but all
+conflict with the one that `lock` takes.
+
+The trigger also stores the time as the *stamp*, so a reader that sees the same stamp twice knows
+that no commit row has passed in between. It is kept in a sequence, which is not transactional.
 """
 
 from primacy.driver.exceptions import Unavailable
