@@ -1,4 +1,9 @@
-"""What an engine implements to support links. The records, topologies and commands are shared."""
+"""What an engine implements to support links. The records, topologies and commands are shared.
+
+A *site* is a cluster with a primary of its own, and a *link* brings the changes of another site,
+its *peer*, to this one. Each change carries the number of its *origin*, one site's unbroken history
+of writes. A site's *positions* say how far it has applied each origin's changes.
+"""
 
 import threading
 from collections.abc import Mapping

@@ -131,17 +131,21 @@ class NativeLink:
         timeout or a stop, the channel is removed for a retry.
         """
         run = self._run
-        seen = upstream_of(channel)
-        is_in_the_way = seen.is_sql_stopped and seen.sql_error_code == ER.TABLE_EXISTS_ERROR
+        upstream = upstream_of(channel)
+        is_in_the_way = upstream.is_sql_stopped and upstream.sql_error_code == ER.TABLE_EXISTS_ERROR
         if is_in_the_way and recovery.drop_unfinished_table(self._own, run.peer):
             channels.remove(self._own, run.peer)
-        elif seen.is_sql_stopped and seen.sql_error_code not in (0, DEADLOCK, LOCK_WAIT_TIMEOUT):
-            self._hold_at_conflict(channel, seen.sql_error)
-        elif seen.io_error_code:
-            raise self._refusal(seen.io_error_code, seen.io_error)
-        elif seen.is_io_stopped or seen.is_sql_stopped:
+        elif upstream.is_sql_stopped and upstream.sql_error_code not in (
+            0,
+            DEADLOCK,
+            LOCK_WAIT_TIMEOUT,
+        ):
+            self._hold_at_conflict(channel, upstream.sql_error)
+        elif upstream.io_error_code:
+            raise self._refusal(upstream.io_error_code, upstream.io_error)
+        elif upstream.is_io_stopped or upstream.is_sql_stopped:
             channels.remove(self._own, run.peer)
-        elif seen.io_running == "Yes":
+        elif upstream.io_running == "Yes":
             run.state = "running"
             run.error = None
             count = sum(int(str(each)) for key, each in channel.items() if key.endswith("_Groups"))
@@ -185,10 +189,16 @@ class NativeLink:
         return Unavailable(error, hint="Check the network and the other site.")
 
     def _measure_lag(self) -> None:
-        """Asking the peer every time also notices when it is gone."""
+        """Update the lag. Asking the peer every time also notices when it is gone.
+
+        The *goal* is the peer's positions at some earlier time. Once this site has reached them, it
+        is complete up to that time, and the peer's present positions become the next goal.
+        """
         latest = self._clock.wall_s(), catalog.positions(self._peer)
-        own, (since_s, wanted) = catalog.positions(self._own), self._goal
-        self._run.is_caught_up = all(own.get(domain, 0) >= last for domain, last in wanted.items())
+        applied, (since_s, wanted) = catalog.positions(self._own), self._goal
+        self._run.is_caught_up = all(
+            applied.get(domain, 0) >= last for domain, last in wanted.items()
+        )
         if self._run.is_caught_up or self._run.complete_until_s is None:
             self._run.complete_until_s = since_s
         if self._run.is_caught_up:

@@ -1,7 +1,15 @@
 """Copies changes from another SQLite site's feed into this site.
 
+An *origin* is one site's unbroken history of writes, and a *stamp* is a change's logical time. The
+peer also passes on the changes of other origins. Each round downloads whole transactions into a
+temporary file, the *spool*, and merges those that this site has not seen.
+
 Each origin's position decides what is applied, and is stored with the changes. The position in the
 peer's log is only a shortcut: when it is missing or invalid, the log is read from its beginning.
+
+The *goal* is what the peer had at some moment. A site that already has all of it can skip that part
+of the log. One that still lacks some of it at the log's end has missed changes that the peer has
+discarded, and the link stops as expired.
 """
 
 import math
@@ -42,7 +50,7 @@ _ENTRY = struct.Struct("<QI")
 
 def check_peer_state(own: SiteState, peer: SiteState, name: str) -> None:
     """Raise `LinkStopped` unless the two databases can exchange changes."""
-    ours, theirs = (SiteIdentity(it.name, it.origin, it.baseline) for it in (own, peer))
+    ours, theirs = (SiteIdentity(state.name, state.origin, state.baseline) for state in (own, peer))
     check_identities(ours, theirs, name)
 
 

@@ -2,6 +2,10 @@
 
 The server does the merging (`engines/sqlite/storage/merge`). Methods that only read also work for
 a read-only user and on a replica.
+
+`api.py` defines sites, origins and positions. A *rule* says how conflicting writes to a table or
+column are settled. A row is *withheld* if a constraint keeps it out of its table after a merge. It
+then stays in a conflict record until it is restored or discarded.
 """
 
 import math
@@ -276,6 +280,11 @@ class Site:
         self._call(NotePeer(name, is_older))
 
     def _apply_batch(self, messages: list[bytes], cursor: tuple[str, str] | None) -> int:
+        """Merge one batch, and return the number of new messages.
+
+        If a conflict needs the application's callback, the server replies with *questions*, and the
+        batch is sent again with their answers.
+        """
         answers: dict[bytes, Value] = {}
         while True:
             reply = self._call(Apply(messages, self._max_skew_s, cursor, answers))

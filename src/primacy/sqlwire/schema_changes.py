@@ -1,7 +1,11 @@
 """Finds the objects that a schema change of MariaDB or MySQL names. No I/O.
 
-The objects are compared afterwards. A name too many does no harm, since an object that no server
-has is equal on all of them.
+Each replica runs such a statement itself, so the objects are then compared between the nodes. A
+name too many does no harm, since an object that no server has is equal on all of them.
+
+`ALTER TABLE t ADD INDEX (a)` changes only the definition of `t`. `ALTER TABLE t MODIFY a int`
+computes new values, so `may_change_rows` asks for its rows to be compared too. `code` is always a
+statement's tokens without comments.
 """
 
 import re
@@ -46,8 +50,8 @@ def named_objects(code: Sequence[Token], schema: str) -> list[Named]:
     code = without_settings(code)
     if not (head := _head(code)):
         return []
-    found = _named(head, code[len(head) :], schema)
-    return [each for each in dict.fromkeys(found) if _is_valid(each)]
+    objects = _named(head, code[len(head) :], schema)
+    return [each for each in dict.fromkeys(objects) if _is_valid(each)]
 
 
 def is_schema_change(code: Sequence[Token]) -> bool:
@@ -129,7 +133,11 @@ def _following(code: Sequence[Token], word: str) -> Iterator[Sequence[Token]]:
 
 
 def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterator[Named]:
-    """A table that gets a new name is compared in full, since that may have been due before."""
+    """Yield the table of an ALTER TABLE, and any other that it names.
+
+    A table that gets a new name is compared in full, since that may have been due under the old
+    one.
+    """
     table = leading_name(rest)
     start = 2 if rest and rest[0].keyword == "IF" else 0
     actions = rest[start + (3 if table.schema else 1) :]

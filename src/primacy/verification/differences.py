@@ -1,4 +1,9 @@
-"""Decides from several readings of a range whether its copies differ, and how. No I/O."""
+"""Decides from several readings of a range whether its copies differ, and how. No I/O.
+
+A *reading* is the set of keys and row hashes that one node listed for the range at one moment.
+`disputed_rows` finds the rows whose absence no concurrent write explains, `difference_in` groups
+the nodes by those rows, and `explain` puts the result into words.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -43,9 +48,9 @@ def disputed_rows(readings: Mapping[NodeId, Sequence[RowHashes]]) -> RowHashes:
     been read in turns, each having caught up with the one before, and a hash must never return
     after it has changed. A write then cannot account for such a row.
     """
-    kept = [frozenset.intersection(*each) for each in readings.values()]
+    always_present = [frozenset.intersection(*each) for each in readings.values()]
     seen_by_all = frozenset.intersection(*(frozenset().union(*each) for each in readings.values()))
-    return frozenset().union(*kept) - seen_by_all
+    return frozenset().union(*always_present) - seen_by_all
 
 
 def difference_in(
@@ -94,6 +99,7 @@ def explain(difference: Difference) -> list[str]:
 
 
 def _how(key: str, own: str, other: str) -> str:
+    """Describe a row from its two hashes, with {0} and {1} for the groups that have them."""
     if key == WHOLE_RANGE:
         own_count, other_count = (each.partition(",")[0] for each in (own, other))
         if own and other and own_count != other_count:

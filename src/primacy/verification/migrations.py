@@ -2,6 +2,10 @@
 
 Each is a key of its own, which a later change of the same object overwrites. Progress is saved only
 if the key is unchanged, so a comparison never settles a change that was recorded after it began.
+
+These servers replicate a schema change as a statement, which can have another result on a replica.
+An agent that finds one therefore records what it has touched as `Due`, and the primary later
+compares that on all nodes.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -43,7 +47,11 @@ class Due(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.target.until is not None
 
     def next_attempt(self, primary: NodeId, replicas: Collection[NodeId]) -> "Due | None":
-        """Return the state from which to go on, or None if none of `replicas` needs comparing."""
+        """Return the state from which to go on, or None if none of `replicas` needs comparing.
+
+        An interrupted comparison continues if the primary and one of the replicas were part of it.
+        Otherwise one begins with the replicas that have not been compared with this primary.
+        """
         compared = self.compared if primary in self.compared else frozenset()
         if primary in self.comparing and (remaining := self.comparing.intersection(replicas)):
             return replace(self, compared=compared, comparing=remaining | {primary})
@@ -64,9 +72,9 @@ async def record_changes(
     if not dues:
         return
     if any(due.origin is None for due in dues.values()):
-        for name, known in (await read_prefix(store, DUE_PREFIX, Due)).items():
+        for name, recorded in (await read_prefix(store, DUE_PREFIX, Due)).items():
             if (due := dues.get(DUE_PREFIX + name)) and due.origin is None:
-                dues[DUE_PREFIX + name] = replace(due, origin=known.origin)
+                dues[DUE_PREFIX + name] = replace(due, origin=recorded.origin)
     puts = [Put(key, encoded(due)) for key, due in dues.items() if compares]
     for start in range(0, max(len(puts), 1), CHANGES_AT_ONCE):
         migration = Put(MIGRATION_KEY, encoded(Migration(clock.wall_s(), is_due=compares)))
@@ -74,6 +82,7 @@ async def record_changes(
 
 
 def _dues(change: SchemaChange, node: NodeId) -> Iterator[Due]:
+    """The changed definition and perhaps its rows, or all definitions if no object is named."""
     targets = []
     if (named := change.named) is None:
         targets.append(Range(OBJECTS))

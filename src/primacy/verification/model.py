@@ -1,4 +1,10 @@
-"""Tables, ranges and digests, and the interface through which an engine's copy is read."""
+"""Tables, ranges and digests, and the interface through which an engine's copy is read.
+
+Copies of a database are compared without moving their rows. Each table is divided into *ranges*,
+and each node computes a *digest* of every range. Only where the digests differ are single rows
+hashed and listed. A range is measured in *units*: pages on PostgreSQL, and rows on the other
+engines. `comparison.py` has the steps.
+"""
 
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager

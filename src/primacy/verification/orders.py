@@ -1,4 +1,13 @@
-"""What the primary asks of each copy during a comparison, and how a copy carries that out."""
+"""What the primary asks of each copy during a comparison, and how a copy carries that out.
+
+The kinds of order are:
+
+- `version` returns the server's release series.
+- `hash` returns a digest of each range, and `list` the hashes of its rows.
+- `split` divides a range into smaller ones.
+- `pause` stops a replica's applier and returns its position.
+- `join` opens a snapshot that matches the primary's, and `release` closes it.
+"""
 
 from collections.abc import Callable
 from functools import cache

@@ -101,6 +101,7 @@ def take_sample(
                     table.size_bytes if is_whole else min(read_bytes, table.size_bytes)
                 )
         reader.close()
+        # DDL can show through the snapshot, so leave out the tables that it changed meanwhile.
         unchanged = shapes.items() & _shapes(reader, list(starts.values())).items()
     kept = sorted(name for name, _ in unchanged if name in hashed)
     return Sample(

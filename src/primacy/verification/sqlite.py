@@ -2,6 +2,10 @@
 
 Digests cover rowids, stored values with their types, and AUTOINCREMENT counters. The reader opens
 the file by itself, so the hashing takes no time from the server's process.
+
+`model.Reader` describes the methods. All nodes get a snapshot at one log position in three steps:
+the replicas `pause`, the primary opens its snapshot in `pin`, and each replica applies the log up
+to exactly that position in `join`.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -296,6 +300,7 @@ class SqliteReader:
 
 
 def _layout(connection: apsw.Connection, table: TableName) -> _Layout:
+    """Describe a table, with its rowid as the key or, without one, its primary key."""
     if table == DEFINITIONS:
         return _Layout(_DEFINITIONS, ("object",), ("",), "object", ("tbl_name", "sql"))
     if table.name == SEQUENCE:  # Its rowids depend on the order of the first inserts.

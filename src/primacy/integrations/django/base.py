@@ -1,4 +1,11 @@
-"""Django's SQLite backend, running on the primacy driver."""
+"""Django's SQLite backend, running on the primacy driver.
+
+Each class adapts the part of that backend which assumes a local file. Most of `DatabaseWrapper`
+concerns one difference. If an application catches an error inside `atomic`, Django may roll the
+block back without raising. A cluster has errors that a file does not, such as a failover, and the
+application would then take lost writes for committed ones. Such a block therefore ends with an
+error.
+"""
 
 import re
 import sys

@@ -2,6 +2,16 @@
 
 `primacy exec` has this module imported when a Python process starts, so it loads the driver only
 when one of the paths is opened.
+
+The first redirection calls `_install`, which changes the process in three ways:
+
+1. `sqlite3.connect` and sqlite3's classes (`classes.py`) are replaced by ones that look at the
+   path.
+2. `shutil.copyfile` copies a snapshot of the cluster in place of the file.
+3. An audit hook refuses other uses of the path as a file (`file_access.py`), and notices databases
+   that are not redirected (`other_files.py`).
+
+Under `primacy exec`, the path itself holds a *placeholder*, a text file that SQLite cannot open.
 """
 
 import atexit

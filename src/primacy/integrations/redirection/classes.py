@@ -3,6 +3,10 @@
 A subclass may call `sqlite3.Cursor.execute(self, ...)` instead of using `super()`. The method of
 the real class would look for a local database. A program may also open its database by calling the
 class of its connections instead of `sqlite3.connect`.
+
+sqlite3's classes are written in C and cannot be changed. A *stand-in* is a subclass that takes the
+original's name. Its metaclass sends such calls to primacy's driver if the instance belongs to a
+cluster, and makes `isinstance` answer as for the original.
 """
 
 import sys
@@ -81,10 +85,14 @@ def stand_in_for_connection(original: Any, opener: Opener) -> type:
 
 @cache
 def _dispatching(method: Any) -> Callable[..., Any]:
+    """Wrap a method of sqlite3, so that an object of the driver gets the driver's method."""
+
     @wraps(method)
     def call(instance: object, /, *arguments: Any, **options: Any) -> Any:
-        own = _driver_class(method.__objclass__.__name__)
-        chosen = getattr(own, method.__name__) if isinstance(instance, own) else method
+        driver_class = _driver_class(method.__objclass__.__name__)
+        chosen = (
+            getattr(driver_class, method.__name__) if isinstance(instance, driver_class) else method
+        )
         return chosen(instance, *arguments, **options)
 
     return call

@@ -1,4 +1,9 @@
-"""Does on a cluster what a program means to do with its database file, or refuses it."""
+"""Does on a cluster what a program means to do with its database file, or refuses it.
+
+The hooks in `__init__.py` call this when the program opens, copies, deletes or replaces a
+redirected path. An empty cluster counts as a file that does not exist yet. `placeholder.py`
+describes what is really at the path.
+"""
 
 import sqlite3
 from contextlib import closing
@@ -78,7 +83,10 @@ class ClusterFile:
         return not self._path.exists() and is_empty(self._target)
 
     def check(self, use: Use) -> None:
-        """The error is no `OSError`, which programs take to mean that there is no database yet."""
+        """Refuse a use of the path as a file, if the cluster has data or the use would read some.
+
+        The error is no `OSError`, which programs take to mean that there is no database yet.
+        """
         reads_content = (
             use in ("read", "moved") and self._path.exists() and self._path.stat().st_size
         )

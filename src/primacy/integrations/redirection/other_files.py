@@ -61,7 +61,10 @@ def warn(text: str) -> None:
 
 
 def _stamp_of(path: str) -> _Stamp:
-    """An empty WAL does not count, because a reader creates one too."""
+    """The sizes and modification times of a database and its WAL.
+
+    An empty WAL does not count, because a reader creates one too.
+    """
     stamp = []
     for name in (path, f"{path}-wal"):
         with suppress(OSError):

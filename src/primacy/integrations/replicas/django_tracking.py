@@ -1,4 +1,12 @@
-"""Follows what a Django connection writes, and how it changes its own state."""
+"""Follows what a Django connection writes, and how it changes its own state.
+
+The router in `django.py` needs both facts before it sends a read to a replica. After a write, the
+replica must first catch up. After a change of *state*, such as a SET or a temporary table, the
+replica's connection could give another answer, unless it has run the same statements.
+
+Django does not tell a router or a wrapper where a statement comes from, so the last functions here
+look at the call stack.
+"""
 
 import hashlib
 import inspect
@@ -37,6 +45,7 @@ class ConnectionState:
         self.changes = hashlib.sha256(self.changes + description.encode(errors="replace")).digest()
 
     def note_unknown_change(self) -> None:
+        """Give it a digest that no other connection can match."""
         self.changes = secrets.token_bytes()
 
 
@@ -72,6 +81,7 @@ class Tracker:
         )
 
     def note(self, effects: Effects) -> None:
+        """Record a statement. It counts as a write unless it is known to be a plain read."""
         has_other_calls = not self._catalog.are_known_to_read(effects.functions)
         if self.connection.in_atomic_block or has_other_calls or not effects.only_reads:
             self.note_write()

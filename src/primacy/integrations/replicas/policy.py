@@ -5,6 +5,9 @@ had at some moment is at most as stale as that moment is old.
 
 A write only marks the token as pending, and the next read replaces it with the primary's position.
 This adds nothing to a commit, and also covers a commit whose outcome is unknown.
+
+The *token* is the log position that covers a client's own writes. A replica may serve a read once
+it has reached both the token and a recent *sample* of the primary's position.
 """
 
 import math
@@ -85,9 +88,9 @@ class ReadPolicy:
             return False
         wanted = [each for each in (token.value, bound) if each]
         deadline_s = self._clock.now_s() + self._wait_s
-        while (have := unscoped(replica, positions.visible)) is not None:
+        while (visible := unscoped(replica, positions.visible)) is not None:
             try:
-                if all(positions.covers(have, each) for each in wanted):
+                if all(positions.covers(visible, each) for each in wanted):
                     return True
             except (ValueError, Rejected):
                 token.mark_written()  # The next read replaces a malformed token with a safe one.
@@ -98,7 +101,10 @@ class ReadPolicy:
         return False
 
     def _bound(self, positions: Positions, primary: Query) -> str | None:
-        """Return the oldest known position of the primary that is within the bound."""
+        """Return the oldest known position of the primary that is within the bound.
+
+        It is "" if there is no bound, and None if no such position is known.
+        """
         if self._max_lag_s == math.inf:
             return ""
         now_s = self._clock.now_s()
@@ -114,7 +120,7 @@ class ReadPolicy:
 
 
 def unscoped(query: Query, statement: str) -> str | None:
-    """Within a request, primacy's driver would first wait for the newest token."""
+    """Run a query outside the web request's scope, where the driver would wait for its token."""
     previous = current_scope.set(None)
     try:
         return query(statement)

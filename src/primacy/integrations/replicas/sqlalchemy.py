@@ -1,4 +1,13 @@
-"""A SQLAlchemy session that reads from replicas and still sees its own writes."""
+"""A SQLAlchemy session that reads from replicas and still sees its own writes.
+
+`ReplicaSession.get_bind` chooses the connection for each statement:
+
+1. Once a transaction has run a statement that needs the primary, it stays there.
+2. `Replicas.can_answer` requires a SELECT that only reads. No connection in the primary's pool may
+   have state of its own, such as a setting or a temporary table, since the read could depend on it.
+3. `Replicas.connect` requires a replica with the same settings that is recent enough and has the
+   session's own writes (`policy.py`). The transaction keeps that choice.
+"""
 
 from collections.abc import Mapping
 from functools import partial
@@ -132,10 +141,14 @@ class Replicas:
         return replica if is_usable else None
 
     def _settings_of(self, primary: Engine) -> str:
-        """Empty if its transactions protect their reads, or if it cannot be asked."""
-        known = self._settings.setdefault(primary.pool, {})
+        """The primary's settings, which a replica must match, or "" if no replica may be used.
+
+        That is so if the primary cannot be asked, or if its isolation level protects what a
+        transaction has read, which it cannot do for a read elsewhere.
+        """
+        by_level = self._settings.setdefault(primary.pool, {})
         level = primary.get_execution_options().get("isolation_level")
-        if level not in known:
+        if level not in by_level:
             positions_of(primary.dialect.name)  # Refuses other databases.
             ask = partial(unscoped, partial(_ask, primary))
             settings = ask(SESSION_QUERIES[primary.dialect.name].settings)
@@ -147,14 +160,14 @@ class Replicas:
             # MariaDB and MySQL have this level by default, so only a request for it counts.
             asked = level or getattr(primary.dialect, "_on_connect_isolation_level", None) or ""
             wants_snapshot = asked.upper().startswith("REPEATABLE")
-            known[level] = "" if int(is_protected) or wants_snapshot else settings
-        return known[level]
+            by_level[level] = "" if int(is_protected) or wants_snapshot else settings
+        return by_level[level]
 
     def _effects_of(self, statement: Any, dialect: Dialect) -> Effects:
         """Only the compiled text shows what mappings and loader options add."""
         key = statement._generate_cache_key()  # noqa: SLF001  # SQLAlchemy has no public accessor.
-        if key is not None and (known := self._effects.get(key.key)) is not None:
-            return known
+        if key is not None and (cached := self._effects.get(key.key)) is not None:
+            return cached
         try:
             effects = effects_of(str(statement.compile(dialect=dialect)), _engine_of(dialect))
         except SQLAlchemyError:

@@ -4,6 +4,10 @@ They are read from `information_schema`, because the text of `SHOW CREATE TABLE`
 table was created, which differs on a replica after `CREATE TABLE ... SELECT`.
 
 On MariaDB, a view is hashed without its columns, because describing those can call its functions.
+
+To a comparison, the definitions look like one table with a row for each object, whose key is its
+`Name`. `hashes` lists the objects of a range, reads each one's rows from the `_SOURCES` of its
+kind, and hashes them.
 """
 
 import re
@@ -176,7 +180,10 @@ def hashes(session: Session, within: Range) -> list[tuple[str, str]]:
 def _described(
     session: Session, kind: str, outer: str, names: Sequence[str], *, is_exact: bool
 ) -> list[Parts]:
-    """With `is_exact`, the result is what releases up to 0.6.0 hash, and must not change."""
+    """Read the rows that describe each of the objects `names` of the schema or host `outer`.
+
+    With `is_exact`, the result is what releases up to 0.6.0 hash, and must not change.
+    """
     if kind == "account":
         return [_account(session, outer, name) for name in names]
     if kind == "table" and session.ignores_case:
@@ -202,8 +209,8 @@ def _read(session: Session, source: Source, outer: str, names: Sequence[str]) ->
     """Ask only for the columns that are hashed. Others are slow, or would open a view."""
     view, key, columns = source
     outer_column, name_column = key.split()
-    known = session.columns_of(f"information_schema.{view}")
-    outputs = ", ".join(each if each in known else "NULL" for each in columns.split())
+    available = session.columns_of(f"information_schema.{view}")
+    outputs = ", ".join(each if each in available else "NULL" for each in columns.split())
     # MariaDB tests this before it opens a table, but by default ignores case and accents.
     exactly = "BINARY " if session.is_mariadb and len(names) > 1 else ""
     rows = session.rows(
@@ -212,10 +219,10 @@ def _read(session: Session, source: Source, outer: str, names: Sequence[str]) ->
         outer,
         tuple(names),
     )
-    found: dict[str, Rows] = {name: [] for name in names}
+    rows_by_name: dict[str, Rows] = {name: [] for name in names}
     for name, *values in rows:
-        found[names[0] if len(names) == 1 else _text(name)].append(values)
-    return found
+        rows_by_name[names[0] if len(names) == 1 else _text(name)].append(values)
+    return rows_by_name
 
 
 def _columns_of_tables(
@@ -226,16 +233,20 @@ def _columns_of_tables(
     if len(tables) > 1:
         with suppress(Corrupt, Unavailable), session.holding_all(schema, tables):
             return _read(session, source, schema, tables)
-    found: dict[str, Rows] = {}
+    rows_by_name: dict[str, Rows] = {}
     for name in tables:
         with session.freezing(TableName("", schema, name)):
             if session.base_tables(schema, [name]):
-                found |= _read(session, source, schema, [name])
-    return found
+                rows_by_name |= _read(session, source, schema, [name])
+    return rows_by_name
 
 
 def _respelled(session: Session, source: Source, row: list[object]) -> list[object]:
-    """After `CREATE TABLE ... SELECT`, a replica has parsed the primary's text of the table."""
+    """Remove the differences of spelling that do not change a definition's meaning.
+
+    They arise after `CREATE TABLE ... SELECT`, where a replica parses the primary's text of the
+    table.
+    """
     values = dict(zip(source[2].split(), row, strict=True))
     if session.is_mariadb and values.get("COLUMN_DEFAULT") == "NULL":
         values["COLUMN_DEFAULT"] = None

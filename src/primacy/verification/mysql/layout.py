@@ -1,4 +1,9 @@
-"""Builds the SQL that selects and hashes a range of one table's rows."""
+"""Builds the SQL that selects and hashes a range of one table's rows.
+
+A range lies between two values of a unique index, preferably the primary key. A row is hashed as
+its stored columns with commas between them. A value that could itself contain a comma is preceded
+by its length, or replaced by its own hash if it can be long.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -85,7 +90,11 @@ class Layout:
         return " + ".join([str(16 + 6 * (len(self.columns) - len(varying))), *varying])
 
     def _compared(self, key: Key, before_last: str, last: str) -> str:
-        """Spell the comparison out, since MariaDB uses no index to compare two rows."""
+        """Compare the key's columns with `key`, as in `a > 1 OR a = 1 AND b > 2`.
+
+        MariaDB would use no index for `(a, b) > (1, 2)`. `last` is the operator for the last
+        column, and `before_last` that for the others.
+        """
         if len(key) != len(self.key):
             raise Unavailable(f"the key of {self.table} has changed", hint="Try again.")
         condition = ""
@@ -108,6 +117,7 @@ def held_layout(session: Session, table: TableName) -> Iterator[Layout]:
 
 
 def _layout_of(session: Session, table: TableName) -> Layout:
+    """Describe the table. Its key is the usable start of the first unique index that has one."""
     described = session.rows(_COLUMNS, table.schema, table.name)
     if not described:
         raise TableGone(table)

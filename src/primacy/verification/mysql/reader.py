@@ -2,6 +2,10 @@
 
 The server hashes the rows. Their hashes are added up, so their order does not matter and equal
 rows do not cancel out. A table without a usable key is a single range.
+
+`model.Reader` describes the methods. To tell a real difference from a write that is on its way, the
+primary locks the range in `pin`. Each replica then catches up and opens a snapshot in `join`. Since
+the range cannot change meanwhile, all snapshots must have the same rows in it.
 """
 
 import re
@@ -161,8 +165,8 @@ class MySqlReader:
                 tests = ", ".join(f"EXISTS (SELECT 1 FROM {qualified(each)})" for each in some)
                 holding = self._session.holding_all(schema, [each.name for each in some])
                 with suppress(Corrupt, Unavailable), holding as holder:
-                    found = zip(some, holder.rows(f"SELECT {tests}")[0], strict=True)
-                    empty |= {table: _EMPTY for table, has_rows in found if not has_rows}
+                    answers = zip(some, holder.rows(f"SELECT {tests}")[0], strict=True)
+                    empty |= {table: _EMPTY for table, has_rows in answers if not has_rows}
         return empty
 
     def describe(self, within: Range) -> str:

@@ -1,4 +1,12 @@
-"""A connection whose results do not depend on the server's defaults."""
+"""The connection on which a MariaDB or MySQL copy is read for a comparison.
+
+It fixes the settings on which results depend, and turns errors into `Corrupt` for damaged tables
+and `Unavailable` for all else.
+
+It has all privileges, so it must never open a user's view, which could run that user's functions.
+`holding`, `holding_all` and `freezing` therefore lock a name while it is used, so that no view can
+take a table's place. The last two use a second connection, the *freezer*.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -1,6 +1,10 @@
 """Chooses and opens the connection on which a table is read with the rights of its owner.
 
 If there is none, the table is not read. A superuser's connection never takes its place.
+
+Planning a query of a table can run its owner's functions, such as those in an index, and these must
+not get a superuser's rights. A *reader* is a role that primacy creates in order to log in with one
+owner's rights. A standby cannot create roles, so it has the primary do that and waits for them.
 """
 
 from contextlib import suppress
@@ -41,7 +45,10 @@ class Owners:
 
     @property
     def _present(self) -> Session:
-        """The planner uses the newest indexes of a table, whichever owner a snapshot shows."""
+        """A session outside any snapshot, which shows who owns a table now.
+
+        The planner uses the newest indexes of a table, whichever owner a snapshot shows.
+        """
         return self._outside if self._session.has_snapshot else self._session
 
     def select(self, query: table_query.TableQuery, owner: Owner) -> list[tuple[str, ...]]:
