@@ -233,6 +233,7 @@ class Comparison:
         self._counts.update((node, part.table) for node in (*smaller, *difference.damaged))
 
     def _counted(self, part: Range, by_node: Mapping[NodeId, T]) -> dict[NodeId, T]:
+        """Leave out the nodes that have reached `DIFFERENCES_PER_TABLE` in this table."""
         return {
             node: each
             for node, each in by_node.items()

@@ -126,6 +126,7 @@ class Loader:
             lock(self._run(), [CopiedTable(self._run(), relation)], self._shards)
         has_triggers = bool(triggers_of(context, relation))
         is_known = all(context.catalog.column(relation, each) for each in self._names)
+        # A COPY without rows checks the statement, but would also fire statement triggers.
         empty = self._statement(), (CopyInput(tuple),)
         for shard in self._shards:
             check = ("SELECT 1", None) if has_triggers and is_known else empty
@@ -170,6 +171,7 @@ class Loader:
         rows = self._spool()
         for block in Reader(self._copy.format, 0).blocks(_contents(spool)):
             rows.writelines(each[0] for each in block)
+        # The header has been removed, so a line's number in the input is one higher if it had one.
         data = CopyInput(partial(_contents, rows), self._copy.format.has_header.__add__)
         write = Write(relation, self._statement(), data=data)
         self._count = write_reference(self._run(), write).rowcount
@@ -206,6 +208,7 @@ class Loader:
     def _divided(
         self, block: list[Record], router: KeyRouter | None, line: int, sent: Future[None]
     ) -> dict[str, CopyInput]:
+        """Return each shard's part of a block, which starts at `line` of the input."""
         if router is None:
             data = [b"".join([each[0] for each in block])]
             return dict.fromkeys(self._shards, CopyInput(data.__iter__, (line - 1).__add__))

@@ -71,6 +71,7 @@ class ConsistentExecutor(Executor):
         self.is_in_block = False
         """Between `begin_snapshot` and `end_snapshot`."""
         self._simple: weakref.WeakSet[Statement] = weakref.WeakSet()
+        """The queries whose last run was quick, and sent each shard at most one request."""
         self._requested: list[str] = []
         """The shards that the latest query has read, up to the first that it has read again."""
         self._checked: set[tuple[str, int]] | None = None
@@ -257,9 +258,10 @@ class ConsistentExecutor(Executor):
     # A snapshot for one query.
 
     def _alone(self, plan: Statement, query: Callable[[], Result]) -> Result:
-        """While nothing commits across shards, checking that afterwards replaces the barrier.
+        """Run a query outside a transaction, if possible without the barrier.
 
-        That suits only a quick query, which may be run twice, with one request to each shard.
+        While nothing commits across shards, it is enough to check that afterwards. That suits only
+        a quick query, which may be run twice, with one request to each shard.
         """
         pool = self.snapshots.pool
         if plan in self._simple and pool is not None and (stamps := pool.quiet) is not None:
@@ -270,6 +272,7 @@ class ConsistentExecutor(Executor):
         return self._on_own_snapshot(partial(self._observed, plan, query))
 
     def _observed(self, plan: Statement, query: Callable[[], Result]) -> Result:
+        """Run the query, and record whether it belongs in `_simple`."""
         began_s = monotonic_s()
         self._requested = []
         self._simple.discard(plan)
@@ -325,6 +328,7 @@ class ConsistentExecutor(Executor):
                     raise
 
     def _start(self, query: Callable[[], Result]) -> Result:
+        """Run the query. Its snapshot ends now, unless the result is long and still arriving."""
         result = query()
         first = list(islice(result.rows, BATCH_ROWS))
         if len(first) < BATCH_ROWS:

@@ -177,6 +177,7 @@ class Copier:
                     source.session.execute(sql)
 
     def _send(self, shard: str, identities: Identities, *, read_back: bool = False) -> None:
+        """Replace rows on a target, and try again if an outdated copy violates a constraint."""
         for _ in range(CONFLICTS_MAX):
             try:
                 return self._replace(shard, identities, read_back=read_back)
@@ -223,9 +224,9 @@ class Copier:
     def _differing(self, shard: str, table: Table, wanted: list[Row]) -> list[Row]:
         differing: set[Row] = set()
         for _, some in self._slices({table.name: wanted}):
-            theirs = self._read_checksums(shard, table, some)
-            ours = self._read_checksums(self._source, table, some)
-            differing.update(row for row, _ in ours.items() ^ theirs.items())
+            on_target = self._read_checksums(shard, table, some)
+            on_source = self._read_checksums(self._source, table, some)
+            differing.update(row for row, _ in on_source.items() ^ on_target.items())
         return list(differing)
 
     def _read_checksums(self, shard: str, table: Table, wanted: list[Row]) -> Counter[Row]:

@@ -206,6 +206,7 @@ class Mover:
         return suppress(Unavailable, OutcomeUnknown) if is_candidate else nullcontext()
 
     def _purge(self, current: ShardMap) -> None:
+        """Delete the originals on the source after the cutover, or else the targets' copies."""
         if current.cutovers > self._index:
             lists = current.hidden.get(self._move.source, {})
             shards = [self._move.source]

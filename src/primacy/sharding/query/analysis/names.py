@@ -203,8 +203,8 @@ class Names:
         return None
 
     def column_in(self, source: Source, name: str) -> Reference | None:
-        known = [*(source.columns or ()), *(source.relation.invisible if source.relation else ())]
-        return next(((source, each) for each in known if self.same(each, name)), None)
+        names = [*(source.columns or ()), *(source.relation.invisible if source.relation else ())]
+        return next(((source, each) for each in names if self.same(each, name)), None)
 
     def outputs(self, query: Node) -> list[Output] | None:
         """The result columns, or None if a star cannot be expanded."""
@@ -212,23 +212,23 @@ class Names:
             query = query.this
         if not isinstance(query, exp.Select):
             return None
-        found = []
+        columns = []
         scope = self.scope(query)
         for item in query.expressions:
             if isinstance(item, exp.Dot) and item.is_star:  # The fields of a record: (value).*
                 return None
             if not is_star(item):
                 reference = self._in_scope(scope, unwrapped(item))
-                found.append(Output(self._output_name(item, reference), item, reference))
+                columns.append(Output(self._output_name(item, reference), item, reference))
             elif references := self._expand(scope, self.name(item.args.get("table"))):
-                found += [Output(each[1], None, each) for each in references]
+                columns += [Output(each[1], None, each) for each in references]
             else:
                 return None
-        return found
+        return columns
 
     def _expand(self, scope: Scope, qualifier: str) -> list[Reference] | None:
         """Return the columns of `*` or `qualifier.*` in the engine's order, or None if in doubt."""
-        found: list[Reference] = []
+        columns: list[Reference] = []
         for source in scope.sources:
             if qualifier and not self.same(qualifier, source.alias):
                 continue
@@ -240,9 +240,11 @@ class Names:
                 return None
             if self.engine != "sqlite":  # The common columns come first.
                 rank = {name: 0 if self.context.is_mysql else n for n, name in enumerate(using)}
-                found.sort(key=lambda each: rank.get(name_key(each[1], self.engine), len(rank)))
-            found += [(source, name) for name in names if name_key(name, self.engine) not in using]
-        return found
+                columns.sort(key=lambda each: rank.get(name_key(each[1], self.engine), len(rank)))
+            columns += [
+                (source, name) for name in names if name_key(name, self.engine) not in using
+            ]
+        return columns
 
     def _output_name(self, item: Node, reference: Reference | None) -> str:
         if isinstance(item, exp.Alias):
@@ -306,16 +308,16 @@ class Names:
         if qualifier:
             named = (each for each in scope.sources if self.same(each.alias, qualifier))
             return [self.column_in(each, name) or (each, name) for each in named]
-        found = [match for each in scope.sources if (match := self.column_in(each, name))]
-        return found or [(each, name) for each in scope.sources if each.columns is None]
+        matches = [match for each in scope.sources if (match := self.column_in(each, name))]
+        return matches or [(each, name) for each in scope.sources if each.columns is None]
 
     def _in_scope(self, scope: Scope, node: Node) -> Reference | None:
-        found = self._candidates(scope, node) if isinstance(node, exp.Column) else []
-        for source, name in found[1:]:
+        candidates = self._candidates(scope, node) if isinstance(node, exp.Column) else []
+        for source, name in candidates[1:]:
             is_merged = any(self.same(name, each) for each in source.using)
             if not is_merged or source.side in ("RIGHT", "FULL") or scope.is_irregular:
                 return None
-        return found[0] if found else None
+        return candidates[0] if candidates else None
 
     def alias_target(self, column: Node) -> Node | None:
         """The select list item that a name such as the one in `ORDER BY total` refers to."""

@@ -46,24 +46,27 @@ class Placement:
         self.tables = [each for each in names.sources if each.is_partial]
         self._follows: dict[Source, set[Source]] = defaultdict(set)
         self._own: dict[Source, list[Restriction]] = defaultdict(list)
+        """By table, its own restrictions, without those that it inherits from its leaders."""
         self._linked: set[Scope] = set()
         self._partitioned: dict[int, bool] = {}
         self._link_within(names.tree)
         self._restrictions = {
-            source: [found for each in self._leaders(source) for found in self._own[each]]
+            source: [
+                restriction for each in self._leaders(source) for restriction in self._own[each]
+            ]
             for source in self.tables
         }
 
     def shards(self, values: Values, sources: Iterable[Source] | None = None) -> list[str]:
         """The shards that hold relevant rows of the tables; any one shard if there is none."""
         shard_map = self.names.context.map
-        found: set[str] = set()
+        needed: set[str] = set()
         for source in self.tables if sources is None else sources:
             if restrictions := self._restrictions.get(source):
-                found |= matching(restrictions, shard_map, values)
+                needed |= matching(restrictions, shard_map, values)
             elif source.table and source.is_partial:
-                found.update(shard_map.shards_of(source.table))
-        return sorted(found) or [shard_map.first_shard]
+                needed.update(shard_map.shards_of(source.table))
+        return sorted(needed) or [shard_map.first_shard]
 
     def unrestricted(self, values: Values) -> list[Table]:
         """The sharded tables whose rows are needed from all their shards."""
@@ -112,8 +115,8 @@ class Placement:
     def is_pinned_to(self, marker: str) -> bool:
         """Whether the key of every table must be equal to that parameter."""
         return all(
-            any(isinstance(e, Equal) and not e.is_list and e.key.marker == marker for e in found)
-            for found in self._restrictions.values()
+            any(isinstance(e, Equal) and not e.is_list and e.key.marker == marker for e in required)
+            for required in self._restrictions.values()
         )
 
     def conditions(self, scope: Scope, source: Source) -> Iterator[tuple[Node, Source | None]]:
@@ -137,6 +140,7 @@ class Placement:
                 self._link_membership(scope)
 
     def _link(self, scope: Scope, source: Source) -> None:
+        """Record which tables `source` follows, and the restrictions on its key."""
         conditions = [condition for condition, _ in self.conditions(scope, source)]
         pairs = self._equalities(scope, conditions, self._filtering_joins(scope, source))
         for ours, theirs in pairs:
@@ -191,16 +195,16 @@ class Placement:
                 for name in source.using:
                     first = next(filter(None, (names.column_in(s, name) for s in earlier)), None)
                     pairs.append((first, names.column_in(source, name)))
-        found = [(a, b) for a, b in pairs if a and b and self._colocated(a, b)]
-        return found + [(b, a) for a, b in found]
+        colocated = [(a, b) for a, b in pairs if a and b and self._colocated(a, b)]
+        return colocated + [(b, a) for a, b in colocated]
 
     def _leaders(self, source: Source) -> set[Source]:
-        found = set[Source]()
+        leaders = set[Source]()
         pending = {source}
         while pending:
-            found |= pending
-            pending = set().union(*(self._follows[each] for each in pending)) - found
-        return found
+            leaders |= pending
+            pending = set().union(*(self._follows[each] for each in pending)) - leaders
+        return leaders
 
     def key_of(self, reference: Reference | None) -> Source | None:
         """The stored table whose shard key the column is."""
@@ -230,14 +234,14 @@ class Placement:
 
     def tables_in(self, *nodes: Node) -> list[Source]:
         """The sharded and unsharded tables that the nodes read, also through CTEs."""
-        found: list[Source] = []
+        sources: list[Source] = []
         pending = list(nodes)
         while pending:
             node = pending.pop()
-            new = [s for s in self.names.sources if s not in found and is_within(s.node, node)]
-            found += new
+            new = [s for s in self.names.sources if s not in sources and is_within(s.node, node)]
+            sources += new
             pending += [each.cte for each in new if each.cte]
-        return [each for each in found if each.is_partial]
+        return [each for each in sources if each.is_partial]
 
     def tables_of(self, source: Source) -> list[Source]:
         if source.table:
@@ -317,7 +321,7 @@ class Placement:
 
     def group_terms(self, select: Node) -> list[Node] | None:
         """The GROUP BY expressions, with aliases and positions resolved. None if not plain."""
-        found = []
+        terms = []
         for group in clauses(select, "group"):
             if group.find(*_GROUPING_SETS) or not group.expressions:
                 return None
@@ -331,10 +335,10 @@ class Placement:
                     continue  # A constant in the select list does not divide the groups.
                 if isinstance(target := unwrapped(target), exp.Literal | exp.Tuple):
                     return None
-                found.append(target)
-            if not found:
+                terms.append(target)
+            if not terms:
                 return None
-        return found
+        return terms
 
     def is_grouped(self, select: Node) -> bool:
         parts = clauses(select, *RESULT_CLAUSES)

@@ -162,7 +162,10 @@ class SchemaChanger:
         return not is_late and "unknown" not in progress.values()
 
     def _is_asked_for(self, pending: Pending, again: str | None) -> bool:
-        """Anyone with a grant on `sharding/` can write the record, and name any author in it."""
+        """Whether this user has asked for the recorded change, by resuming or by repeating it.
+
+        Anyone with a grant on `sharding/` can write the record, and name any author in it.
+        """
         user, role = self._identity()
         if pending.author not in (None, user):
             return False
@@ -248,7 +251,11 @@ class SchemaChanger:
             self._shards.with_store(lambda store: self._journal.update(store, pending))
 
     def _in_transactions(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
-        """Locking shards in parallel can deadlock with a write, which takes them in name order."""
+        """Run a change that can be rolled back, in a transaction on each shard.
+
+        Locking shards in parallel can deadlock with a write, which takes them in name order. A
+        parallel attempt therefore waits only briefly, and the last attempt uses that order too.
+        """
         self._version = shard_map.version if self._pending.is_transaction else 0
         attempt = partial(self._attempt, sql, shard_map, lacking)
         if self._engine == "sqlite":
@@ -313,6 +320,7 @@ class SchemaChanger:
             )
 
     def _one_then_all(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
+        """Run a change that cannot be rolled back on one shard, and only then on the others."""
         first, *others = lacking
         renamed = renamed_tables(shard_map, lacking[first], sql)
         had_changed = self.may_have_changed

@@ -97,20 +97,20 @@ def check_text(context: Context, sql: str, *, is_transactional: bool) -> None:
     engine = context.engine
     sql = forms.executed_text(sql, engine)
     verb, kind = forms.kind_of(sql, engine)
-    found = forms.significant(sql, engine)
+    tokens = forms.significant(sql, engine)
     if kind == "TABLE" and verb in ("CREATE", "ALTER"):
-        table, rest = _declared(context, found, forms.table_position(found))
+        table, rest = _declared(context, tokens, forms.table_position(tokens))
         if verb == "CREATE":
             _check_creation(context, table, rest)
         elif rest:
             for action in split_list(sql[rest[0].start :], engine):
                 _check_action(context, table, action, is_transactional=is_transactional)
     elif (verb, kind) == ("CREATE", "INDEX") and not is_transactional:
-        table, rest = _declared(context, found, find(found, "ON") + 1)
-        if table and find(found[:4], "UNIQUE") < len(found[:4]):
+        table, rest = _declared(context, tokens, find(tokens, "ON") + 1)
+        if table and find(tokens[:4], "UNIQUE") < len(tokens[:4]):
             unique = UniqueKey("of the index", _columns(rest, engine))
             check_relation(context.catalog, context.map, Relation(table.name, unique_keys=[unique]))
-    elif (verb, kind) == ("CREATE", "SCHEMA") and find(found, "CREATE", start=1) < len(found):
+    elif (verb, kind) == ("CREATE", "SCHEMA") and find(tokens, "CREATE", start=1) < len(tokens):
         raise refused("CREATE SCHEMA cannot contain other statements", "Send them one by one.")
 
 
@@ -119,8 +119,8 @@ def check_without_running(context: Context, sql: str) -> None:
     check_text(context, sql, is_transactional=False)
     sql = forms.executed_text(sql, context.engine)
     if forms.kind_of(sql, context.engine) == ("CREATE", "TABLE"):
-        found = forms.significant(sql, context.engine)
-        table, rest = _declared(context, found, forms.table_position(found))
+        tokens = forms.significant(sql, context.engine)
+        table, rest = _declared(context, tokens, forms.table_position(tokens))
         if table and rest and rest[0].kind == "group":
             for item in split_list(rest[0].text[1:-1], context.engine):
                 added = forms.significant(f"ADD {item}", context.engine)
@@ -142,6 +142,7 @@ def _check_creation(context: Context, table: Table | None, rest: list[Token]) ->
 
 
 def _declared(context: Context, found: list[Token], index: int) -> tuple[Table | None, list[Token]]:
+    """Return the table named at `index`, or None unless it is declared, and the later tokens."""
     schema, name, end = qualified_name(found, index, context.engine)
     relation = context.catalog.find(schema, name)
     table = context.table_of(relation) if relation else context.map.table(name)
@@ -174,11 +175,11 @@ def _check_action(
     It must not call a routine that needs other shards, change the shard key, fill existing rows
     with values that depend on the shard, or add a constraint that spans shards.
     """
-    found = forms.significant(action, context.engine)
-    if len(found) < 2 or _check_exchange(context, table, found):
+    tokens = forms.significant(action, context.engine)
+    if len(tokens) < 2 or _check_exchange(context, table, tokens):
         return
-    verb = found[0].keyword
-    has_using = find(found, "USING") < len(found)
+    verb = tokens[0].keyword
+    has_using = find(tokens, "USING") < len(tokens)
     if verb == "ADD" or has_using:
         called = scan(context.catalog, action).calls & context.catalog.routines.keys()
         code = " ".join(f"{context.quote(name)}()" for name in called)
@@ -186,10 +187,10 @@ def _check_action(
     if table is None:
         return
     if context.is_mysql:
-        forms.check_mysql_action(found)
-    if verb == "RENAME" and (len(found) == 2 or found[1].keyword in ("TO", "AS")):
+        forms.check_mysql_action(tokens)
+    if verb == "RENAME" and (len(tokens) == 2 or tokens[1].keyword in ("TO", "AS")):
         return
-    is_key = context.column_key(identifier(found[1], context.engine)) == context.column_key(
+    is_key = context.column_key(identifier(tokens[1], context.engine)) == context.column_key(
         table.key
     )
     is_text_key = table.key_type is not None and table.key_type.kind == "text"
@@ -197,9 +198,9 @@ def _check_action(
         verb == "CONVERT" and is_text_key
     ):
         raise refused(f"the shard key {table.name}.{table.key} cannot be changed", _COPY_INSTEAD)
-    domains = {identifier(each, context.engine).lower() for each in found[2:]}
+    domains = {identifier(each, context.engine).lower() for each in tokens[2:]}
     defaults = " ".join(context.catalog.routines[n] for n in domains & context.catalog.implicit)
-    used = {each.keyword.lower() for each in found[2:]} | words(defaults, context.engine)
+    used = {each.keyword.lower() for each in tokens[2:]} | words(defaults, context.engine)
     is_counter = bool(used & _COUNTERS)
     if (verb == "ADD" or has_using) and (
         is_counter or (not table.is_sharded and _may_differ(context, f"{action} {defaults}"))
@@ -211,7 +212,7 @@ def _check_action(
             else "Add the column without a default, fill it with UPDATE, and then set the default.",
         )
     if not is_transactional and verb != "DROP":
-        check_relation(context.catalog, context.map, _constraints(table, found, context.engine))
+        check_relation(context.catalog, context.map, _constraints(table, tokens, context.engine))
 
 
 def _may_differ(context: Context, action: str) -> bool:

@@ -79,12 +79,14 @@ class InsertPlan(Plan):
             c for c in relation.columns if c not in given and self._supplies(c)
         ]
         self._key = next((n for n, each in enumerate(self._columns) if each.name == table.key), -1)
+        """The index of the shard key among the columns, or -1."""
         self._has_real_key = self._key >= 0 and self._columns[self._key].type.lower().startswith(
             ("real", "floa", "doub")
         )
         self._autos = [
             n for n, each in enumerate(self._columns) if each.is_auto and self._supplies(each)
         ]
+        """The indexes of the columns for which the router generates ids."""
         self._assigned = {
             context.column_key(name): value
             for name, value in conflict_assignments(insert.conflict, context.engine)
@@ -141,18 +143,20 @@ class InsertPlan(Plan):
         context = self._context
         insert = self._insert
         if insert.columns is None:
-            found = self._relation.visible_columns
+            columns = self._relation.visible_columns
             if context.engine == "sqlite":
-                return [each for each in found if not each.is_generated]
-            return found[: len(insert.rows[0])] if insert.rows and not context.is_mysql else found
-        found = []
+                return [each for each in columns if not each.is_generated]
+            return (
+                columns[: len(insert.rows[0])] if insert.rows and not context.is_mysql else columns
+            )
+        columns = []
         for name in insert.columns:
             if (column := context.catalog.column(self._relation, name)) is None:
                 raise StatementRefused(
                     f"table {insert.table} has no column named {name}", hint="Check the statement."
                 )
-            found.append(column)
-        return found
+            columns.append(column)
+        return columns
 
     def _supplies(self, column: Column) -> bool:
         """Whether the router has to provide the column's default."""
@@ -270,6 +274,7 @@ class InsertPlan(Plan):
             ) from None
 
     def _needs_id(self, row: list[Cell], index: int, values: Values) -> bool:
+        """Whether the cell asks for a generated id. It also tells the counter of a given one."""
         if (constant := self._constant(row[index])) is None:
             return True
         context = self._context

@@ -193,6 +193,7 @@ def _new_value(
 
 
 def _problem(names: Names, relation: Relation, assigned: dict[str, str]) -> str:
+    """Say why the UPDATE cannot become a DELETE and an INSERT, or return ""."""
     tree = names.tree
     if obstacle := obstacle_to_moving(names.context, relation):
         return obstacle
