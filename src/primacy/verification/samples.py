@@ -6,6 +6,11 @@
 
 Both functions block. A `Sample` can be stored as JSON
 (`docs/contributors/formats/verification.md`).
+
+A restored backup has no replication to wait for, so a sample hashes random ranges in one snapshot
+whose log position is known exactly. SQLite and MariaDB report that position. MySQL has it whenever
+no transaction is committing. A PostgreSQL standby has it whenever it has replayed all that it
+received, or else it pauses for a moment.
 """
 
 import random

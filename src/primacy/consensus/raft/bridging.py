@@ -1,11 +1,19 @@
 """Moves the leadership of a group away from a cut or lossy link. Raft and Multi-Paxos both use it.
 
 Clients write only through the leader, so a node that cannot reach it would lose its leases, even
-though it reaches a majority. Such a node looks for a new leader. A follower that hears both this
-search and the leader offers to take over, and the leader accepts if a voter has become silent.
+though it reaches a majority. Such a voter asks the others for pre-votes. A follower that gets this
+request while it still hears the leader sends the leader `TimeoutNow`, as an offer to take over. The
+leader accepts if another voter has been silent for the minimum election timeout. Learners ask for
+no votes, so this does not help them.
 
-A leader whose own links lose packets is still heard, but delays the renewals of all other nodes. It
-steps down, which needs no message to arrive. Only liveness depends on these rules.
+A leader whose own links lose packets is still heard, but delays the renewals of all other nodes.
+With each heartbeat, it therefore reads the kernel's counters of its connections. A link is *lossy*
+if it has lost at least two packets, and a tenth of all, within the maximum election timeout. If the
+peers behind such links form a quorum, the leader sends one of them `TimeoutNow` and steps down,
+whether or not that arrives. It then does not campaign for three maximum timeouts. The primary's
+member stays, because its own renewals would otherwise have to cross those links.
+
+These rules move the leadership at most once in ten maximum timeouts. Only liveness depends on them.
 """
 
 import math

@@ -3,8 +3,12 @@
 A member applies only what it has synced, so a leader with a slow disk answers every request late,
 even though the others have committed it. Clients give up long before that disk counts as hung.
 
-If the other disks are slow too, the leader stays. A group can serve requests on disks that are too
-slow for it to finish an election.
+The disk *lags* if entries that a quorum of the others has synced wait for two of its syncs in a
+row, each time for 0.4 s or a tenth of the lease, whichever is shorter. The leader then leaves as it
+does for lossy links (`bridging.py`), even if it is the primary's member.
+
+It stays unless the others commit within 1/20 of the lease. A group can serve requests on disks that
+are too slow for an election, which needs two syncs in a row within one timeout.
 """
 
 import math

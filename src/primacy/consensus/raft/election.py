@@ -12,6 +12,13 @@ unless that leader asked for the election.
 Step 3 relies on members keeping their logs, so `Recollection` and `logs_owed` restrict the votes of
 one that may have lost entries or is new. The other helpers affect only availability: they move the
 leadership away from a member with bad links (`Bridging`) or a bad disk (`DiskLag`, `HungDisk`).
+
+A candidate adopts a higher term from the reply to a pre-vote. A leader that has not heard from a
+quorum for the maximum election timeout steps down. That check comes first in every step, so a
+leader that was paused answers nothing from stale state.
+
+To *transfer* the leadership, the leader refuses proposals, waits until the target has its whole
+log, and sends it `TimeoutNow`. It gives up after the maximum election timeout.
 """
 
 import math

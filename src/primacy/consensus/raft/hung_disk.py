@@ -2,6 +2,11 @@
 
 An election needs syncs, so during a stall that the other disks share, it would only end the
 confirmation of reads and renewals. The leader therefore tests those disks with an empty entry.
+
+It does so once its oldest write has waited for the minimum and the maximum election timeout
+together. If a quorum of the others syncs that entry within the minimum timeout, the leader steps
+down and sends `TimeoutNow` to the voter with the longest log. Otherwise it stays and tries again.
+Once its disk has hung for 40 s, it also gives way to a quorum that is slow.
 """
 
 from primacy.consensus.raft.core import Core

@@ -2,6 +2,8 @@
 
 A read completes when a quorum has answered a round of heartbeats that started after it, and the
 leader has committed an entry of its own term. It does not depend on clocks.
+
+Each read records the commit index, and concurrent reads share a round.
 """
 
 from primacy.consensus.machine import ReadReady, Refused

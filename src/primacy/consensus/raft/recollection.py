@@ -1,9 +1,21 @@
 """Keeps a member whose disk is an older copy from voting on the basis of what it has forgotten.
 
-Such a disk keeps its incarnation, so admission cannot tell. After every start, a member therefore
-asks the voters where their logs end, and supports no shorter log until it has caught up with a
-leader. The question is a pre-vote request, which changes nothing. Voters that are down are awaited
-for one election timeout, so elections need no more members than before.
+A directory that was put back from a snapshot keeps its incarnation, but may have forgotten entries
+and votes. A member cannot tell, so these rules apply after every start:
+
+1. It sends each voter a pre-vote request, whose reply gives the end of that voter's log. It neither
+   votes nor campaigns until all have answered, or for the maximum election timeout.
+2. It then supports no log that is shorter than an answer, until it has everything that a leader has
+   committed. An answer binds for six election timeouts, in case its sender fails. It does not vote
+   in a higher term that an answer named.
+3. It ignores a heartbeat's commit index beyond what it has compared with that leader, and says so
+   in its reply. The leader then forgets what the member had acknowledged, and probes it again.
+4. If that commit index is beyond its log, it has forgotten entries. It supports no log that ends
+   before that index, and its agent reports the older disk.
+
+The wait in rule 1 is limited, so elections need no more members than they otherwise do. The rules
+protect the log while the other voters are up. If they are not, the node needs an empty disk and
+`primacy node replace`.
 """
 
 import math

@@ -12,6 +12,16 @@ snapshot.
 A quorum is not enough for an entry of an earlier term, because a candidate whose log ends in a
 later term could still win and replace it. Once a quorum has an entry of the current term, every
 possible winner has that entry and all before it.
+
+Each term therefore starts with an empty entry. The leader must also have an entry on its own disk
+before it commits it, so that a read never waits for that disk. A new commit index is sent at once,
+if necessary in an empty append (`is_notice`) that is answered only if it does not fit.
+
+A rejection names the last index and term at which the logs can agree, which skips a diverged term
+in one exchange. After each heartbeat reply, a lagging follower is sent an append, so that losses
+are noticed. A late duplicate never truncates. A snapshot is installed only if the log does not
+already contain its last entry. A bounded tail of the log is kept behind each snapshot for slow
+followers.
 """
 
 from primacy.consensus.machine import (

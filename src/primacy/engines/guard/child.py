@@ -3,6 +3,19 @@
 A watchdog process stands between the two. If the guard dies, the watchdog kills all of the
 database's processes together. If the watchdog dies, the kernel kills the database and the guard
 kills the rest. This module is part of the guard and uses only the standard library.
+
+The guard and the watchdog are subreapers, so a process that starts its own session, as PostgreSQL's
+backends do, remains their descendant.
+
+The database's process drops its privileges first and sets `PR_SET_PDEATHSIG` afterwards, because
+the kernel clears that setting when credentials change. For the same reason, the guard refuses a
+server program that is set-user-ID or has file capabilities. The child then checks that its parent
+is still the watchdog. A guard that runs as root needs `CAP_KILL`.
+
+The kernel also clears the setting when an AppArmor profile takes effect during `exec`. The child
+therefore enters the server's profile beforehand, if the profile has the `ix` rule that `primacy
+service install` adds. Without that rule, a confined server survives if the guard and the watchdog
+are killed at once, until the agent kills it.
 """
 
 import ctypes

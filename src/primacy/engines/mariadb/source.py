@@ -120,6 +120,7 @@ class Source:
             )
 
     def _insert_epoch_row(self, connection: Connection, row: EpochRow) -> int:
+        """Log the row under the sequence that it contains, which fails if a write came first."""
         rows(connection, "SET SESSION gtid_domain_id = 0")
         rows(connection, f"SET SESSION binlog_format = ROW, gtid_seq_no = {row.sequence}")
         rows(connection, INSERT_EPOCH, row.epoch, row.node, row.sequence)

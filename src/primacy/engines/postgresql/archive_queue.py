@@ -8,6 +8,15 @@ of skipped timelines, without which a recovery stops looking for later ones.
 The record is a few seconds old, so an inherited file may already be in the archive, and many
 commands refuse to overwrite. Such a file must not block the queue: it is put aside when it fails,
 and given up if it fails again after the command has succeeded for another file.
+
+Standbys retain unarchived WAL only up to `max_slot_wal_keep_size`. If a segment is missing,
+`status` asks for a new base backup. After a switchover, the former primary's command gets 10 s to
+finish its file, or 1 s if commits wait for that node. The command should therefore write each file
+atomically.
+
+With archiving on, a promotion renames the previous timeline's last segment to `.partial`. A standby
+that has missed two promotions within that segment still asks for it, so the agent keeps a copy
+under the plain name, which is marked as archived.
 """
 
 import asyncio

@@ -7,6 +7,10 @@ these pages. The server must therefore not run on such a file at all.
 Recovery repeats the commits after the last checkpoint's redo point, and that checkpoint has flushed
 all earlier ones. So the last commit before the redo point must be in the file. An older copy that
 lacks any flushed commit lacks that one too.
+
+The check finds an older, shortened or deleted copy of the current file. It does not find a flipped
+bit, or damage to an earlier file; each file holds about a million transactions. It looks back
+through up to 64 MB of WAL with `pg_waldump`, and is skipped if that has no commit.
 """
 
 import asyncio

@@ -12,6 +12,10 @@ timeline leaves the successor's history. `save_diverged` keeps what follows for 
 
 Between steps 2 and 4, the files are a mixture of both histories. A torn node can neither seal nor
 follow, so an interrupted rewind ends in a new copy.
+
+On version 15, pg_rewind needs a checkpoint on the node's last timeline. A new primary therefore
+completes one right after its promotion, even if it still waits for a replica. A node without one is
+copied.
 """
 
 import asyncio

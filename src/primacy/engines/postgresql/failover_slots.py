@@ -3,6 +3,29 @@
 The server synchronises the slots that are marked for failover. The primary marks them and keeps
 their consumers behind the standbys, and each standby helps its copies to become ready. Nothing here
 advances a user's slot or creates a missing one, because its consumer would skip changes.
+
+Only the standbys that stream from the primary get copies. A consumer receives a change only once
+every slot in `synchronized_standby_slots` has it. The primary chooses that list before it opens,
+when it excludes a node or changes `acks`, and once a second:
+
+- If at least `acks` standbys acknowledge, it lists those. They are in the sync set, so the
+  promotion rule keeps what they all have.
+- If fewer do, it lists all direct standbys and those that it listed before. Commits are waiting,
+  and a failover could remove them.
+- If `acks` is 0, it lists the direct standbys that have caught up, of which the most advanced is
+  promoted.
+
+A new copy is temporary until the primary's slot has passed the oldest WAL and catalog rows that the
+standby can vouch for. Every five seconds, a standby that lacks a copy makes the primary log a
+snapshot, and wakes its own synchronising worker.
+
+A former primary has to drop its original slot before it can get a copy. It first duplicates the
+slot under a name that begins with `primacy_node__`, and drops the duplicate after a minute. That
+retains the WAL and the rows, so the copy is ready even if the consumer is paused.
+
+A cascading replica gets copies only while it is in the sync set. PostgreSQL cannot drop them
+afterwards, and they would hold back vacuum, so a minute after it has left, its server is restarted
+without them.
 """
 
 import math

@@ -3,6 +3,10 @@
 The successor must receive the shutdown checkpoint, so the shutdown comes before the offer. Once the
 checkpoint is on disk the data directory is clean, although the server may still be archiving or
 serving a slow standby. Nothing waits for that.
+
+A first checkpoint is written while clients still work. Once the routers have taken their sessions
+away, the remaining ones are ended and the shutdown begins. If the target fails in that moment, an
+election follows.
 """
 
 import asyncio

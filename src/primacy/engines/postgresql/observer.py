@@ -7,6 +7,17 @@ files instead. Elections rely on two fields, which therefore err on the safe sid
   last complete record, and not the server's own figure. It never passes a skipped segment.
 - `acknowledges` is true if the configuration, the running receiver or the intended upstream says
   so, because false is a promise that no commit relies on this node.
+
+The health check calls only functions, on a connection of its own. The agent logs in as the
+superuser or as `primacy_agent`, to `postgres` or `template1`, and as a WAL sender if
+`max_connections` is exhausted. A standby that refuses all of these after its recovery has come to
+rest can still be sealed, attached and promoted, because that takes only files and signals. The
+heartbeat is the LSN of a logical message.
+
+A standby that starts while a transaction with more than 64 subtransactions is open or prepared
+refuses SQL until that transaction has ended. Its agent then reads its positions from the upstream's
+WAL sender. It acknowledges commits as usual, but reports no heartbeat, so the routers stop sending
+readers to it.
 """
 
 import re

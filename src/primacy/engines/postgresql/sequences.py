@@ -1,11 +1,22 @@
 """Advances the sequences that replay has left behind the values that their primary gave out.
 
-A sequence's page counts the values that can be given out without a WAL record (`log_cnt`). An
-ordinary record skips those values and has a count of 0. But CREATE DATABASE, SET LOGGED and some
-forms of ALTER SEQUENCE log the page as it is, and the primary then uses up its count in silence.
-A promotion or a restore therefore skips the values that a replayed page still counts.
+A sequence's page counts the values that the primary may give out without a WAL record, at most 32
+(`log_cnt`). An ordinary record skips those values and has a count of 0. `CREATE DATABASE` with its
+default strategy, `SET LOGGED` and `ALTER SEQUENCE ... START` log the page with its count instead.
+Until the next checkpoint, the primary then gives out values of which no standby learns.
 
-The files show which databases need a visit. This module imports no driver.
+A replayed page with a count therefore says how far its primary can have come. Before a new primary
+opens, and at the end of a restore or an import, primacy calls `setval` to skip that many values.
+This needs nothing from the former primary, so it also covers a crash right after `CREATE DATABASE`,
+and databases of any age.
+
+The agent first reads the files that have one page. It connects only to the databases in which such
+a page has a count or has not been written yet, four at a time. Pages that a primary wrote before
+its last checkpoint are exact, and are left alone if the agent has started the server on that
+primary's data or base backup. `setval` clears the count on all nodes, so the work is not repeated.
+It adds to that one promotion's pause, in proportion to the number of such databases and sequences.
+
+This module imports no driver.
 """
 
 import os

@@ -13,6 +13,14 @@ connections. To follow a new upstream:
 4. The upstream is written to the configuration.
 
 `follow` tries this for a short time, and `repair` goes on from step 2 until the standby streams.
+
+The first commit of a new primary waits for a standby, which therefore does not zero-fill its first
+segment of the new timeline (`wal_init_zero`). Its agent stores the new timeline's history file
+before the standby connects, so that the standby does not first fetch the same segment of the old
+timeline.
+
+In a failover, a standby ends the transactions that hold up replay, and resumes a paused replay. A
+replica with a purpose leaves its queries alone.
 """
 
 import asyncio

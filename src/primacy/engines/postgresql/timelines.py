@@ -2,6 +2,11 @@
 
 Every epoch has its own timeline. A comment in the history file, which PostgreSQL copies to later
 timelines and to standbys, records the epoch, so the epoch of any LSN can be read from that file.
+
+PostgreSQL takes the first timeline ID that has no history file, so two standbys that are promoted
+one after the other can take the same ID. primacy advances the ID by as much as the epoch has
+advanced, modulo 256, and creates empty history files for the IDs that it skips. The modulus keeps
+the step small when a recovery makes the epoch jump. Imported data continues with its next ID.
 """
 
 import re

@@ -1,12 +1,35 @@
 """Erases the WAL that a standby has beyond the fork of a new timeline, and keeps a copy of it.
 
-A primary can die in the middle of a record. The next timeline forks where that record begins, but
-a standby's recovery goes on waiting for the rest of it. It would ask for the new timeline from the
-segment in which it waits, and so acknowledge WAL without having the segment with the fork.
+A primary can die when only the first part of a record has been flushed. Bulk work makes that likely
+at the end of a segment. The new timeline forks where the record begins, but the recovery of another
+standby still waits for the rest. Left alone, that standby would ask for the new timeline from a
+later segment, and acknowledge commits that it can never replay.
 
-Two pages are changed. The page for which recovery waits becomes an empty one, which makes a running
-server give the record up. The beginning of the record is then zeroed, so that recovery waits at
-the fork. The tail is recognised by that beginning, so an interrupted erasure is repeated.
+If a standby's WAL goes on from the fork into another page or to the end of the segment, its agent
+therefore takes these steps before the standby attaches. Each is durable before the next begins. The
+server keeps running, so writes wait for no crash recovery.
+
+1. It stores the history file of the elected timeline. A standby that has this file and no record of
+   that timeline is restarted before it seals or follows another epoch, and when its agent has
+   restarted.
+2. It copies the segments from the fork onwards to `STATE_DIR/diverged/wal-LSN-N`, because damage
+   can look like a torn record.
+3. It writes an empty page where recovery expects the rest of the record. Recovery then gives the
+   record up.
+4. It zeroes the WAL from the fork to the end of that page. Until then, an interrupted attempt is
+   repeated from the beginning.
+5. It waits until recovery has run out of WAL. A server that refuses SQL cannot show that, and is
+   restarted instead.
+
+Nothing before the fork changes, and a standby with a complete record beyond the fork is rewound
+instead. Cascading and delayed replicas and former primaries take the same steps. A copy that
+`primacy adopt` has made is repaired in this way, with a restart, after its source has failed over.
+primacy's archive holds only complete records, so a restore meets no torn one. The changed segment
+is not passed to `archive_command`, because the new timeline's first segment repeats its records.
+
+As a second guard, a standby reports no position beyond a fork whose segment it lacks, so it cannot
+enter the sync set. Its server is restarted, the WAL beyond the hole is moved to the same kind of
+folder, and `status` names that folder for a day.
 
 All functions block on the disk.
 """

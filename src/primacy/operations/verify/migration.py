@@ -10,6 +10,11 @@ progress, and how far they have come. `OBJECTS` is a pseudo-table whose rows are
 2. Hash a batch on the primary, and compare it with those replicas.
 3. Confirm each difference, and report it as a write that did not replicate.
 4. Save each record's progress, or delete it once all nodes have been compared.
+
+A round takes turns with a comparison's job, batch by batch. It leaves out a replica that is down,
+stays 30 s behind, is known to be wrong or runs another release, and the records remain for it. A
+difference in a definition counts only if no statement has named the object a second later. If more
+than 10,000 records wait, they are given up with the event `comparison-failed`.
 """
 
 from collections import Counter, deque

@@ -1,6 +1,10 @@
 """The agent task that starts a comparison once schema changes have stopped.
 
 The side processes are not started earlier, because they would slow the migration down.
+
+Once there has been no change for 2 s, the primary's agent writes `cluster/verify/round`, which
+starts them. If something remains due, another round starts when the set of replicating nodes
+changes, and otherwise after a pause that doubles from 5 s to an hour.
 """
 
 from contextlib import suppress

@@ -2,6 +2,9 @@
 
 A member that applies a write to `DIGEST_KEY` keeps a frozen view of its keys and leases. Its agent
 hashes that view and stores the result.
+
+The primary makes that write, and the hashing is done in small steps. A digest that more than half
+of the members have is the right one.
 """
 
 import asyncio

@@ -13,6 +13,9 @@ locks. In each round, the resolver does the following:
 Deleting a commit row too early would turn a commit into a rollback in step 2. The old rows are
 therefore read first, and are deleted only if all shards answer afterwards and none has the
 transaction prepared.
+
+Rows are dated by the shard's clock, so the resolver deletes none until it has seen that clock run
+for ten minutes without a step.
 """
 
 import asyncio

@@ -1,8 +1,15 @@
 """Runs a query on one PostgreSQL table, on a connection that has only its owner's rights.
 
-The owner's functions run while the query is planned, and at no other time. The steps are therefore
-sent one by one: the table is identified and locked, its owner is checked, the query is planned, and
-the settings are restored before any row is read.
+The owner's functions run while the query is planned, and at no other time. These steps are
+therefore sent one by one, in a read-only transaction that is rolled back:
+
+1. The query is only parsed, which locks the table and runs no function. It names the table's row
+   type, so it fails if anything else has taken the table's name.
+2. A superuser's connection outside the snapshot checks that the table still has the same owner.
+3. The query is planned as a cursor. An error counts as damage only if it does not come from a
+   function.
+4. All settings are reset, because a function may have changed how values are printed, and the rows
+   are fetched.
 """
 
 import math

@@ -1,4 +1,14 @@
-"""Takes base backups of the local server, reads its WAL, and retains WAL with a slot."""
+"""Takes base backups of the local server, reads its WAL, and retains WAL with a slot.
+
+A base backup is the server's `BASE_BACKUP` stream, which verifies page checksums. The WAL that is
+written while it runs comes from the archive, so its amount does not matter. The primary archives
+WAL as soon as `acks` standbys have flushed it, without waiting for a segment to fill.
+
+The slot `primacy_archive` retains unarchived WAL on every node, up to `max_slot_wal_keep_size`.
+Beyond that, the archive reports a gap and continues with a new base backup.
+
+`backup verify` checks the page checksums and reads every table.
+"""
 
 import asyncio
 import secrets

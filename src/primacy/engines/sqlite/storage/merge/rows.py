@@ -11,6 +11,10 @@ both replaces both.
 
 Increments are not versions, but add to a register's `total`. An assignment stores the total that it
 has seen as its `offset`, so only the increments that it has not seen are added to its value.
+
+An update changes the instances that its writer had seen, and the row exists while it has an
+instance. Causal delivery makes tombstones unnecessary: an update that finds no instance must be
+concurrent with a delete. The rule that applies is the one stored in the latest version.
 """
 
 from collections import Counter
