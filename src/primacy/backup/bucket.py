@@ -190,6 +190,12 @@ def may_be_unsupported(error: BaseException | None) -> bool:
     return status is not None and status[1] in ("400", "405", "501")
 
 
+def is_refusal(error: BaseException | None) -> bool:
+    """Whether the store has denied a request, as it does for a locked or archived object."""
+    status = _STATUS.search(str(error))
+    return status is not None and status[1] in ("403", "409")
+
+
 def summary(error: BaseException) -> str:
     """Quote only the message of a response, since the rest can contain signatures and key ids."""
     code = re.search(r"<Code>(\w+)</Code>", str(error))

@@ -14,12 +14,14 @@ from datetime import UTC, datetime
 import msgspec
 
 from primacy.backup.archive import LABEL
+from primacy.backup.bucket import is_refusal
+from primacy.backup.catalog import SPARE
 from primacy.backup.envelope import damaged
 from primacy.backup.location import below, parse_location
 from primacy.backup.parallel import SMALL_REQUESTS, in_order
 from primacy.backup.storage import Storage
 from primacy.backup.targets import format_time
-from primacy.errors import NotFound, Rejected
+from primacy.errors import NotFound, Rejected, Unavailable
 from primacy.runtime.decoding import from_json
 from primacy.runtime.features import check_version
 
@@ -101,8 +103,11 @@ class Destination:
     def is_archive(self) -> bool:
         return self.root.exists(LABEL)
 
-    def read(self) -> dict[str, Copy | None]:
-        """Return each folder that can be a copy, in order, with its record if it has one."""
+    def read(self, warn: Callable[[str], None] = lambda _: None) -> dict[str, Copy | None]:
+        """Return each folder that can be a copy, in order, with its record if it has one.
+
+        An old or named copy is skipped if the store refuses to read it, as in an archive tier.
+        """
         try:
             folders = self.root.folders("")
         except NotFound:
@@ -112,18 +117,45 @@ class Destination:
             raise Rejected(
                 f"{self.url} has more than {COPIES_MAX} folders", hint="Use an empty one."
             )
-        return dict(zip(names, in_order(self._record, names, SMALL_REQUESTS), strict=True))
+        records = dict(zip(names, in_order(self._record, names, SMALL_REQUESTS), strict=True))
+        dated = (it for it in names if DATED.fullmatch(it) and isinstance(records[it], Copy))
+        newest = max(dated, default="")
+        readable: dict[str, Copy | None] = {}
+        for name, record in records.items():
+            if not isinstance(record, Unavailable):
+                readable[name] = record
+            elif newest and (name < newest or NAMED.fullmatch(name)):
+                warn(f"the copy {name} is skipped: {record.what}")
+            else:
+                raise record
+        return readable
 
-    def _record(self, name: str) -> Copy | None:
+    def _record(self, name: str) -> Copy | Unavailable | None:
         try:
             with self.root.get(f"{name}/{RECORD}") as file:
                 record = from_json(file.read(RECORD_BYTES_MAX), Copy)
         except NotFound:
             return None
+        except Unavailable as error:
+            if not is_refusal(error.__cause__):
+                raise
+            return error
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise damaged(f"{name}/{RECORD}", str(error)) from error
         check_version(f"the copy {name}", record.format, FORMAT)
         return record
+
+    def is_locked(self, name: str, folder: str) -> bool:
+        """Whether the store refuses to replace a copy's objects. It is tried with a label."""
+        storage = self.storage(name, folder)
+        try:
+            with suppress(NotFound), storage.get(LABEL + SPARE) as label:
+                storage.put(LABEL + SPARE, label)
+        except Unavailable as error:
+            if not is_refusal(error.__cause__):
+                raise
+            return True
+        return False
 
     def save(self, name: str, record: Copy) -> None:
         self.storage(name).put(RECORD, io.BytesIO(msgspec.json.encode(record)))

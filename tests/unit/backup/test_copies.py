@@ -102,6 +102,57 @@ def test_a_clocks_jump_uses_up_one_day_and_a_clock_that_is_behind_is_refused(pri
         vault.run(day=4)
 
 
+def refuse(monkeypatch, vault, method, applies):
+    """Make the destination answer as Azure does for a locked or archived object."""
+    usual = getattr(Storage, method)
+
+    def request(storage, name, *rest):
+        if storage.url.startswith(vault.destination.url) and applies(Path(storage.url, name)):
+            raise Unavailable("refused", hint="Wait.") from OSError("status code: 409 Conflict")
+        return usual(storage, name, *rest)
+
+    monkeypatch.setattr(Storage, method, request)
+
+
+def test_a_locked_destination_gets_a_new_copy_for_new_log(primary, vault, monkeypatch):
+    for method in ("put", "delete"):
+        refuse(monkeypatch, vault, method, Path.exists)
+    first = vault.run().name
+    assert vault.run(second=150).name == first
+    primary.write(2)
+    interrupted = vault.run(second=200).name
+    Path(vault.destination.url, interrupted, "copy.json").unlink()
+    outcome = vault.run(second=300)
+    assert (outcome.problems, vault.log_of(outcome.name)) == ([], primary.log)
+    outcome = vault.run(day=1, days=1)
+    assert (outcome.problems, first in outcome.deleted, len(vault.copies)) == ([], False, 3)
+    assert f"the copy {first} is locked, so it cannot be deleted yet" in outcome.warnings
+
+
+def test_an_unreadable_copy_is_skipped_and_kept_unless_it_is_the_newest(
+    primary, vault, monkeypatch
+):
+    old, recent = vault.run().name, vault.run(day=1).name
+    refuse(monkeypatch, vault, "download", lambda path: old in path.parts)
+    outcome = vault.run(day=9000, days=1)
+    assert (outcome.deleted, outcome.warnings) == (
+        [recent],
+        [f"the copy {old} is skipped: refused"],
+    )
+    newest = vault.run(day=9001).name
+    refuse(monkeypatch, vault, "download", lambda path: newest in path.parts)
+    with pytest.raises(Unavailable):
+        vault.destination.read()
+
+
+def test_a_folder_that_a_bucket_keeps_is_reported_as_deleted_once(primary, vault, monkeypatch):
+    old = vault.run().name
+    assert vault.run(day=1, days=1).deleted == [old]
+    Path(vault.destination.url, old).mkdir()
+    monkeypatch.setattr(Storage, "is_directory", False)
+    assert vault.run(day=1, days=1).deleted == []
+
+
 def test_a_dry_run_changes_nothing(primary, vault):
     assert (vault.run(is_dry_run=True).is_new, vault.copies) == (True, {})
     name = vault.run().name

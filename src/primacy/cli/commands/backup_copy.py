@@ -116,10 +116,16 @@ def _source(url: str, key_file: Path | None, credentials_file: Path | None) -> S
     )
 
 
+def _warn(text: str) -> None:
+    complain(printable(f"warning: {text}."))
+
+
 def _show(outcome: Outcome, target: Destination, *, is_dry_run: bool, as_json: bool) -> None:
     record = outcome.record
+    for warning in outcome.warnings:
+        _warn(warning)
     if as_json:
-        facts: dict[str, Any] = {"name": outcome.name}
+        facts: dict[str, Any] = {"name": outcome.name, "warnings": outcome.warnings}
         facts |= _facts(target, outcome.name, record) if record else {}
         facts |= {"is_new": outcome.is_new, "added_bytes": outcome.added_bytes}
         facts |= {"deleted": outcome.deleted, "problems": outcome.problems, "dry_run": is_dry_run}
@@ -150,7 +156,7 @@ def _copies(
     url: str, config: Path | None, credentials_file: Path | None
 ) -> tuple[Destination, dict[str, Copy]]:
     destination = _destination(url, files_for(url, config, None, credentials_file)[1])
-    found = {} if destination.is_archive() else destination.read()
+    found = {} if destination.is_archive() else destination.read(_warn)
     return destination, {name: each for name, each in found.items() if each is not None}
 
 

@@ -1,7 +1,8 @@
 """One run of `primacy backup copy`. It blocks, and needs no cluster.
 
 A run extends the newest dated copy, and begins another once a day. It takes no lock, because it
-deletes only what has expired, or what has lain unfinished for a day.
+deletes only what has expired, or what has lain unfinished for a day. If the destination forbids
+replacing objects, no copy can be extended, so every run with new log begins another.
 """
 
 import math
@@ -16,7 +17,7 @@ from primacy.backup.copies import DATED, Copy, Destination, dated_name, expired,
 from primacy.backup.copying import Copier, label_of_copy
 from primacy.backup.targets import format_time
 from primacy.engines.seed import Report
-from primacy.errors import Corrupt, Rejected
+from primacy.errors import Corrupt, Rejected, Unavailable
 from primacy.sharding.restore.points import RestorePoint, list_points, load_point
 from primacy.sharding.restore.restoring import check_names
 
@@ -43,6 +44,7 @@ class Outcome:
     deleted: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     """With any, the run has failed and nothing has expired."""
+    warnings: list[str] = field(default_factory=list)
 
 
 class Source:
@@ -102,7 +104,8 @@ class CopyRun:
         self._outcome = Outcome()
 
     def run(self, policy: Policy, now_s: float) -> Outcome:
-        outcome, found = self._outcome, self._destination.read()
+        outcome = self._outcome
+        found = self._destination.read(outcome.warnings.append)
         copies = {name: each for name, each in found.items() if each is not None}
         self._check(copies, policy, dated_name(now_s))
         is_stale = abs(now_s - self._source.end_s) > policy.max_age_s
@@ -118,7 +121,7 @@ class CopyRun:
         newest = "" if policy.name else max(filter(DATED.fullmatch, copies), default="")
         is_enough = bool(newest) and self._extend(newest, copies[newest], policy)
         if not (is_enough and (is_stale or is_same_day(newest, dated_name(now_s)))):
-            self._begin(policy.name or self._new_name(found, newest, now_s), policy, now_s)
+            self._begin(policy.name or self._new_name(found, newest, policy, now_s), policy, now_s)
         if not outcome.problems and not policy.name:
             self._expire(found, policy, now_s)
         return outcome
@@ -164,6 +167,9 @@ class CopyRun:
         outcome.name, outcome.record = name, record
         if policy.is_dry_run:
             return True
+        if self._is_locked(name, policy):
+            outcome.warnings.append(f"the copy {name} is locked, so new log needs a whole new copy")
+            return record.to_s >= source.end_s
         held = {folder: each.with_parts(each.extend()) for folder, each in copiers.items()}
         if any(each.problems or not each.ranges for each in held.values()):
             url = self._destination.url_of(name)
@@ -178,7 +184,16 @@ class CopyRun:
             self._keep(name, record, policy, cause)
         return is_reached or all(base.id == record.backups.get(k) for k, base in newest)
 
+    def _is_locked(self, name: str, policy: Policy) -> bool:
+        return not policy.is_dry_run and self._destination.is_locked(name, self._source.holder)
+
     def _keep(self, name: str, record: Copy, policy: Policy, cause: str) -> None:
+        if self._is_locked(name, policy):
+            self._outcome.problems.append(
+                f"the archive no longer continues the copy {name}. It is locked and cannot be"
+                f" marked to be kept, so save it elsewhere before it expires. {cause}"
+            )
+            return
         self._outcome.problems.append(
             f"the archive no longer continues the copy {name}, which will therefore never expire."
             f" {cause}"
@@ -186,11 +201,13 @@ class CopyRun:
         if not policy.is_dry_run:
             self._destination.save(name, replace(record, is_kept=True))
 
-    def _new_name(self, found: Mapping[str, Copy | None], newest: str, now_s: float) -> str:
+    def _new_name(
+        self, found: Mapping[str, Copy | None], newest: str, policy: Policy, now_s: float
+    ) -> str:
         """Continue today's unfinished copy of the same archive, if there is one."""
         for name in filter(DATED.fullmatch, found):
             is_later = name > newest and is_same_day(name, dated_name(now_s))
-            if is_later and self._is_resumable(name):
+            if is_later and self._is_resumable(name) and not self._is_locked(name, policy):
                 return name
         while dated_name(now_s) in found:
             now_s += 1
@@ -247,9 +264,17 @@ class CopyRun:
         old = expired(complete, policy.days, policy.months) if policy.days else []
         outcome.deleted = [name for name in old if not ((it := found.get(name)) and it.is_kept)]
         for name in filter(DATED.fullmatch, found.keys() - complete):
-            times_s = (each.modified_s for each in self._destination.storage(name).list().values())
+            times_s = [each.modified_s for each in self._destination.storage(name).list().values()]
+            if not times_s and not self._destination.root.is_directory:
+                continue  # A bucket with a hierarchical namespace keeps emptied folders.
             if name < outcome.name and max(times_s, default=0) < now_s - ABANDONED_AFTER_S:
                 outcome.deleted.append(name)
-        for name in () if policy.is_dry_run else outcome.deleted:
+        for name in () if policy.is_dry_run else tuple(outcome.deleted):
             self._report(f"deleting the copy {name}")
-            self._destination.remove(name)
+            try:
+                self._destination.remove(name)
+            except Unavailable:
+                if not self._is_locked(name, policy):
+                    raise
+                outcome.deleted.remove(name)
+                outcome.warnings.append(f"the copy {name} is locked, so it cannot be deleted yet")
