@@ -95,6 +95,8 @@ def restoring_a_table(reader, engine="sqlite"):
     }
     reader.sh(f"primacy up --engine {engine} --nodes 1 --backup ./archive")
     query(reader, "CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (41), (42)")
+    if engine == "postgresql":  # A plain `COPY orders` would omit this column.
+        query(reader, "ALTER TABLE orders ADD twice int GENERATED ALWAYS AS (2 * id) STORED")
     query(reader, "DELETE FROM orders WHERE id = 41")
     query(reader, "INSERT INTO orders VALUES (43)")
     reader.replace('find "DELETE FROM orders"', 'find "DELETE FROM orders" | tee /tmp/found')
