@@ -1,9 +1,10 @@
 """Times `primacy import` under pgbench, beside `pg_dump | pg_restore` into the same cluster.
 
-    .venv/bin/python benchmarks/importing.py [--scale 70] [--tables 0]
+    .venv/bin/python benchmarks/importing.py [--scale 70] [--tables 0] [--rounds 3]
 
 The source is PostgreSQL 15 with TLS, and the cluster has three nodes of version 18. pgbench makes
 50 transactions a second on the source throughout. Each of the further tables has a sequence.
+The two loads alternate. The ratio leaves out the rehearsal, for which a dry run is timed.
 """
 
 import argparse
@@ -46,7 +47,10 @@ def run_import(cluster, *words):
     with subprocess.Popen([*argv, "--config", cluster.config_path], stdout=subprocess.PIPE) as it:
         report = json.load(it.stdout)
         usage = os.wait4(it.pid, 0)[2]
-    print(f"{time.monotonic() - began_s:.1f} s, {usage.ru_maxrss >> 10} MB: {report}", flush=True)
+    took_s = time.monotonic() - began_s
+    report.pop("findings", None)
+    print(f"{took_s:.1f} s, {usage.ru_maxrss >> 10} MB: {report}", flush=True)
+    return took_s
 
 
 def run_plain(source, cluster):
@@ -56,14 +60,17 @@ def run_plain(source, cluster):
         pipe = f"pg_dump -Fc -Z0 '{source.url()}' | pg_restore -O {login} -d plain"
         began_s = time.monotonic()
         subprocess.run(["bash", "-o", "pipefail", "-c", pipe], check=True, close_fds=False)
-        print(f"{time.monotonic() - began_s:.1f} s: pg_dump | pg_restore", flush=True)
+        took_s = time.monotonic() - began_s
+        print(f"{took_s:.1f} s: pg_dump | pg_restore", flush=True)
         admin.execute("DROP DATABASE plain WITH (FORCE)")
+    return took_s
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--scale", type=int, default=70)
     parser.add_argument("--tables", type=int, default=0)
+    parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     os.environ["PATH"] = f"{servers.directory('postgresql-18')}/bin:{os.environ['PATH']}"
     own = {"partitions": False, "settings": {"cluster": {"lease_ttl_s": 10.0}}}
@@ -74,8 +81,16 @@ def main():
         argv = ["pgbench", "-n", "-c4", "-R50", "-T3600", source.url()]
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         stack.callback(stack.enter_context(subprocess.Popen(argv, **quiet)).kill)
-        run_plain(source, cluster)
-        run_import(cluster, source.url(), "--yes")
+        for number in range(options.rounds):
+            if number:
+                run_import(cluster, "--cancel")
+            plain_s = run_plain(source, cluster)
+            run_import(cluster, source.url(), "--dry-run")  # It also waits for the replicas.
+            rehearsal_s = run_import(cluster, source.url(), "--dry-run")
+            load_s = run_import(cluster, source.url(), "--yes") - rehearsal_s
+            print(
+                f"ratio {load_s / plain_s:.2f}, load average {os.getloadavg()[0]:.1f}", flush=True
+            )
         run_import(cluster, "--cutover")
 
 

@@ -1,6 +1,7 @@
 """A plain PostgreSQL server on which the test's user is no superuser, and a client that writes."""
 
 import itertools
+import os
 import random
 import shutil
 import subprocess
@@ -15,28 +16,36 @@ import psycopg
 from primacy.runtime.ports import PortBlocks
 
 SHOP = Path(__file__).with_name("shop.sql")
-ROLES = ("admin", "web", "accountant")
+ROLES = ("admin", "web", "accountant", "vendor", "rds_iam", "visitor")
 _tokens = itertools.count()
 
 
 class Source:
     def __init__(self, bin_dir, folder, port):
-        self._bin_dir, self._folder, self.port = bin_dir, folder, port
+        self._bin_dir, self.folder, self.port = bin_dir, folder, port
 
     def url(self, user="admin", database="shop"):
         return f"postgresql://{user}:{user}-secret@127.0.0.1:{self.port}/{database}?sslmode=require"
 
     def provider(self, *arguments, database="postgres"):
-        login = ("-h", self._folder, "-p", str(self.port), "-U", "postgres", database)
+        login = ("-h", self.folder, "-p", str(self.port), "-U", "postgres", database)
         argv = [self._bin_dir / "psql", "-XqAt", "-v", "ON_ERROR_STOP=1", *login, *arguments]
         return subprocess.check_output(argv, text=True).strip()
 
-    def reset(self):
+    def reset(self, *, is_empty=False):
         self.provider(
             "-c", "SELECT pg_terminate_backend(active_pid, 9000) FROM pg_replication_slots"
         )
         self.provider("-c", "DROP DATABASE IF EXISTS shop WITH (FORCE)")
-        self.provider("-c", f"DROP ROLE IF EXISTS {', '.join(ROLES)}", "-f", SHOP)
+        self.provider("-c", f"DROP ROLE IF EXISTS {', '.join(ROLES)}")
+        if is_empty:
+            self.provider("-c", "CREATE ROLE admin LOGIN REPLICATION PASSWORD 'admin-secret'")
+            self.provider("-c", "CREATE DATABASE shop OWNER admin")
+        else:
+            self.provider("-f", SHOP)
+
+    def as_provider(self, statements):
+        return self.provider("-c", statements, database="shop")
 
 
 @contextmanager
@@ -45,7 +54,8 @@ def plain_server(bin_dir):
     shutil.chown(folder, "postgres")
 
     def run(*argv):
-        subprocess.run(argv, user="postgres", cwd=folder, check=True, stdout=subprocess.DEVNULL)
+        own = {"user": "postgres", "cwd": folder, "env": os.environ | {"HOME": str(folder)}}
+        subprocess.run(argv, **own, check=True, stdout=subprocess.DEVNULL)
 
     control = (bin_dir / "pg_ctl", "-D", "data", "-l", "log")
     run(*control, "init", "-o", "--no-sync -E UTF8 --locale=C --auth-host=scram-sha-256")

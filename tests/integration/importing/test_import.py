@@ -1,39 +1,31 @@
 """`primacy import` moves a live database exactly, whatever is interrupted."""
 
-import json
 import os
-import signal
 import subprocess
 import sys
-from contextlib import contextmanager
 
 import psycopg
 import pytest
 import tomlkit
-from tests import servers
-from tests.integration.importing.sources import ROLES, order, plain_server, writing
-from tests.integration.postgresql.conftest import command, query, start_cluster
-from tests.integration.sessions.support import url_at
+from tests import releases
+from tests.integration.importing.support import (
+    LEFT_BEHIND,
+    admin,
+    cluster_objects,
+    killed_after,
+    moved_under_load,
+    obstacles,
+    primary_crashes_after,
+    refuses_writes,
+    run,
+    schema_of,
+    url_of,
+)
+from tests.integration.postgresql.conftest import command, query
 from tests.polling import until
-
-from primacy.local.engines.postgresql import superuser
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
-STOPPING_AT = """
-import os, pkgutil, signal, sys
-owner, name = sys.argv.pop(1).rsplit(".", 1)
-owner = pkgutil.resolve_name("primacy.operations.importing." + owner)
-step = getattr(owner, name)
-def step_and_stop(*arguments, **options):
-    setattr(owner, name, step)
-    result = step(*arguments, **options)
-    os.kill(os.getpid(), signal.SIGSTOP)
-    return result
-setattr(owner, name, step_and_stop)
-from primacy.cli.main import exit_code_of
-sys.exit(exit_code_of(sys.argv[1:]))
-"""
 NEEDING_A_PATH = """
 CREATE FUNCTION rank_count() RETURNS int LANGUAGE plpgsql AS
   'BEGIN RETURN count(*) FROM ranks; END';
@@ -41,119 +33,6 @@ CREATE FUNCTION is_ranked(int) RETURNS bool LANGUAGE plpgsql AS
   'BEGIN RETURN $1 < rank_count(); END';
 CREATE TABLE checked (id int PRIMARY KEY CHECK (is_ranked(id)));
 CREATE MATERIALIZED VIEW counted AS SELECT rank_count()"""
-LEFT_BEHIND = """
-SELECT (SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ 'import')
-  + (SELECT count(*) FROM pg_publication)
-  + (SELECT count(*) FROM pg_trigger WHERE tgname ~ 'import')
-  + (SELECT count(*) FROM pg_namespace WHERE nspname ~ 'import')
-  + (SELECT count(*) FROM pg_roles WHERE rolname ~ 'import')"""
-
-
-@pytest.fixture(scope="module")
-def running():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PATH", str(servers.directory("postgresql-18") / "bin"), prepend=os.pathsep)
-        with (
-            plain_server(servers.directory("postgresql-15") / "bin") as source,
-            start_cluster({"cluster": {"lease_ttl_s": 6.0}}) as cluster,
-        ):
-            yield source, cluster
-
-
-@pytest.fixture
-def source(running):
-    running[0].reset()
-    return running[0]
-
-
-@pytest.fixture
-def cluster(running):
-    yield (cluster := running[1])
-    cluster.wait_until_ready()
-    command(cluster, "import", "--cancel")
-    admin(cluster, "DROP DATABASE IF EXISTS shop WITH (FORCE)")
-    admin(cluster, f"DROP ROLE IF EXISTS {', '.join(ROLES)}")
-
-
-def admin(cluster, statement, database="postgres"):
-    with superuser(cluster.config, cluster.primary, database) as connection:
-        cursor = connection.execute(statement)
-        return cursor.fetchall() if cursor.description else None
-
-
-def run(cluster, *words, code=0):
-    done = command(cluster, "import", *words, "--json")
-    assert done.returncode == code, done.stdout + done.stderr
-    assert "secret" not in done.stdout + done.stderr
-    return json.loads(done.stdout) if done.stdout else done.stderr
-
-
-@contextmanager
-def stopped_after(step, cluster, *words):
-    argv = [sys.executable, "-c", STOPPING_AT, step, "import", *words]
-    argv += ["--config", cluster.config_path]
-    with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            change = os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-            assert change.si_code == os.CLD_STOPPED, process.stderr.read()
-            yield process
-        finally:
-            process.kill()
-
-
-def killed_after(step, cluster, *words):
-    with stopped_after(step, cluster, *words):
-        pass
-
-
-def primary_crashes_after(step, cluster, *words):
-    with stopped_after(step, cluster, *words) as process:
-        cluster.kill()
-        cluster.start()
-        process.send_signal(signal.SIGCONT)
-        errors = process.communicate()[1]
-    assert (process.returncode, "Traceback" in errors) == (1, False), errors
-
-
-def url_of(cluster, user):
-    address = url_at(cluster, cluster.replicas[0]).partition("@")[2].partition("/")[0]
-    return f"postgresql://{user}:{user}-secret@{address}/shop"
-
-
-def refuses_writes(url):
-    with psycopg.connect(url, autocommit=True) as connection:
-        try:
-            connection.execute("BEGIN READ WRITE; DELETE FROM ranks WHERE false; COMMIT")
-        except psycopg.errors.ReadOnlySqlTransaction:
-            return True
-    return False
-
-
-def schema_of(url):
-    argv = ["pg_dump", "--schema-only", "--create", "--exclude-schema=primacy_import", url]
-    lines = subprocess.check_output(argv, text=True).splitlines()
-    skipped = ("--", "\\", "SET ")
-    return [it for it in lines if it and not it.startswith(skipped) and "primacy_import" not in it]
-
-
-@contextmanager
-def moved_under_load(source, cluster):
-    """Check afterwards that each acknowledged write has arrived once, and that more can follow."""
-    with writing(source.url("web")) as tokens:
-        until(lambda: tokens)
-        yield
-    assert refuses_writes(source.url())
-    admin(cluster, "ALTER ROLE web PASSWORD 'web-secret'")
-    with psycopg.connect(url_of(cluster, "web"), autocommit=True) as web:
-        for table in ("orders", "audit", "events"):
-            stored = web.execute(f"SELECT token FROM {table} WHERE token ~ 'new'").fetchall()
-            assert sorted(token for (token,) in stored) == sorted(tokens)
-        rest = "SELECT n, lo_get(7000, 0, %s), (SELECT count(*) FROM notes) FROM hits"
-        last = tokens[-1].encode()
-        assert web.execute(rest, [len(last)]).fetchall() == [(len(tokens), last, 1)]
-        order(web)
-    assert admin(cluster, LEFT_BEHIND, "shop") == [(0,)]
-    assert query(source.url(), "SELECT count(*) FROM pg_replication_slots") == 0
 
 
 def test_a_live_database_arrives_whole_through_a_failover(source, cluster):
@@ -199,13 +78,14 @@ def test_what_the_closed_source_still_accepts_does_not_reach_the_cluster(source,
 @pytest.mark.parametrize("interrupt", [killed_after, primary_crashes_after])
 def test_each_step_can_be_interrupted_and_repeated(source, cluster, interrupt):
     with moved_under_load(source, cluster):
-        for step in ("gate.briefly", "following.publish"):  # These do not use the cluster.
+        interrupt("roles:Roles.hand_over", cluster, source.url(), "--yes")  # In the rehearsal.
+        for step in ("steps.write_record", "gate.briefly", "following.publish"):
             killed_after(step, cluster, source.url(), "--yes")
-        for step in ("roles:Roles.create_database", "loading:Load.run", "roles:Roles.hand_over"):
+        for step in ("roles:Roles.create_database", "loading.restore", "roles:Roles.hand_over"):
             interrupt(step, cluster, source.url(), "--yes")
             assert not refuses_writes(source.url())
         admin(cluster, "ALTER ROLE web PASSWORD 'web-secret'")
-        for step in ("comparing.require_equal", "comparing.copy_the_rest"):
+        for step in ("comparing.require_equal", "cutover:Switch._settle_source"):
             interrupt(step, cluster, "--cutover", "--max-pause=120")
             assert refuses_writes(url_of(cluster, "admin"))
             assert not refuses_writes(source.url())
@@ -215,7 +95,7 @@ def test_each_step_can_be_interrupted_and_repeated(source, cluster, interrupt):
         killed_after("gate.set_copy", cluster, "--cutover")
         assert "has been opened" in run(cluster, "--cancel", code=1)
         admin(cluster, "ALTER TABLE public.hits SET LOGGED", "shop")  # A crash would empty it.
-        interrupt("following.unsubscribe", cluster, "--cutover")
+        killed_after("following.unsubscribe", cluster, "--cutover")
         run(cluster, "--cutover")
 
 
@@ -224,15 +104,15 @@ def test_an_owner_without_any_other_right_imports_offline(source, cluster):
     [obstacle, *_] = run(cluster, source.url(), "--dry-run", code=1)["findings"]
     assert "cannot use replication" in obstacle["problem"]
     with moved_under_load(source, cluster):
-        killed_after("gate.set_copy", cluster, source.url(), "--offline", "--yes")
-        primary_crashes_after("loading:Load.run", cluster, source.url(), "--offline")
+        killed_after("gate.set_source", cluster, source.url(), "--offline", "--yes")
+        primary_crashes_after("loading.restore", cluster, source.url(), "--offline")
         assert run(cluster, source.url(), "--offline")["roles_without_password"] == ["web"]
 
 
 @pytest.mark.parametrize(
     ("on_source", "in_copy", "error"),
     [
-        ("ALTER TABLE events ALTER token TYPE text USING token || 'x'", "", "have changed"),
+        ("ALTER TABLE ranks ADD note text", "", "TABLE ranks in public"),
         ("CREATE TABLE events_2 PARTITION OF events FOR VALUES IN (2)", "", "have changed"),
         ("", "UPDATE public.orders SET share = 3 WHERE id = 7", "differs from the source"),
     ],
@@ -254,21 +134,41 @@ def test_a_difference_is_refused_and_cancelling_restores_the_source(
 
 
 def test_a_function_that_needs_a_search_path_is_named_before_and_when_it_fails(source, cluster):
-    query(source.url(), NEEDING_A_PATH)
+    query(source.url(), f"{NEEDING_A_PATH}; INSERT INTO checked VALUES (1)")
+    assert "public.checked cannot be loaded" in obstacles(cluster, source.url(), "--dry-run")
+    query(source.url(), "DELETE FROM checked")
+    assert "cannot refresh public.counted" in obstacles(cluster, source.url(), "--offline", "--yes")
+    assert not refuses_writes(source.url())
+    query(source.url(), "REFRESH MATERIALIZED VIEW counted WITH NO DATA")
     notes = [each["problem"] for each in run(cluster, source.url(), "--dry-run")["findings"]]
     [named] = [each for each in notes if "naming its schema" in each]
     assert ("public.is_ranked" in named, "public.rank_count" in named) == (True, True)
     assert "public.note" not in named
     assert any("unlogged" in each and "public.hits" in each for each in notes)
-    errors = run(cluster, source.url(), "--offline", "--yes", code=1)
-    assert "cannot refresh public.counted" in errors
-    assert "still refuses writes" in errors
-    run(cluster, "--cancel")
     run(cluster, source.url(), "--yes")
     query(source.url(), "INSERT INTO checked VALUES (1)")
     errors = run(cluster, "--cutover", code=1)
     assert "fails to receive or apply" in errors
     assert "still refuses writes" not in errors
+    for url in (source.url(), url_of(cluster, "admin")):
+        query(url, "ALTER FUNCTION is_ranked SET search_path = public")
+    run(cluster, "--cutover")
+
+
+def test_an_import_that_release_0_7_0_began_is_cancelled_or_finished(source, cluster, tmp_path):
+    earlier = os.environ | {"PYTHONPATH": str(releases.unpack("0.7.0", tmp_path) / "src")}
+    begin = [sys.executable, "-m", "primacy.cli.main", "import", source.url(), "--yes"]
+    begin += ["--config", cluster.config_path]
+    before = cluster_objects(cluster)
+    subprocess.run(begin, env=earlier, check=True)
+    assert query(source.url(), "SELECT count(*) FROM primacy_import.marks") == 1
+    run(cluster, "--cancel")
+    assert (cluster_objects(cluster), query(source.url(), LEFT_BEHIND)) == (before, 0)
+    with moved_under_load(source, cluster):
+        subprocess.run(begin, env=earlier, check=True)
+        admin(cluster, "ALTER ROLE web PASSWORD 'web-secret'")
+        assert run(cluster, "--status")["problems"] == []
+        run(cluster, "--cutover")
 
 
 def test_the_dry_run_reports_all_obstacles_together(source, cluster):
@@ -280,7 +180,6 @@ def test_the_dry_run_reports_all_obstacles_together(source, cluster):
         "row security hides rows from the owners of these tables: public.notes",
         "the cluster already has a database shop",
         "the login lacks the rights of these owners: postgres",
-        "the cluster reserves the names of these owners for itself: postgres",
     ]
 
 

@@ -1,58 +1,82 @@
 """`primacy import`: move a PostgreSQL database into a running cluster, without a superuser."""
 
+import shlex
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
+from urllib.parse import quote, urlencode
 
 import msgspec
 import typer
+from msgspec.structs import replace
 
 from primacy.cli.format import complain, echo, echo_json, printable
 from primacy.cli.options import ConfigOption, JsonOption, loaded
 from primacy.cli.progress import progress_printer
 from primacy.config import Config
-from primacy.errors import Conflict, Rejected
+from primacy.errors import Conflict, Corrupt, NotFound, Rejected
 from primacy.runtime.extras import install_hint
 from primacy.textfile import read_first_line
 
 if TYPE_CHECKING:
+    from primacy.operations.importing.checks import Verdict
+    from primacy.operations.importing.cutover import Cutover
+    from primacy.operations.importing.record import Record
     from primacy.operations.importing.servers import Target
-    from primacy.operations.importing.steps import Cutover, Import, Record, Status
+    from primacy.operations.importing.steps import Import, Status
 
+NAME_BYTES_MAX = 63
+NAMES_MAX = 1000
+_BEGIN = "Begin with `primacy import postgresql://USER@HOST/DATABASE --dry-run`."
 _INSTALLS = (
-    "In the source, this installs the schema primacy_import and a trigger on every table{}. Its"
-    " schema and roles must not change until the cutover."
+    "In the source, this installs the schema primacy_import and a trigger on every table{}. Changes"
+    " of its schema are not followed."
 )
 _ONLINE = ", with a publication and a replication slot"
 _OFFLINE = ", and then stops all writes to its tables"
 
 
+Url = Annotated[
+    str | None, typer.Argument(help="The source: postgresql://USER@HOST:PORT/DATABASE.")
+]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only rehearse, and list the obstacles.")]
+Offline = Annotated[
+    bool, typer.Option("--offline", help="Stop the source's writes first, and cut over at once.")
+]
+Database = Annotated[str, typer.Option(help="The name of the copy. By default, the source's.")]
+Schemas = Annotated[list[str] | None, typer.Option(help="A schema to leave out. Repeatable.")]
+Extensions = Annotated[
+    list[str] | None, typer.Option(help="An extension to leave out. Repeatable.")
+]
+CutOver = Annotated[
+    bool, typer.Option("--cutover", help="Compare, close the source and open the cluster.")
+]
+Cancel = Annotated[
+    bool, typer.Option("--cancel", help="Undo the import. If its record is lost, give the URL too.")
+]
+PasswordFile = Annotated[
+    Path | None, typer.Option(help="File containing the password of the source's login.")
+]
+MaxPause = Annotated[
+    float, typer.Option("--max-pause", min=1, max=3600, help="Seconds that writers can be paused.")
+]
+
+
 def import_(  # noqa: PLR0913 - one parameter per option.
     *,
-    url: Annotated[
-        str | None, typer.Argument(help="The source: postgresql://USER@HOST:PORT/DATABASE.")
-    ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list what must change.")] = False,
-    offline: Annotated[
-        bool,
-        typer.Option("--offline", help="Stop the source's writes first, and cut over at once."),
-    ] = False,
+    url: Url = None,
+    dry_run: DryRun = False,
+    offline: Offline = False,
+    database: Database = "",
+    exclude_schema: Schemas = None,
+    exclude_extension: Extensions = None,
     status: Annotated[bool, typer.Option("--status", help="Show the progress.")] = False,
-    cutover: Annotated[
-        bool, typer.Option("--cutover", help="Compare, close the source and open the cluster.")
-    ] = False,
-    cancel: Annotated[
-        bool, typer.Option("--cancel", help="Drop the copy, and restore the source.")
-    ] = False,
-    password_file: Annotated[
-        Path | None, typer.Option(help="File containing the password of the source's login.")
-    ] = None,
-    max_pause_s: Annotated[
-        float,
-        typer.Option("--max-pause", min=1, max=3600, help="Seconds that writers can be paused."),
-    ] = 30,
+    cutover: CutOver = False,
+    cancel: Cancel = False,
+    password_file: PasswordFile = None,
+    max_pause_s: MaxPause = 30,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     config: ConfigOption = None,
     as_json: JsonOption = False,
@@ -61,33 +85,57 @@ def import_(  # noqa: PLR0913 - one parameter per option.
 
     Give its URL to copy and follow it, then run --cutover. Every step can be repeated.
     """
-    if sum((url is not None, status, cutover, cancel)) != 1 or ((dry_run or offline) and not url):
-        raise Rejected(
-            "give exactly one of URL, --status, --cutover and --cancel",
-            hint="Begin with `primacy import postgresql://USER@HOST/DATABASE --dry-run`.",
-        )
-    found = _postgresql_cluster(config)
-    from primacy.operations.importing import servers, steps
+    begins = url is not None and not cancel
+    choices = _choices(database, exclude_schema or [], exclude_extension or [])
+    if [begins, status, cutover, cancel].count(True) != 1:
+        raise Rejected("give exactly one of URL, --status, --cutover and --cancel", hint=_BEGIN)
+    if (dry_run or offline or choices) and not begins:
+        raise Rejected("these options apply only when an import begins", hint=_BEGIN)
+    cluster = _postgresql_cluster(config)
+    from primacy.operations.importing import checks, servers, steps
 
-    is_new = not (found.directory / steps.RECORD_NAME).exists()
-    record = _record(found.directory, url, password_file, is_new=is_new, is_offline=offline)
-    with servers.translating_errors(), _target(found, record.source["dbname"]) as target:
-        if url is not None and (is_new or dry_run):
-            with servers.translating_errors("Check the URL, and any --password-file."):
-                _check(record, target, as_json=as_json, is_dry_run=dry_run)
-            _confirm(yes=yes, is_offline=offline)
-        report = progress_printer()
-        work = steps.Import(
-            found.directory, record, target, lambda text: report(printable(text)), max_pause_s
-        )
+    choices |= {} if cancel else {"is_offline": offline}
+    record, is_new = _record(cluster.directory, url, password_file, choices)
+    show_progress = progress_printer()
+
+    def report(text: str) -> None:
+        show_progress(printable(text))
+
+    with servers.translating_errors(), _target(cluster, record.copy_name) as target:
+        with servers.translating_errors("Check the URL, and any --password-file."):
+            if cancel and is_new:
+                record = steps.recovered_record(record, target)
+            elif is_new or dry_run:
+                verdict = checks.check(record, target, report)
+                command = _dry_run_command(record, verdict, password_file, config)
+                _print_verdict(verdict, command, as_json=as_json, is_dry_run=dry_run)
+                _confirm(yes=yes, is_offline=offline)
+        work = steps.Import(cluster.directory, record, target, report, max_pause_s)
         if cutover or offline:
-            _print_cutover(_cut_over(work, is_offline=offline), as_json=as_json)
+            _cut_over(work, is_offline=offline, as_json=as_json)
         elif cancel:
             _cancel(work, as_json=as_json)
         else:
-            if url is not None:
+            if begins:
                 work.begin()
-            _print_status(work.status(), as_json=as_json)
+            _print_status(work.status(compares_definitions=not is_new), as_json=as_json)
+
+
+def _choices(database: str, schemas: list[str], extensions: list[str]) -> dict[str, Any]:
+    """Return the fields of the record that these options set."""
+    names = [*schemas, *extensions, *filter(None, [database])]
+    is_valid = all(it.isprintable() and 0 < len(it.encode()) <= NAME_BYTES_MAX for it in names)
+    if not is_valid or len(names) > NAMES_MAX or database == "primacy_import":
+        raise Rejected(
+            "the name of a database, schema or extension is invalid or reserved",
+            hint=f"Give at most {NAMES_MAX} names, each of 1 to {NAME_BYTES_MAX} bytes.",
+        )
+    fields = {
+        "database": database,
+        "excluded_schemas": tuple(sorted(set(schemas))),
+        "excluded_extensions": tuple(sorted(set(extensions))),
+    }
+    return {name: choice for name, choice in fields.items() if choice}
 
 
 def _postgresql_cluster(path: Path | None) -> Config:
@@ -117,46 +165,67 @@ def _target(config: Config, database: str) -> Iterator["Target"]:
 
 
 def _record(
-    directory: Path, url: str | None, password_file: Path | None, *, is_new: bool, is_offline: bool
-) -> "Record":
-    from primacy.operations.importing import servers, steps
+    directory: Path, url: str | None, password_file: Path | None, choices: Mapping[str, Any]
+) -> tuple["Record", bool]:
+    """Return the record, and whether it is new. Later, only the password and TLS can change."""
+    from primacy.operations.importing.record import Record, read_record
+    from primacy.operations.importing.servers import parse_source
 
-    password = read_first_line(password_file) if password_file else ""
+    password = {"password": read_first_line(password_file)} if password_file else {}
     if url is None:
-        return steps.read_record(directory)
-    given = steps.Record(source=servers.parse_source(url, password), is_offline=is_offline)
-    return given if is_new else _continued(steps.read_record(directory), given)
-
-
-def _continued(begun: "Record", given: "Record") -> "Record":
-    """The password and the options of TLS may have been corrected."""
-
-    def identity(source: Mapping[str, str]) -> list[str | None]:
-        return [source.get(name) for name in ("host", "port", "dbname", "user")]
-
-    if (identity(begun.source), begun.is_offline) != (identity(given.source), given.is_offline):
+        begun = read_record(directory)
+        return replace(begun, source=begun.source | password), False
+    given = replace(Record(source=parse_source(url) | password, is_offline=False), **choices)
+    try:
+        begun = read_record(directory)
+    except (NotFound, Corrupt):  # The checks will find an import that is under way.
+        return given, True
+    is_same_login = (begun.address, begun.source["user"]) == (given.address, given.source["user"])
+    if not is_same_login or replace(begun, **choices) != begun:
         kind = "offline" if begun.is_offline else "online"
         raise Conflict(
-            f"an {kind} import of {begun.source['dbname']} at {begun.source['host']} has begun",
+            f"an {kind} import of {begun.address} has begun, with another URL or other options",
             hint="Finish it, or run `primacy import --cancel`.",
         )
-    return msgspec.structs.replace(begun, source=begun.source | given.source)
+    return replace(begun, source=begun.source | given.source), False
 
 
-def _check(record: "Record", target: "Target", *, as_json: bool, is_dry_run: bool) -> None:
-    """Print the findings. Return only if the import is to begin."""
-    from primacy.operations.importing.checks import check
+def _dry_run_command(
+    record: "Record", verdict: "Verdict", password_file: Path | None, config: Path | None
+) -> str | None:
+    """Return the command with the suggested options, if there are any. It has no password."""
+    if not verdict.suggested_options:
+        return None
+    login = {name: text for name, text in record.source.items() if name != "password"}
+    user, host, database = (quote(login.pop(it), safe="") for it in ("user", "host", "dbname"))
+    port, query = login.pop("port", "5432"), urlencode(login, safe="/", quote_via=quote)
+    words = [f"postgresql://{user}@{host}:{port}/{database}?{query}".rstrip("?"), "--dry-run"]
+    words += ["--offline"] if record.is_offline else []
+    given = {"config": config, "password-file": password_file, "database": record.database}
+    words += [f"--{name}={choice}" for name, choice in given.items() if choice]
+    words += [f"--exclude-schema={name}" for name in record.excluded_schemas]
+    words += [f"--exclude-extension={name}" for name in record.excluded_extensions]
+    return shlex.join(["primacy", "import", *words, *verdict.suggested_options])
 
-    findings = check(record.source, target, is_offline=record.is_offline)
+
+def _print_verdict(
+    verdict: "Verdict", command: str | None, *, as_json: bool, is_dry_run: bool
+) -> None:
+    """Return only if the import is to begin."""
+    findings = verdict.findings
     is_ready = not any(each.is_blocking for each in findings)
     is_last = is_dry_run or not is_ready
     if as_json and is_last:
-        echo_json({"is_ready": is_ready, "findings": msgspec.to_builtins(findings)})
+        listed = msgspec.to_builtins(findings)
+        echo_json({"is_ready": is_ready, "findings": listed, "suggested_command": command})
     else:
         show = complain if as_json else echo
         for each in findings:
             label = "Must change" if each.is_blocking else "Note"
-            show(printable(f"{label}: {each.problem}.") + f"\n  {each.remedy}")
+            show(printable(f"{label}: {each.problem}.") + f"\n  {printable(each.remedy)}")
+        if command:
+            show("Try this next, unless it leaves out something that your application needs:")
+            show(f"  {printable(command)}")
         if is_last:
             show(
                 f"The database {'can' if is_ready else 'cannot'} be imported. Nothing was changed."
@@ -171,15 +240,21 @@ def _confirm(*, yes: bool, is_offline: bool) -> None:
         raise Rejected("nothing was changed", hint="To begin without being asked, pass --yes.")
 
 
-def _cut_over(work: "Import", *, is_offline: bool) -> "Cutover":
+def _cut_over(work: "Import", *, is_offline: bool, as_json: bool) -> None:
     try:
         if is_offline:
             work.begin()
-        return work.cut_over()
+        result = work.cut_over()
     except BaseException:
         if work.is_source_closed():
             complain("warning: the source still refuses writes. Repeat this, or use --cancel.")
         raise
+    _print_cutover(result, complain if as_json else echo)
+    result = replace(result, warnings=[*result.warnings, *work.clean_up()])
+    for each in result.warnings:
+        complain(printable(f"warning: {each}"))
+    if as_json:
+        echo_json({"state": "done", **msgspec.to_builtins(result)})
 
 
 def _print_status(status: "Status", *, as_json: bool) -> None:
@@ -200,18 +275,16 @@ def _print_status(status: "Status", *, as_json: bool) -> None:
     if status.is_source_closed and not as_json:
         echo("The source refuses writes.")
     for each in () if as_json else status.problems:
-        complain(f"warning: {each}")
+        complain(printable(f"warning: {each}"))
     raise typer.Exit(1 if status.problems else 0)
 
 
-def _print_cutover(result: "Cutover", *, as_json: bool) -> None:
-    if as_json:
-        return echo_json({"state": "done", **msgspec.to_builtins(result)})
+def _print_cutover(result: "Cutover", show: Callable[[str], None]) -> None:
+    show("The cluster accepts writes. The source refuses them.")
     if result.table_count:
-        echo(f"All {result.table_count} tables are equal. The pause took {result.pause_s:.1f} s.")
+        show(f"All {result.table_count} tables are equal. The pause took {result.pause_s:.1f} s.")
     if names := ", ".join(result.roles_without_password):
-        echo(printable(f"These roles cannot log in until they have a password: {names}"))
-    return echo("The cluster accepts writes. The source refuses them.")
+        show(printable(f"These roles cannot log in until they have a password: {names}"))
 
 
 def _cancel(work: "Import", *, as_json: bool) -> None:

@@ -1,12 +1,21 @@
-"""Reads which tables a database has, and a digest that shows any change of its schema."""
+"""Reads which relations a database has, and whether its catalogs have changed.
 
+The excluded schemas and extensions are settings of the connection, so that every query which is
+built on `USER_SCHEMAS`, `RELATIONS` or `EXTENSIONS` skips them.
+"""
+
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from psycopg.sql import Identifier
+from psycopg.sql import SQL, Identifier
 
-from primacy.operations.importing.servers import NAME, Connection, value
+from primacy.operations.importing.servers import NAME, Connection, column, composed
 
-USER_SCHEMAS = "SELECT oid FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'"
+USER_SCHEMAS = f"""
+SELECT oid FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$|{NAME}$)'
+  AND nspname <> ALL (current_setting('{NAME}.schemas')::name[])"""
+EXTENSIONS = f"""
+SELECT * FROM pg_extension WHERE extname <> ALL (current_setting('{NAME}.extensions')::name[])"""
 RELATIONS = f"""
 SELECT c.oid FROM pg_class c WHERE relnamespace IN ({USER_SCHEMAS}) AND NOT EXISTS (
   SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')"""
@@ -17,67 +26,53 @@ EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmedi
   AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> ''
     AND (relreplident = 'f' OR attnum = ANY(indkey))))"""
 """Publishing any other table would make its updates fail on the source, or stop the subscriber."""
+OWNER_CAN_APPLY = """
+relkind = 'r' AND relpersistence = 'p'
+AND NOT (relrowsecurity AND relforcerowsecurity
+  AND relowner NOT IN (SELECT oid FROM pg_roles WHERE rolbypassrls))
+AND NOT EXISTS (SELECT FROM (SELECT (aclexplode(relacl)).* UNION ALL
+    SELECT (aclexplode(attacl)).* FROM pg_attribute WHERE attrelid = c.oid) AS grants
+  WHERE NOT has_table_privilege(relowner, c.oid, privilege_type))"""
+"""A subscription writes as the table's owner, who must be able to do all that other roles can."""
+_COLUMNS = """
+ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0
+  AND NOT attisdropped AND attgenerated = '' ORDER BY attname COLLATE "C")"""
 _DESCRIPTIONS = f"""
-SELECT nspname, relname, relkind::text, pg_table_size(c.oid), relispopulated,
-  relkind = 'r' AND relpersistence = 'p' AND {_HAS_IDENTITY},
-  EXISTS (SELECT FROM pg_publication_rel r JOIN pg_publication p ON p.oid = prpubid
-    WHERE prrelid = c.oid AND pubname = '{NAME}'),
+SELECT nspname, relname, relkind::text, {_COLUMNS}, '', pg_table_size(c.oid), relispopulated,
+  {OWNER_CAN_APPLY} AND {_HAS_IDENTITY},
   EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = '{NAME}' AND tgenabled = 'A'),
-  ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0
-    AND NOT attisdropped AND attgenerated = '' ORDER BY attname COLLATE "C")
+  relacl IS NULL OR relacl @> acldefault(translate(relkind::text, 'Smp', 'srr')::"char", relowner)
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-WHERE c.oid IN ({RELATIONS}) AND nspname <> '{NAME}' AND strpos(%s, relkind::text) > 0
-ORDER BY c.oid"""
+WHERE c.oid IN ({RELATIONS}) AND strpos(%s, relkind::text) > 0 ORDER BY c.oid"""
 
-_OF_RELATIONS = {
-    "pg_attrdef": "adrelid",
-    "pg_trigger": "tgrelid",
-    "pg_rewrite": "ev_class",
-    "pg_policy": "polrelid",
-    "pg_inherits": "inhrelid",
-    "pg_sequence": "seqrelid",
-}
-_OF_SCHEMAS = {
-    "pg_namespace": "oid",
-    "pg_proc": "pronamespace",
-    "pg_type": "typnamespace",
-    "pg_constraint": "connamespace",
-    "pg_operator": "oprnamespace",
-    "pg_collation": "collnamespace",
-    "pg_statistic_ext": "stxnamespace",
-}
-_VERSIONS = (
-    *(f"{name} WHERE {key} IN (TABLE relations)" for name, key in _OF_RELATIONS.items()),
-    *(f"{name} WHERE {key} IN ({USER_SCHEMAS})" for name, key in _OF_SCHEMAS.items()),
-    "pg_attribute WHERE attnum > 0 AND attrelid IN (TABLE relations)",
-    *("pg_enum", "pg_extension", "pg_default_acl", "pg_cast"),
-)
-"""The version of a row counts, since `ALTER COLUMN ... USING` changes data and no definition."""
-_DIGEST = f"""
-WITH relations AS MATERIALIZED (
-  SELECT oid FROM pg_class WHERE oid IN ({RELATIONS}) AND relkind NOT IN ('i', 'I'))
-SELECT count(*) || '/' || coalesce(sum(hashtextextended(line COLLATE "C", 0)), 0) FROM (
-  SELECT concat_ws(' ', oid, relname, relnamespace, relowner, relacl, relpersistence, relreplident,
-    relrowsecurity, relforcerowsecurity, reloptions) FROM pg_class WHERE oid IN (TABLE relations)
-  UNION ALL SELECT concat_ws(' ', indrelid, indkey, indisunique, indisreplident) FROM pg_index
-    WHERE indrelid IN (TABLE relations) AND indisvalid
-  UNION ALL SELECT r.xmin || ' ' || prrelid FROM pg_publication_rel r
-    JOIN pg_publication p ON p.oid = prpubid WHERE pubname = '{NAME}'
-  UNION ALL SELECT xmin::text FROM pg_publication WHERE pubname = '{NAME}'
-  {" ".join(f"UNION ALL SELECT xmin::text FROM {each}" for each in _VERSIONS)}) AS lines (line)"""
+_CONFIGURATION = f"""
+({EXTENSIONS}) AS kept, unnest(extconfig, extcondition) AS marked (id, condition)
+JOIN pg_class c ON c.oid = id JOIN pg_namespace n ON n.oid = relnamespace"""
+_CAN_BE_COPIED = """
+has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(id, 'SELECT') AND NOT relrowsecurity"""
+"""Row security guards rows that confer rights. A job of pg_cron, for example, names its role."""
+UNCOPIED_CONFIGURATION = f"""
+SELECT id::regclass::text FROM {_CONFIGURATION} WHERE NOT ({_CAN_BE_COPIED})"""
+_CATALOGS = """
+SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND relkind = 'r'
+  AND NOT relisshared AND has_table_privilege(oid, 'SELECT')
+  AND relname !~ '^pg_(largeobject|statistic$|statistic_ext_data)' ORDER BY 1"""
 
 
 class Relation(NamedTuple):
     schema: str
     name: str
     kind: str
-    size_bytes: int
-    is_populated: bool
-    can_be_published: bool
-    is_published: bool
-    has_gate: bool
     columns: list[str]
     """Without generated ones, and in the order of their names, which a dump keeps."""
+    condition: str
+    """A clause that selects the rows to copy, such as `WHERE NOT is_standard`."""
+    size_bytes: int = 0
+    is_populated: bool = True
+    can_be_followed: bool = False
+    has_gate: bool = False
+    has_full_owner: bool = True
+    """Whether its owner has kept all its rights."""
 
     def __str__(self) -> str:
         return f"{self.schema}.{self.name}"
@@ -92,5 +87,21 @@ def relations(server: Connection, kinds: str) -> list[Relation]:
     return [Relation(*row) for row in server.execute(_DESCRIPTIONS, [kinds])]
 
 
-def schema_digest(server: Connection) -> str:
-    return str(value(server, _DIGEST))
+def configuration_relations(server: Connection) -> list[Relation]:
+    """Return the tables and sequences whose contents their extensions have marked for dumps."""
+    fields = f"nspname, relname, relkind::text, {_COLUMNS}, condition"
+    rows = server.execute(f"SELECT {fields} FROM {_CONFIGURATION} WHERE {_CAN_BE_COPIED}")
+    return [Relation(*row) for row in rows]
+
+
+def leave_out(source: Connection, schemas: Sequence[str], extensions: Sequence[str]) -> None:
+    for kind, names in (("schemas", schemas), ("extensions", extensions)):
+        query = f"SELECT set_config('{NAME}.{kind}', %s::text[]::text, false)"
+        source.execute(query, [list(names)])
+
+
+def catalog_version(server: Connection) -> object:
+    """Return a value that changes whenever a row of any catalog is added, replaced or removed."""
+    summary = "(SELECT count(*) || '/' || sum(xmin::text::int8) FROM {})"
+    summaries = (composed(summary, name) for name in column(server, _CATALOGS))
+    return server.execute(composed("SELECT {}", SQL(", ").join(summaries))).fetchone()

@@ -17,13 +17,14 @@ from primacy.operations.importing.roles import grant_of
 from primacy.operations.importing.servers import Connection, composed, value
 
 PIECE_BYTES = 1 << 20
+ROWS_PER_STATEMENT = 50_000
 SEQUENCES_PER_QUERY = 200
 NAMES_SHOWN = 10
 
+_HASHED_ROWS = """
+SELECT hashtextextended(textin(record_out(ROW({}))) COLLATE "C", 0) AS hash, ctid FROM ONLY {} {}"""
 _DIGEST = """
-SAVEPOINT locks;
-SELECT count(*), sum(hashtextextended(textin(record_out(ROW({}))) COLLATE "C", 0)) FROM ONLY {};
-ROLLBACK TO locks; RELEASE locks"""
+SAVEPOINT locks; SELECT count(*), sum(hash) FROM ({}) AS hashed; ROLLBACK TO locks; RELEASE locks"""
 """Locks on thousands of tables would fill the server's memory for them."""
 _LARGE_OBJECTS = """
 SELECT oid::int8, md5(lo_get(oid)), pg_get_userbyid(lomowner), ARRAY(
@@ -54,7 +55,7 @@ def _differences(
     with ThreadPoolExecutor(1) as thread:
         for number, table in enumerate(tables):
             report(f"comparing table {number + 1} of {len(tables)}")
-            query = composed(_DIGEST, _columns(table), table.sql)
+            query = composed(_DIGEST, _hashed_rows(table))
             ours = thread.submit(_digest, copy, query)
             if (theirs := _digest(source, query)) != ours.result():
                 yield table, f"{theirs[0]} rows on the source, {ours.result()[0]} in the copy"
@@ -70,31 +71,72 @@ def _columns(table: Relation) -> Composed:
     return SQL(", ").join(map(Identifier, table.columns))
 
 
-def copy_the_rest(
+def _hashed_rows(table: Relation) -> Composed:
+    return composed(_HASHED_ROWS, _columns(table), table.sql, SQL(table.condition))
+
+
+def make_equal(
     source: Connection, copy: Connection, relations: Sequence[Relation], report: Report
 ) -> None:
-    """Make sequences, large objects and unpublished tables equal, in one transaction.
+    """Give the copy's tables and sequences the source's contents. Both must be in transactions.
 
-    The source's writers must be paused.
+    Only rows that differ are replaced. An old row may break a `NOT VALID` constraint, and could
+    not be inserted again.
     """
-    tables = [each for each in relations if each.kind == "r" and not each.is_published]
-    with source.transaction(), copy.transaction():
-        copy.execute("SET LOCAL session_replication_role = replica")  # Triggers have already run.
-        changed = [table for table, _ in _differences(source, copy, tables, report)]
-        for table in changed:
-            report(f"copying {table}")
-            _copy_table(source, copy, table)
-        require_equal(source, copy, changed, report)
-        copy_large_objects(source, copy, report)
-        _copy_sequences(source, copy, [each for each in relations if each.kind == "S"])
+    copy.execute("SET LOCAL session_replication_role = replica")  # Triggers have already run.
+    tables = [each for each in relations if each.kind == "r"]
+    changed = [table for table, _ in _differences(source, copy, tables, report)]
+    for table in changed:
+        report(f"copying {table}")
+        missing, surplus = unmatched(_row_hashes(source, table), _row_hashes(copy, table))
+        for rows in _batches(table, surplus):
+            copy.execute(composed("DELETE {}", rows))
+        for rows in _batches(table, missing):
+            copy_rows(source, copy, table, rows)
+    require_equal(source, copy, changed, report)
+    _copy_sequences(source, copy, [each for each in relations if each.kind == "S"])
 
 
-def _copy_table(source: Connection, copy: Connection, table: Relation) -> None:
-    copy.execute(composed("DELETE FROM ONLY {}", table.sql))
-    what = composed("{} ({})" if table.columns else "{}", table.sql, _columns(table))
+def _row_hashes(server: Connection, table: Relation) -> Iterator[tuple[int, str]]:
+    """Yield the hash and the `ctid` of each row, in the order of the hashes."""
+    with server.cursor("hashes") as rows:
+        rows.itersize = ROWS_PER_STATEMENT
+        query = "SELECT hash, ctid::text FROM ({}) AS hashed ORDER BY hash"
+        yield from rows.execute(composed(query, _hashed_rows(table)))
+
+
+def unmatched(
+    wanted: Iterator[tuple[int, str]], present: Iterator[tuple[int, str]]
+) -> tuple[list[str], list[str]]:
+    """Pair off two sorted lists of rows by hash, and return the places of each one's other rows."""
+    missing, surplus = [], []
+    candidate = next(present, None)
+    for row_hash, place in wanted:
+        while candidate and candidate[0] < row_hash:
+            surplus.append(candidate[1])
+            candidate = next(present, None)
+        if candidate and candidate[0] == row_hash:
+            candidate = next(present, None)
+        else:
+            missing.append(place)
+    if candidate:
+        surplus += [candidate[1], *(place for _, place in present)]
+    return missing, surplus
+
+
+def _batches(table: Relation, places: list[str]) -> Iterator[Composed]:
+    for start in range(0, len(places), ROWS_PER_STATEMENT):
+        batch = Literal(places[start : start + ROWS_PER_STATEMENT])
+        yield composed("FROM ONLY {} WHERE ctid = ANY ({}::tid[])", table.sql, batch)
+
+
+def copy_rows(source: Connection, copy: Connection, table: Relation, batch: Composed) -> None:
+    """Add rows to `table` in the copy. `batch` selects them on the source, from `FROM` onwards."""
+    columns = _columns(table)
+    destination = composed("{} ({})" if table.columns else "{}", table.sql, columns)
     with (
-        source.cursor().copy(composed("COPY {} TO STDOUT", what)) as rows,
-        copy.cursor().copy(composed("COPY {} FROM STDIN", what)) as out,
+        source.cursor().copy(composed("COPY (SELECT {} {}) TO STDOUT", columns, batch)) as rows,
+        copy.cursor().copy(composed("COPY {} FROM STDIN", destination)) as out,
     ):
         piece = bytearray()
         for row in rows:

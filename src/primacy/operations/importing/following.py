@@ -1,6 +1,14 @@
-"""The publication and the slot on the source, and the cluster's subscription to them."""
+"""The publications and the slot on the source, and the cluster's subscription to them.
+
+One publication has the tables that can be followed. A second has only the truncations of other
+tables with foreign keys, because the copy could not truncate a followed table without those.
+
+The import writes no row on the source, where it would reach the subscribers of all tables. It
+measures its progress by positions in the source's WAL instead.
+"""
 
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress
 from typing import NamedTuple
 
@@ -12,11 +20,13 @@ from primacy.engines.postgresql.config_file import conninfo
 from primacy.engines.seed import Report
 from primacy.errors import Unavailable
 from primacy.operations.importing import gate
-from primacy.operations.importing.catalog import relations
+from primacy.operations.importing.catalog import OWNER_CAN_APPLY, RELATIONS, relations
 from primacy.operations.importing.servers import (
     AGAIN,
     NAME,
+    PROGRESS_EVERY_S,
     Connection,
+    column,
     composed,
     connect_source,
     value,
@@ -37,6 +47,34 @@ FROM pg_replication_slots WHERE slot_name = ({_SLOT_NAME})"""
 _IS_SUBSCRIBED = f"""
 SELECT true FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
 WHERE subname = '{NAME}' AND datname = current_database()"""
+_READING = {"lc_monetary": "C", "array_nulls": "on", "xmloption": "content"}
+_TRUNCATIONS = f"{NAME}_truncations"
+_PUBLICATIONS = f"SELECT pubname FROM pg_publication WHERE pubname IN ('{NAME}', '{_TRUNCATIONS}')"
+_TABLES = "SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace"
+_REFERENCING = f"""
+{_TABLES} WHERE c.oid IN ({RELATIONS}) AND {OWNER_CAN_APPLY}
+  AND c.oid IN (SELECT conrelid FROM pg_constraint WHERE contype = 'f')"""
+_PUBLISHED = f"""
+{_TABLES} JOIN pg_publication_rel r ON prrelid = c.oid JOIN pg_publication p ON p.oid = prpubid
+WHERE pubname = '{NAME}' AND pubinsert AND pubupdate AND pubdelete AND pubtruncate
+  AND to_jsonb(r) ->> 'prqual' IS NULL AND to_jsonb(r) ->> 'prattrs' IS NULL"""
+_SUBSCRIBED = f"""
+{_TABLES} JOIN pg_subscription_rel ON srrelid = c.oid JOIN pg_subscription s ON s.oid = srsubid
+WHERE subname = '{NAME}'"""
+_STREAM_VERSION = f"""
+SELECT count(*), sum(version::text::int8) FROM (
+  SELECT xmin FROM pg_attribute WHERE attnum > 0
+    AND attrelid IN (SELECT tgrelid FROM pg_trigger WHERE tgname = '{NAME}')
+  UNION ALL SELECT xmin FROM pg_trigger WHERE tgname = '{NAME}'
+  UNION ALL SELECT xmin FROM pg_enum UNION ALL SELECT xmin FROM pg_publication
+  UNION ALL SELECT xmin FROM pg_publication_rel) AS versions (version)"""
+_FLUSH_WAL = f"SELECT setval('{NAME}.is_closed', last_value) FROM {NAME}.is_closed"
+"""It changes nothing, but its commit flushes the WAL, and only flushed WAL is sent."""
+_HAS_RECEIVED = f"""
+SELECT bool_or(received_lsn >= %s::pg_lsn) FROM pg_stat_subscription WHERE subname = '{NAME}'"""
+_HAS_CONFIRMED = f"""
+SELECT confirmed_flush_lsn >= %s::pg_lsn FROM pg_replication_slots
+WHERE slot_name = ({_SLOT_NAME})"""
 
 
 class Slot(NamedTuple):
@@ -53,39 +91,73 @@ def read_slot(source: Connection) -> Slot | None:
     return None if row is None else Slot(*row)
 
 
-def publish(source: Connection, login: Mapping[str, str]) -> None:
-    """Create the publication and the slot, and begin a transaction at the slot's position."""
+def is_slot_lost(source: Connection) -> bool:
+    slot = read_slot(source)
+    return slot is None or slot.is_lost
+
+
+def publish(source: Connection, login: Mapping[str, str], report: Report) -> None:
+    """Create the publications and the slot, and begin a transaction at the slot's position."""
+    drop_slot(source)
     unpublish(source)
-    tables = [Identifier(NAME, "marks")]
-    tables += [each.sql for each in relations(source, "r") if each.can_be_published]
-    listed = SQL(", ").join(composed("ONLY {}", each) for each in tables)
-    gate.briefly(source, composed("CREATE PUBLICATION {} FOR TABLE {}", NAME, listed))
+    followed = {(it.schema, it.name) for it in relations(source, "r") if it.can_be_followed}
+    _create_publication(source, NAME, followed, "insert, update, delete, truncate")
+    if referencing := set(source.execute(_REFERENCING)) - followed:
+        _create_publication(source, _TRUNCATIONS, referencing, "truncate")
     create = "CREATE_REPLICATION_SLOT {} LOGICAL pgoutput EXPORT_SNAPSHOT"
-    with closing(connect_source(login, replication="database")) as sender:
-        [(_, _, snapshot, _)] = sender.execute(composed(create, value(source, _SLOT_NAME)))
+    with (
+        closing(connect_source(login, replication="database")) as sender,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        creation = thread.submit(sender.execute, composed(create, value(source, _SLOT_NAME)))
+        try:
+            while not wait([creation], PROGRESS_EVERY_S).done:
+                report("waiting for open transactions to end, in any database of the source")
+        except BaseException:
+            sender.cancel()
+            raise
+        [(_, _, snapshot, _)] = creation.result()
         begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT {}"
         source.execute(composed(begin, Literal(snapshot)))
 
 
-def unpublish(source: Connection) -> None:
+def _create_publication(
+    source: Connection, name: str, tables: set[tuple[str, str]], changes: str
+) -> None:
+    listed = SQL(", ").join(composed("ONLY {}.{}", *each) for each in sorted(tables))
+    scope = composed("FOR TABLE {}", listed) if tables else SQL("")
+    creation = "CREATE PUBLICATION {} {} WITH (publish = {})"
+    gate.briefly(source, composed(creation, name, scope, Literal(changes)))
+
+
+def drop_slot(source: Connection) -> None:
     """The slot stays in use for a moment after its subscription has gone."""
     for _ in attempts(SLOT_FREE_WITHIN_S):
         with suppress(psycopg.errors.ObjectInUse):
             if read_slot(source) is not None:
                 source.execute(f"SELECT pg_drop_replication_slot(({_SLOT_NAME}))")
-            source.execute(f"DROP PUBLICATION IF EXISTS {NAME}")
             return
     raise Unavailable("the source's slot is still in use", hint=AGAIN)
 
 
-def _creation(source: Connection, login: Mapping[str, str], options: str) -> Composed:
+def unpublish(source: Connection) -> None:
+    for name in column(source, _PUBLICATIONS):
+        gate.briefly(source, composed("DROP PUBLICATION {}", name))
+
+
+def _address(source: Connection, login: Mapping[str, str]) -> Literal:
     """The workers get the password that libpq has used, wherever it has found that."""
     password = {"password": source.info.password} if source.info.password else {}
-    text = conninfo({"connect_timeout": "15", "options": "-c lc_monetary=C", **login, **password})
+    options = {"connect_timeout": "15", "options": "-c lc_monetary=C"}
+    return Literal(conninfo({**options, **login, **password}))
+
+
+def _creation(source: Connection, login: Mapping[str, str], options: str) -> Composed:
+    publications = SQL(", ").join(map(Identifier, column(source, _PUBLICATIONS) or [NAME]))
     return composed(
-        "CREATE SUBSCRIPTION {0} CONNECTION {1} PUBLICATION {0} WITH (slot_name = {2},"
+        "CREATE SUBSCRIPTION {} CONNECTION {} PUBLICATION {} WITH (slot_name = {},"
         f" create_slot = false, copy_data = false, synchronous_commit = on{options})",
-        *(NAME, Literal(text), Literal(value(source, _SLOT_NAME))),
+        *(NAME, _address(source, login), publications, Literal(value(source, _SLOT_NAME))),
     )
 
 
@@ -100,9 +172,23 @@ def is_subscribed(admin: Connection) -> bool:
 
 
 def subscribe(admin: Connection, source: Connection, login: Mapping[str, str]) -> None:
-    """From version 16 on, each change is applied with the rights of its table's owner."""
-    if not is_subscribed(admin):
+    """Create the subscription, or give it the present login.
+
+    From version 16 on, each change is applied with the rights of its table's owner. The worker
+    logs in as the superuser, whose settings take precedence over the database's.
+    """
+    for name, text in _READING.items():
+        admin.execute(composed("{} SET {} = {}", _alter_worker(admin), name, Literal(text)))
+    if is_subscribed(admin):
+        admin.execute(
+            composed("ALTER SUBSCRIPTION {} CONNECTION {}", NAME, _address(source, login))
+        )
+    else:
         admin.execute(_creation(source, login, ""))
+
+
+def _alter_worker(admin: Connection) -> Composed:
+    return composed("ALTER ROLE SESSION_USER IN DATABASE {}", admin.info.dbname)
 
 
 def unsubscribe(admin: Connection) -> None:
@@ -110,6 +196,21 @@ def unsubscribe(admin: Connection) -> None:
         admin.execute(f"ALTER SUBSCRIPTION {NAME} DISABLE")
         admin.execute(f"ALTER SUBSCRIPTION {NAME} SET (slot_name = NONE)")
         admin.execute(f"DROP SUBSCRIPTION {NAME}")
+    for name in _READING:
+        admin.execute(composed("{} RESET {}", _alter_worker(admin), name))
+
+
+def followed_tables(source: Connection, admin: Connection) -> set[tuple[str, str]]:
+    """A table that has been created since the load, on either side, is not among them."""
+    return set(source.execute(_PUBLISHED)) & set(admin.execute(_SUBSCRIBED))
+
+
+def stream_version(*sides: Connection) -> object:
+    """Return a value that changes with any statement that lets rows bypass the subscription.
+
+    `ALTER COLUMN ... USING`, for example, rewrites rows and can leave the definition as it was.
+    """
+    return [each.execute(_STREAM_VERSION).fetchone() for each in sides]
 
 
 def error_count(cluster: Connection) -> int:
@@ -117,11 +218,15 @@ def error_count(cluster: Connection) -> int:
 
 
 def catch_up(source: Connection, copy: Connection, within_s: float, report: Report) -> None:
-    """Wait until the copy has all that the source has committed so far."""
-    mark = value(source, f"UPDATE {NAME}.marks SET number = number + 1 RETURNING number")
+    """Wait until the copy has all that the source has committed so far.
+
+    The slot shows that a subscriber has committed it, and the copy that it is that subscriber.
+    """
+    position = value(source, "SELECT pg_current_wal_insert_lsn()::text")
+    source.execute(_FLUSH_WAL)
     errors = error_count(copy)
     for _ in attempts(within_s):
-        if value(copy, f"SELECT number FROM {NAME}.marks") >= mark:
+        if value(copy, _HAS_RECEIVED, position) and value(source, _HAS_CONFIRMED, position):
             return
         if error_count(copy) > errors + 1:
             raise Unavailable(CANNOT_APPLY, hint=SEE_LOG)

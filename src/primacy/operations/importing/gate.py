@@ -2,23 +2,33 @@
 
 On the source, each takes a shared advisory lock and then reads whether the gate is closed. Taking
 that lock exclusively lets running writers finish, and makes new ones wait. The state is a sequence,
-because a transaction with an old snapshot must see it too. The dump carries the triggers into the
-cluster, where their function is replaced.
+because a transaction with an old snapshot must see it too. The copy has the same triggers, with a
+function that admits only the import's own writes.
+
+A subscription fires no statement triggers, so the source cannot be closed while one is enabled.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 import psycopg
+from psycopg.errors import DeadlockDetected, LockNotAvailable
 from psycopg.sql import Composed
 
 from primacy.engines.seed import Report
 from primacy.errors import Conflict
 from primacy.operations.importing.catalog import relations
-from primacy.operations.importing.servers import AGAIN, NAME, Connection, composed, value
+from primacy.operations.importing.servers import (
+    AGAIN,
+    LOCK_CLASS,
+    NAME,
+    Connection,
+    column,
+    composed,
+    value,
+)
 from primacy.verification.waiting import attempts
 
-LOCK_CLASS = 1886546285
 LOCK_WAIT_MS = 1200
 """Writers queue behind a waiting lock. This is just long enough to displace an autovacuum."""
 LOCK_ATTEMPTS = 10
@@ -30,9 +40,7 @@ _FUNCTION = f"CREATE OR REPLACE FUNCTION {NAME}.gate() RETURNS trigger LANGUAGE 
 _INSTALL = f"""
 CREATE SCHEMA {NAME};
 CREATE SEQUENCE {NAME}.is_closed MINVALUE 0 MAXVALUE 1;
-SELECT setval('{NAME}.is_closed', 0);
-CREATE TABLE {NAME}.marks (id int PRIMARY KEY, number bigint NOT NULL);
-INSERT INTO {NAME}.marks VALUES (1, 0);
+SELECT pg_catalog.setval('{NAME}.is_closed', 0);
 {_FUNCTION} SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ BEGIN
   PERFORM pg_advisory_xact_lock_shared({_PAUSE});
   IF pg_sequence_last_value('{NAME}.is_closed') <> 0 THEN
@@ -54,19 +62,33 @@ END"""
 _WITH_TRIGGER = f"""
 SELECT nspname, relname FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid
 JOIN pg_namespace n ON n.oid = relnamespace WHERE tgfoid = to_regproc('{NAME}.gate')"""
+ENABLED_SUBSCRIPTIONS = """
+SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
+WHERE datname = current_database() AND subenabled"""
+SUBSCRIPTIONS_PROBLEM = "these subscriptions would go on writing to the closed source"
+SUBSCRIPTIONS_REMEDY = (
+    "Run ALTER SUBSCRIPTION ... DISABLE there before the cutover, and subscribe the cluster"
+    " afterwards."
+)
+
+
+def require_no_subscription(source: Connection) -> None:
+    if names := column(source, ENABLED_SUBSCRIPTIONS):
+        raise Conflict(f"{SUBSCRIPTIONS_PROBLEM}: {', '.join(names)}", hint=SUBSCRIPTIONS_REMEDY)
 
 
 def is_installed(server: Connection) -> bool:
     return bool(value(server, f"SELECT to_regnamespace('{NAME}')::oid"))
 
 
-def install(source: Connection, report: Report) -> None:
-    if not is_installed(source):
-        source.execute(_INSTALL)
-    lacking = [each for each in relations(source, "rp") if not each.has_gate]
+def install(server: Connection, report: Report) -> None:
+    """Add what is missing. The copy must have its own function already."""
+    if not is_installed(server):
+        briefly(server, _INSTALL)
+    lacking = [each for each in relations(server, "rp") if not each.has_gate]
     for number, table in enumerate(lacking):
         report(f"adding the trigger to table {number + 1} of {len(lacking)}")
-        briefly(source, composed(_TRIGGER, table.sql))
+        briefly(server, composed(_TRIGGER, table.sql))
 
 
 def remove(server: Connection, report: Report) -> None:
@@ -74,22 +96,32 @@ def remove(server: Connection, report: Report) -> None:
     for number, (schema, name) in enumerate(tables):
         report(f"removing the trigger from table {number + 1} of {len(tables)}")
         briefly(server, composed("DROP TRIGGER {} ON {}.{}", NAME, schema, name))
-    server.execute(f"DROP SCHEMA IF EXISTS {NAME} CASCADE")
+    if is_installed(server):
+        briefly(server, f"DROP SCHEMA {NAME} CASCADE")
 
 
-def briefly(server: Connection, statements: Composed) -> None:
-    """Run statements that take locks in one transaction, without holding writers up for long."""
-    _begin_with(server, lambda: server.execute(statements))
+def briefly(server: Connection, statements: str | Composed) -> None:
+    """Change the schema in one transaction, without holding writers up for long."""
+
+    def run() -> None:
+        server.execute("SET LOCAL search_path TO DEFAULT")  # Event triggers may depend on it.
+        server.execute(statements)
+
+    _begin_with(server, run)
     server.execute("COMMIT")
 
 
 def _begin_with(server: Connection, lock: Callable[[], object]) -> None:
     for _ in range(LOCK_ATTEMPTS):
         server.execute(f"BEGIN; SET LOCAL lock_timeout = {LOCK_WAIT_MS}")
-        with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+        try:
             lock()
             return
-        server.execute("ROLLBACK")
+        except psycopg.Error as error:
+            if not server.broken:
+                server.execute("ROLLBACK")
+            if not isinstance(error, LockNotAvailable | DeadlockDetected):
+                raise
         for _ in attempts(BETWEEN_ATTEMPTS_S):
             pass
     raise Conflict("a long or prepared transaction holds a lock that the import needs", hint=AGAIN)

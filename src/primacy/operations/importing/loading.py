@@ -1,160 +1,97 @@
-"""Streams a snapshot of the source into a new database, with `pg_dump` and `pg_restore`.
+"""Creates a database from an archive of the source, and removes it again.
 
+The load, the rehearsal and the comparison of definitions all use `restore`, so they behave alike.
 The superuser creates the schemas and extensions while nothing else exists, and restores the grants
 at the end. The loader restores all that can run the source's code.
 """
 
 import re
-import shutil
-import subprocess
-import tempfile
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
 from pathlib import Path
-from typing import IO, cast
+from typing import NamedTuple
 
 from psycopg.sql import SQL, Identifier
 
-from primacy.config.loader import environment
-from primacy.engines.installations import program_version
-from primacy.engines.postgresql.config_file import conninfo
-from primacy.engines.postgresql.connection import PINNED_NAMES
 from primacy.engines.seed import Report
-from primacy.errors import Unavailable
 from primacy.operations.importing import gate
-from primacy.operations.importing.catalog import USER_SCHEMAS
-from primacy.operations.importing.servers import AGAIN, NAME, Target, column, composed, value
+from primacy.operations.importing.catalog import USER_SCHEMAS, configuration_relations, relations
+from primacy.operations.importing.dumps import Dumps, Failure
+from primacy.operations.importing.roles import Roles
+from primacy.operations.importing.servers import NAME, Connection, Target, column, composed
 
-ERROR_CHARS_MAX = 600
-PROGRESS_EVERY_S = 5.0
-_ENTRY = r"\d+; \d+ \d+ "
-_PARTS = {
-    "never": _ENTRY + r"((COMMENT - )?EVENT TRIGGER|ACL pg_catalog|MATERIALIZED VIEW DATA) ",
-    "first": _ENTRY + r"(COMMENT - )?(SCHEMA|EXTENSION) ",
-    "last": _ENTRY + r"(DEFAULT )?ACL ",
-    "owners": _ENTRY,
-}
-"""Each line of the table of contents belongs to the first part that matches it."""
-_LOADING = (
-    f"{PINNED_NAMES} -c synchronous_commit=local -c lc_monetary=C -c maintenance_work_mem=256MB"
-)
-"""The commit that hands the database over waits for replicas, which then have all before it."""
 _SCHEMAS = (
     f"SELECT nspname, pg_get_userbyid(nspowner) FROM pg_namespace WHERE oid IN ({USER_SCHEMAS})"
 )
-EXTENSION_TABLES = """
-SELECT format('%I.%I', nspname, relname) FROM pg_extension, unnest(extconfig) AS own
-JOIN pg_class c ON c.oid = own JOIN pg_namespace n ON n.oid = relnamespace"""
+_MISSING_OBJECT = re.compile(r"(?!role ).* does not exist")
+"""An extension has other objects in another version, and none if it is excluded."""
+_LOADERS_DATABASES = f"SELECT datname FROM pg_database WHERE datdba = to_regrole('{NAME}')"
 
 
-def find_programs(target: Target, source_version: int) -> Path | None:
-    """A dump loads only into a version that is at least that of its `pg_dump`."""
-    wanted = target.version
-    places = (target.bin_dir, f"/usr/lib/postgresql/{wanted}/bin", f"/usr/pgsql-{wanted}/bin", None)
-    for program in filter(None, (shutil.which("pg_dump", path=it) for it in places if it != "")):
-        version = program_version(Path(program), None).partition(".")[0]
-        if version.isdigit() and source_version <= int(version) <= wanted:
-            return Path(program).parent
-    return None
+class Restored(NamedTuple):
+    failures: list[Failure]
+    skipped_grants: list[Failure]
+    """They concern objects that the cluster does not have."""
 
 
-class Load:
-    def __init__(
-        self, source: Mapping[str, str], target: Target, programs: Path, report: Report
-    ) -> None:
-        self._source = source
-        self._target = target
-        self._programs = programs
-        self._report = report
+def restore(
+    dumps: Dumps,
+    archive: Path,
+    roles: Roles,
+    target: Target,
+    load_rows: Callable[[], None] | None = None,
+) -> Restored:
+    """Create the database for the loader, and return the statements that have failed.
 
-    def run(self, snapshot: str, owners: Collection[str], without_rows: Sequence[str]) -> None:
-        """The database must be empty, and belong to the loader."""
-        login = {name: text for name, text in self._source.items() if name != "password"}
-        dump = [str(self._programs / "pg_dump"), f"--dbname={conninfo(login)}", "--no-password"]
-        dump += ["--format=custom", "--compress=0", "-B", f"--snapshot={snapshot}"]
-        dump += ["--no-publications", "--no-subscriptions"]
-        with (
-            tempfile.TemporaryDirectory(prefix="primacy-import-") as folder,
-            self._target.admin(self._target.database) as admin,
-        ):
-            schema = Path(folder, "schema")
-            sections = ("--section=pre-data", "--section=post-data")
-            self._pipe("reading the schema", [*dump, *sections, f"--file={schema}"])
-            lists = self._divide(schema)
-            superuser = self._target.login["user"]
-            self._pipe("creating extensions", self._restore(superuser, *lists["first"]))
-            lent = [
-                (Identifier(name), SQL(", ").join(map(Identifier, {NAME, *owners} - {owner})))
-                for name, owner in admin.execute(_SCHEMAS)
-            ]
-            for each in lent:  # A role cannot be given an object in a schema without this right.
-                admin.execute(composed("GRANT ALL ON SCHEMA {} TO {}", *each))
-            self._pipe("creating tables", self._restore(NAME, sections[0], *lists["owners"]))
-            gate.set_copy(admin, is_closed=True)
-            data = [*dump, "--section=data", *(f"--exclude-table-data={it}" for it in without_rows)]
-            self._pipe("loading rows", data, self._restore(NAME))
-            self._pipe("building indexes", self._restore(NAME, sections[1], *lists["owners"]))
-            for each in lent:
-                admin.execute(composed("REVOKE ALL ON SCHEMA {} FROM {}", *each))
-            self._pipe("restoring grants", self._restore(superuser, *lists["last"]))
-            for name in column(admin, _SCHEMAS):
-                admin.execute(composed("GRANT USAGE ON SCHEMA {} TO {}", name, NAME))
-
-    def _divide(self, schema: Path) -> dict[str, list[str]]:
-        """Return the arguments with which `pg_restore` loads each part."""
-        restore, listed = str(self._programs / "pg_restore"), schema.with_name("contents")
-        self._pipe("reading the schema", [restore, "--list", f"--file={listed}", str(schema)])
-        parts: dict[str, list[bytes]] = {name: [] for name in _PARTS}
-        for line in listed.read_bytes().split(b"\n"):
-            for name in [n for n, it in _PARTS.items() if re.match(it.encode(), line)][:1]:
-                parts[name].append(line.partition(b";")[0] + b"\n")
-        for name, lines in parts.items():
-            schema.with_name(name).write_bytes(b"".join(lines))
-        return {name: [f"--use-list={schema.with_name(name)}", str(schema)] for name in parts}
-
-    def _restore(self, user: str, *arguments: str) -> list[str]:
-        login = {**self._target.login, "dbname": self._target.database, "user": user}
-        return [
-            *(str(self._programs / "pg_restore"), "--no-password", "--exit-on-error"),
-            *(
-                "--no-tablespaces",
-                f"--dbname={conninfo(login | {'options': _LOADING})}",
-                *arguments,
-            ),
+    With `load_rows`, going on would take long, so any failure before the grants raises at once.
+    """
+    options = ["--exit-on-error"] if load_rows else []
+    roles.create_database(target.database)
+    with target.admin(target.database) as admin:
+        failures = dumps.restore(archive, "foundation", target, *options)
+        lent = [
+            (Identifier(name), SQL(", ").join(map(Identifier, {NAME, *roles.owners} - {owner})))
+            for name, owner in admin.execute(_SCHEMAS)
         ]
+        for each in lent:  # A role cannot be given an object in a schema without this right.
+            admin.execute(composed("GRANT ALL ON SCHEMA {} TO {}", *each))
+        failures += dumps.restore(archive, "objects", target, "--section=pre-data", *options)
+        admit_loader(admin)
+        if load_rows:
+            load_rows()
+        failures += dumps.restore(archive, "objects", target, "--section=post-data", *options)
+        for each in lent:
+            admin.execute(composed("REVOKE ALL ON SCHEMA {} FROM {}", *each))
+    refused = dumps.restore(archive, "grants", target)
+    skipped = [each for each in refused if _MISSING_OBJECT.fullmatch(each.reason)]
+    return Restored(failures + [each for each in refused if each not in skipped], skipped)
 
-    def _pipe(self, what: str, *commands: list[str]) -> None:
-        """Run the programs, each reading the one before it, and report how the database grows."""
-        variables = environment() | {"PGOPTIONS": "-c lc_monetary=C"}
-        variables |= {"PGPASSWORD": it} if (it := self._source.get("password")) else {}
-        with ExitStack() as stack:
-            errors = stack.enter_context(tempfile.TemporaryFile())
-            running: list[subprocess.Popen[bytes]] = []
-            for argv in commands:
-                given = running[-1].stdout if running else subprocess.DEVNULL
-                process = subprocess.Popen(
-                    argv,
-                    stdin=given,
-                    stdout=subprocess.PIPE,
-                    stderr=errors,
-                    env=variables,
-                    close_fds=False,  # An inherited descriptor may name the socket's directory.
-                )
-                stack.callback(stack.enter_context(process).kill)
-                running.append(process)
-            for each in running[:-1]:  # Otherwise a writer would not notice the end of its reader.
-                cast(IO[bytes], each.stdout).close()
-            self._wait(what, running[-1])
-            if any(each.wait() for each in reversed(running)):
-                errors.seek(0)
-                text = " ".join(errors.read(ERROR_CHARS_MAX).decode(errors="replace").split())
-                raise Unavailable(f"{what} has failed: {text}", hint=AGAIN)
 
-    def _wait(self, what: str, process: "subprocess.Popen[bytes]") -> None:
-        while True:
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(PROGRESS_EVERY_S)
-                return
-            with self._target.admin() as admin:
-                size_bytes = value(admin, "SELECT pg_database_size(%s)", self._target.database)
-            self._report(f"{what}: the copy has {size_bytes / 1e6:,.0f} MB")
+def admit_loader(admin: Connection) -> None:
+    """Grant the loader what it needs in the copy, and does not get from the owners."""
+    lacking = [each for each in relations(admin, "rS") if not each.has_full_owner]
+    for each in (*lacking, *configuration_relations(admin)):
+        rights = "SELECT, UPDATE" if each.kind == "S" else "SELECT, INSERT, DELETE, REFERENCES"
+        admin.execute(composed(f"GRANT {rights} ON {{}} TO {NAME}", each.sql))
+    for schema in column(admin, _SCHEMAS):
+        admin.execute(composed("GRANT USAGE ON SCHEMA {} TO {}", schema, NAME))
+
+
+def close_copy(target: Target, report: Report) -> None:
+    """Let only the import write to the copy's tables, including any that are new."""
+    with target.admin(target.database) as admin:
+        admin.execute("SET synchronous_commit = local")
+        if not gate.is_installed(admin):
+            admin.execute(f"CREATE SCHEMA {NAME}")
+            gate.set_copy(admin, is_closed=True)
+        gate.install(admin, report)
+        admit_loader(admin)
+
+
+def drop_database(admin: Connection, name: str) -> None:
+    admin.execute(composed("DROP DATABASE IF EXISTS {} WITH (FORCE)", name))
+
+
+def drop_unfinished(admin: Connection) -> None:
+    """Drop the databases that have not been handed over, which only the import can have used."""
+    for name in column(admin, _LOADERS_DATABASES):
+        drop_database(admin, name)

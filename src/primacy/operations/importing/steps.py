@@ -1,13 +1,18 @@
-"""The steps of an import. Each can be interrupted and repeated, and all calls block.
+"""The commands of an import. Each can be interrupted and repeated.
 
-The two servers say how far it has come. A file beside the configuration has only the source's
-login, and what is needed to notice a change of its schema and to undo the import.
+The state is read from the cluster, where one transaction leads from each state to the next:
+
+- *loading*: the copy is missing, or belongs to the loader. Nobody else can have used it.
+- *copied*: it has its real owner, and its gate refuses writes. It can still be dropped.
+- *open*: it may have writes that the source lacks. Only the clean-up remains.
 """
 
+import dataclasses
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 import psycopg
@@ -15,44 +20,56 @@ from msgspec.structs import replace
 
 from primacy.clock import SystemClock
 from primacy.engines.seed import Report
-from primacy.errors import Conflict, Corrupt, NotFound, Rejected
-from primacy.operations.importing import comparing, following, gate, roles
-from primacy.operations.importing.catalog import Relation, relations, schema_digest
-from primacy.operations.importing.loading import EXTENSION_TABLES, Load, find_programs
+from primacy.errors import Conflict, NotFound, PrimacyError
+from primacy.operations.adoption.api import about
+from primacy.operations.importing import (
+    comparing,
+    definitions,
+    following,
+    gate,
+    loading,
+    rehearsal,
+    roles,
+)
+from primacy.operations.importing.catalog import configuration_relations
+from primacy.operations.importing.cutover import Cutover, Switch
+from primacy.operations.importing.definitions import Definitions, Watch
+from primacy.operations.importing.dumps import Dumps
+from primacy.operations.importing.record import (
+    RECORD_NAME,
+    Record,
+    has_loader,
+    read_ledger,
+    write_ledger,
+    write_record,
+)
 from primacy.operations.importing.servers import (
+    AGAIN,
     NAME,
+    SNAPSHOT,
     Connection,
     Target,
     column,
     composed,
-    connect_source,
-    major_version,
+    lock_out_other_commands,
     reason_of,
+    try_locking_out_other_commands,
     value,
 )
-from primacy.runtime.features import check_version
-from primacy.runtime.files import replace_file
 
-RECORD_NAME = "import.json"
-OTHER_COMMAND_WAIT_MS = 5000
 WAL_WARNING_BYTES = 1 << 30
 
 State = Literal["loading", "copied", "open"]
 _BEGIN_AGAIN = "Run `primacy import --cancel`, and begin again."
-_SCHEMA_CHANGED = "the source's schema or roles have changed since the copy"
-_SNAPSHOT = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"
+_SLOT_LOST = "the source has lost the slot"
+_DIFFERENT = "these definitions have changed, and differ between the source and the copy"
+_MAKE_EQUAL = (
+    "Make the same change on the other side, or undo it. Otherwise run `primacy import --cancel`,"
+    " and begin again."
+)
 _USERS = """
 SELECT DISTINCT usename FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
 WHERE datname = current_database() AND NOT rolsuper AND pid <> pg_backend_pid()"""
-
-
-class Record(msgspec.Struct, frozen=True, kw_only=True):
-    format: int = 1
-    source: dict[str, str]
-    is_offline: bool
-    new_roles: tuple[str, ...] = ()
-    digest: str = ""
-    """Of the source's schema and roles in the snapshot. It is empty until the load has ended."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,69 +82,71 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     problems: Sequence[str] = ()
 
 
-class Cutover(msgspec.Struct, frozen=True, kw_only=True):
-    table_count: int = 0
-    pause_s: float = 0.0
-    roles_without_password: Sequence[str] = ()
+def recovered_record(given: Record, target: Target) -> Record:
+    """Return a record with which an import from the given source can be cancelled.
 
-
-def read_record(directory: Path) -> Record:
-    try:
-        record = msgspec.json.decode((directory / RECORD_NAME).read_bytes(), type=Record)
-    except FileNotFoundError:
-        hint = "Begin with `primacy import postgresql://USER@HOST/DATABASE --dry-run`."
-        raise NotFound(f"no import is under way in {directory}", hint=hint) from None
-    except msgspec.DecodeError as error:
-        hint = "The guide to importing says how to end an import by hand."
-        raise Corrupt(f"{directory / RECORD_NAME} is damaged: {error}", hint=hint) from None
-    check_version(directory / RECORD_NAME, record.format, 1)
-    return record
+    Without the loader, this cluster has no import under way. The source's objects are then removed
+    only if no cluster seems to depend on them.
+    """
+    with target.admin() as admin, given.connect() as source:
+        ledger = read_ledger(admin, given)
+        if has_loader(admin) and not ledger.is_rehearsal:
+            return replace(given, database=ledger.copy_name, digest="unknown")
+        slot = following.read_slot(source)
+        if gate.is_source_closed(source) or (slot and slot.is_active):
+            raise Conflict(
+                "the source's import has been cut over, or goes to another cluster",
+                hint="To release the source anyway, see docs/reference/importing.md.",
+            )
+        if not (ledger.is_rehearsal or gate.is_installed(source)):
+            raise NotFound("neither side has an import to cancel", hint="Check the URL.")
+    return given
 
 
 class Import:
     def __init__(
         self, directory: Path, record: Record, target: Target, report: Report, pause_max_s: float
     ) -> None:
-        self._path = directory / RECORD_NAME
+        self._directory = directory
         self._record = record
-        self._target = target
+        self._target = dataclasses.replace(target, database=record.copy_name)
         self._report = report
         self._pause_max_s = pause_max_s
-        self._clock = SystemClock()
-        self._began_s = self._clock.now_s()
+        self._began_s = SystemClock().now_s()
 
-    def _save(self, record: Record) -> None:
-        replace_file(self._path, [msgspec.json.encode(record)], mode=0o600)
-        self._record = record
+    def _save(self, **changes: Any) -> None:
+        self._record = replace(self._record, **changes)
+        write_record(self._directory, self._record)
+
+    @contextmanager
+    def _cluster(self) -> Iterator[Connection]:
+        """Connect as the superuser, keep other commands out, and refuse another source's import."""
+        with self._target.admin() as admin:
+            lock_out_other_commands(admin)
+            rehearsal.clear(self._record, self._target)
+            address = read_ledger(admin, self._record).source_address
+            if address != self._record.address:
+                raise Conflict(f"the cluster is importing {address}", hint="Finish or cancel that.")
+            yield admin
 
     @contextmanager
     def _source(self) -> Iterator[Connection]:
-        """The lock keeps a second command out, and ends with this one."""
-        with connect_source(self._record.source) as source:
-            wait = f"SET LOCAL lock_timeout = {OTHER_COMMAND_WAIT_MS}"
-            try:
-                source.execute(f"{wait}; SELECT pg_advisory_lock({gate.LOCK_CLASS}, 2)")
-            except psycopg.errors.LockNotAvailable:
-                raise Conflict("another `primacy import` is running", hint="Wait for it.") from None
+        """The source has a lock too, because the cluster's ends with a failover."""
+        with self._record.connect() as source:
+            lock_out_other_commands(source)
             yield source
 
     def is_source_closed(self) -> bool:
-        with suppress(psycopg.Error), connect_source(self._record.source) as source:
+        with suppress(psycopg.Error, PrimacyError), self._record.connect() as source:
             return gate.is_source_closed(source)
         return False
 
     def _copy_admin(self) -> Connection:
         return self._target.admin(self._target.database)
 
-    def _copy_owner(self) -> str | None:
-        query = "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = %s"
-        with self._target.admin() as admin:
-            owner: str | None = value(admin, query, self._target.database)
-        return owner
-
     def _state(self) -> State:
         """A copy that has lost its gate counts as open, so that nothing drops it."""
-        if not self._record.digest or self._copy_owner() in (None, NAME):
+        if not self._record.digest or self._target.owner() in (None, NAME):
             return "loading"
         with self._copy_admin() as admin:
             return "copied" if gate.is_copy_closed(admin) else "open"
@@ -136,64 +155,92 @@ class Import:
 
     def begin(self) -> None:
         """Copy the source unless that has been done, and follow it unless the import is offline."""
-        self._save(self._record)
-        with self._source() as source:
+        with self._cluster() as admin, self._source() as source:
+            self._save()
             if self._state() == "loading":
-                self._load(source)
+                self._save(digest="")
+                write_ledger(admin, read_ledger(admin, self._record))
+                loading.drop_unfinished(admin)
+                self._take_snapshot(source)
+                self._load(source, admin)
+                source.execute("COMMIT")
             if not self._record.is_offline and self._state() == "copied":
-                with self._copy_admin() as admin:
-                    following.subscribe(admin, source, self._record.source)
+                with self._copy_admin() as copy_admin:
+                    following.subscribe(copy_admin, source, self._record.source)
 
-    def _load(self, source: Connection) -> None:
-        login, target = self._record.source, self._target
-        if (programs := find_programs(target, major_version(source))) is None:
-            raise Rejected(f"pg_dump {target.version} was not found", hint="Install it.")
-        self._save(replace(self._record, digest=""))
-        if self._copy_owner() == NAME:
-            self._drop_copy()
+    def _take_snapshot(self, source: Connection) -> None:
+        """Begin a transaction, after which every write is either refused or kept by the slot."""
         gate.install(source, self._report)
         if self._record.is_offline:
             with gate.paused(source, self._pause_max_s):
                 gate.set_source(source, is_closed=True)
-            source.execute(_SNAPSHOT)
+            source.execute(SNAPSHOT)
         else:
-            following.publish(source, login)
-        if not all(each.has_gate for each in relations(source, "rp")):
-            raise Conflict("a table was created on the source meanwhile", hint="Try again.")
-        with target.admin() as admin:
-            found, owners = roles.Roles(source, admin), roles.owners_of(source)
-            new_roles = (*self._record.new_roles, *found.names(exist=False))
-            self._save(replace(self._record, new_roles=new_roles))
-            found.create(owners)
-            if source.info.password and source.info.user in new_roles:
-                roles.set_password(admin, source.info.user, source.info.password)
-            found.create_database(target.database)
-            snapshot = value(source, "SELECT pg_export_snapshot()")
-            load = Load(login, target, programs, self._report)
-            load.run(snapshot, owners, column(source, EXTENSION_TABLES))
-            with target.loader() as copy:
-                comparing.copy_large_objects(source, copy, self._report)
-                self._report("collecting statistics")
-                copy.execute("SET client_min_messages = error; ANALYZE")
-            self._save(replace(self._record, digest=f"{schema_digest(source)} {found.digest}"))
-            found.hand_over(target.database)
-        source.execute("COMMIT")
+            following.publish(source, self._record.source, self._report)
 
-    def _drop_copy(self) -> None:
-        with self._target.admin() as admin:
-            admin.execute(composed("DROP DATABASE {} WITH (FORCE)", self._target.database))
+    def _load(self, source: Connection, admin: Connection) -> None:
+        target = self._target
+        dumps = Dumps(self._record, source, target, partial(self._watch_load, source, admin))
+        snapshot = value(source, "SELECT pg_export_snapshot()")
+        source_roles = roles.Roles(source, admin, self._record)
+        source_roles.copy()
+        if source.info.password and source.info.user in source_roles.names(exist=False):
+            roles.set_password(admin, source.info.user, source.info.password)
 
-    def _has_schema_changed(self, source: Connection, admin: Connection) -> bool:
-        return f"{schema_digest(source)} {roles.Roles(source, admin).digest}" != self._record.digest
+        def load_rows() -> None:
+            with target.loader() as copy, copy.transaction():
+                comparing.make_equal(source, copy, configuration_relations(source), self._report)
+            dumps.copy_rows(snapshot, target)
 
-    def status(self) -> Status:
+        with dumps.archive(f"--snapshot={snapshot}") as archive:
+            failures = loading.restore(dumps, archive, source_roles, target, load_rows).failures
+            loaded = definitions.parse(dumps.script(archive))
+        if failures:
+            raise Conflict(f"restoring grants has failed: {failures[0].reason}", hint=AGAIN)
+        loading.close_copy(target, self._report)
+        with target.loader() as copy:
+            comparing.copy_large_objects(source, copy, self._report)
+            self._report("collecting statistics")
+            copy.execute("SET client_min_messages = error; SET synchronous_commit = local")
+            copy.execute("ANALYZE")
+        digest = definitions.digest(loaded, definitions.read(dumps, target))
+        self._save(digest=digest, differences=(), roles_digest=source_roles.digest)
+        source_roles.hand_over(target.database)
+
+    def _watch_load(self, source: Connection, admin: Connection, what: str) -> None:
+        """Report the progress. The slot is idle meanwhile, and some providers drop such slots."""
+        if not self._record.is_offline and following.is_slot_lost(source):
+            raise Conflict(_SLOT_LOST, hint="Repeat the command, or cancel and use --offline.")
+        query = "SELECT pg_database_size(oid) FROM pg_database WHERE datname = %s"
+        size_bytes = value(admin, query, self._target.database) or 0
+        self._report(f"{what}: the copy has {size_bytes / 1e6:,.0f} MB")
+
+    # ---- comparing
+
+    def _copy_roles(self, source: Connection, admin: Connection) -> roles.Roles:
+        """Bring the roles and the database's settings up to date, if the source's have changed."""
+        source_roles = roles.Roles(source, admin, self._record)
+        if source_roles.digest != self._record.roles_digest:
+            with admin.transaction():
+                source_roles.copy()
+                source_roles.hand_over(self._target.database)
+            self._save(roles_digest=source_roles.digest)
+        return source_roles
+
+    def _compare(self, dumps: Dumps, source_roles: roles.Roles, *sides: Definitions) -> None:
+        """Record how the source's and the copy's definitions differ."""
+        source_roles.equip_loader()
+        differences = definitions.differences(dumps, source_roles, self._target, *sides)
+        self._save(digest=definitions.digest(*sides), differences=tuple(differences))
+
+    def status(self, *, compares_definitions: bool = True) -> Status:
         if (state := self._state()) == "open":
             return Status(state=state)
-        with connect_source(self._record.source) as source, self._target.admin() as admin:
+        with self._record.connect() as source, self._target.admin() as admin:
             slot, is_closed = following.read_slot(source), gate.is_source_closed(source)
             problems = [*self._slot_problems(slot, state, following.error_count(admin))]
-            if state == "copied" and self._has_schema_changed(source, admin):
-                problems.append(f"{_SCHEMA_CHANGED}. {_BEGIN_AGAIN}")
+            if state == "copied" and compares_definitions:
+                problems += self._definition_problems(source, admin)
             return Status(
                 state=state,
                 is_source_closed=is_closed,
@@ -204,11 +251,22 @@ class Import:
                 problems=problems,
             )
 
+    def _definition_problems(self, source: Connection, admin: Connection) -> list[str]:
+        """While another command is running, the last comparison stands."""
+        if try_locking_out_other_commands(admin) and self._state() == "copied":
+            source_roles = self._copy_roles(source, admin)
+            dumps = Dumps(self._record, source, self._target, self._report)
+            sides = definitions.read(dumps), definitions.read(dumps, self._target)
+            if definitions.digest(*sides) != self._record.digest:
+                self._compare(dumps, source_roles, *sides)
+        findings = about([*self._record.differences], _DIFFERENT, _MAKE_EQUAL)
+        return [f"{each.problem}. {each.remedy}" for each in findings]
+
     def _slot_problems(
         self, slot: following.Slot | None, state: State, errors: int
     ) -> Iterator[str]:
         if state == "copied" and not self._record.is_offline and (slot is None or slot.is_lost):
-            yield f"the source has lost the slot. {_BEGIN_AGAIN}"
+            yield f"{_SLOT_LOST}. {_BEGIN_AGAIN}"
         elif slot is not None:
             if slot.retained_bytes > min(WAL_WARNING_BYTES, slot.safe_bytes or WAL_WARNING_BYTES):
                 yield (
@@ -221,117 +279,117 @@ class Import:
     # ---- ending
 
     def cut_over(self) -> Cutover:
-        result = Cutover()
-        if self._state() != "open":
+        """Open the copy, unless it is open already. `clean_up` must follow."""
+        with self._cluster() as admin:
+            if (state := self._state()) == "loading":
+                raise Conflict("the copy is not complete", hint="Repeat `primacy import URL`.")
+            if state == "open":
+                return Cutover()
             with self._source() as source:
-                if (state := self._state()) == "loading":
-                    raise Conflict("the copy is not complete", hint="Repeat `primacy import URL`.")
-                result = self._switch(source) if state == "copied" else result
-        with self._copy_admin() as admin:
-            following.unsubscribe(admin)
-            with self._source() as source:
-                following.unpublish(source)
-            gate.remove(admin, self._report)
-            self._drop_loader(admin)
-        self._path.unlink()
-        return result
-
-    def _switch(self, source: Connection) -> Cutover:
-        clock, is_online = self._clock, not self._record.is_offline
-        with (
-            connect_source(self._record.source) as holder,
-            self._copy_admin() as admin,
-            self._target.loader() as copy,
-        ):
-            self._check_ready(source, admin)
-            found = relations(source, "rSm")
-            if is_online:
-                following.subscribe(admin, source, self._record.source)
-                self._compare_published(holder, source, copy, found)
-            self._refresh_views(copy, found)
-            if is_online:
-                following.catch_up_closely(source, copy, self._report)
-            began_s = clock.now_s() if is_online else self._began_s
-            with gate.paused(holder, self._pause_max_s):
-                if is_online:
-                    following.catch_up(source, copy, self._pause_max_s, self._report)
-                comparing.copy_the_rest(source, copy, found, self._report)
-                if self._has_schema_changed(source, admin):
-                    raise Conflict(_SCHEMA_CHANGED, hint=_BEGIN_AGAIN)
-                gate.set_source(holder, is_closed=True)  # Until here, the writers would go on.
-            gate.set_copy(admin, is_closed=False)
-            return Cutover(
-                table_count=sum(each.kind == "r" for each in found),
-                pause_s=round(clock.now_s() - began_s, 3),
-                roles_without_password=roles.without_password(
-                    admin, roles.Roles(source, admin).logins()
-                ),
-            )
+                self._save()
+                source_roles = self._copy_roles(source, admin)
+                self._check_ready(source, admin)
+                lacking = roles.without_password(admin, source_roles.having("LOGIN"))
+                result = self._switch(source, admin, source_roles)
+        withheld = source_roles.withheld_memberships(of_existing=True)
+        withheld += source_roles.withheld_memberships(of_existing=False)
+        warnings = [f"the membership of {each} was not copied." for each in withheld]
+        return replace(
+            result, roles_without_password=lacking, warnings=[*result.warnings, *warnings]
+        )
 
     def _check_ready(self, source: Connection, admin: Connection) -> None:
-        if self._has_schema_changed(source, admin):
-            raise Conflict(_SCHEMA_CHANGED, hint=_BEGIN_AGAIN)
+        gate.require_no_subscription(source)
         if self._record.is_offline:
             if not gate.is_source_closed(source):
                 raise Conflict("the source has been opened since the copy", hint=_BEGIN_AGAIN)
-        elif (slot := following.read_slot(source)) is None or slot.is_lost:
-            raise Conflict("the source has lost the slot", hint=_BEGIN_AGAIN)
+        elif following.is_slot_lost(source):
+            raise Conflict(_SLOT_LOST, hint=_BEGIN_AGAIN)
         elif names := roles.without_password(admin, column(source, _USERS)):
             raise Conflict(
                 f"the source's users lack a password in the cluster: {', '.join(names)}",
                 hint=r"Run `primacy sql --admin -c '\password ROLE'` for each.",
             )
 
-    def _compare_published(
-        self, holder: Connection, source: Connection, copy: Connection, found: Sequence[Relation]
-    ) -> None:
-        """Take a snapshot of the same moment on both sides, and read them while writes go on."""
-        following.catch_up_closely(source, copy, self._report)
-        with gate.paused(holder, self._pause_max_s):
-            following.catch_up(source, copy, self._pause_max_s, self._report)
-            for each in (source, copy):
-                each.execute(_SNAPSHOT)
-        published = [each for each in found if each.is_published]
-        comparing.require_equal(source, copy, published, self._report)
-        for each in (source, copy):
-            each.execute("COMMIT")
+    def _switch(self, source: Connection, admin: Connection, source_roles: roles.Roles) -> Cutover:
+        dumps = Dumps(self._record, source, self._target, self._report)
+        loading.close_copy(self._target, self._report)
+        with self._copy_admin() as copy_admin, self._target.loader() as copy:
+            if not self._record.is_offline:
+                following.subscribe(copy_admin, source, self._record.source)
+            switch = Switch(
+                source=source,
+                copy=copy,
+                admin=copy_admin,
+                source_watch=Watch(source, partial(definitions.read, dumps)),
+                copy_watch=Watch(copy_admin, partial(definitions.read, dumps, self._target)),
+                copy_roles=partial(self._copy_roles, source, admin),
+                report=self._report,
+            )
+            sides = switch.source_watch.definitions, switch.copy_watch.definitions
+            if self._record.differences or definitions.digest(*sides) != self._record.digest:
+                self._compare(dumps, source_roles, *sides)
+            if findings := about([*self._record.differences], _DIFFERENT, _MAKE_EQUAL):
+                raise Conflict(findings[0].problem, hint=_MAKE_EQUAL)
+            gate.install(source, self._report)  # Both sides may have gained a table.
+            if self._record.is_offline:
+                return switch.offline(self._began_s)
+            with self._record.connect() as holder:
+                return switch.online(holder, self._pause_max_s)
 
-    def _refresh_views(self, copy: Connection, found: Sequence[Relation]) -> None:
-        """The copy's views were created in the order of their dependencies."""
-        filled = {(it.schema, it.name) for it in found if it.kind == "m" and it.is_populated}
-        for view in (it for it in relations(copy, "m") if (it.schema, it.name) in filled):
-            self._report(f"refreshing {view}")
+    def clean_up(self) -> list[str]:
+        """Remove the import's objects once the copy is open, and return what has failed.
+
+        The source keeps its gate. The record stays after a failure, so that this can be repeated.
+        """
+        warnings = []
+        for side, clean in (("cluster", self._clean_cluster), ("source", self._clean_source)):
             try:
-                copy.execute(composed("REFRESH MATERIALIZED VIEW {}", view.sql))
-            except psycopg.ProgrammingError as error:
-                what = f"the cluster cannot refresh {view}: {reason_of(error)}"
-                hint = f"The functions that it calls may need `SET search_path`. {_BEGIN_AGAIN}"
-                raise Conflict(what, hint=hint) from None
+                clean()
+            except (psycopg.Error, PrimacyError) as error:
+                warnings.append(
+                    f"the clean-up of the {side} has failed: {reason_of(error)}. Repeat it with"
+                    " `primacy import --cutover`, or its slot may fill the source's disk."
+                )
+        if not warnings:
+            (self._directory / RECORD_NAME).unlink(missing_ok=True)
+        return warnings
+
+    def _clean_cluster(self) -> None:
+        with self._cluster() as admin, self._copy_admin() as copy_admin:
+            following.unsubscribe(copy_admin)
+            gate.remove(copy_admin, self._report)
+            loading.drop_unfinished(admin)
+            if has_loader(admin):  # Before version 17, it owns the multiranges of range types.
+                login = self._record.source["user"]
+                copy_admin.execute(composed("REASSIGN OWNED BY {} TO {}", NAME, login))
+                roles.drop_with_loader(copy_admin, ())
+
+    def _clean_source(self) -> None:
+        with self._source() as source:
+            following.drop_slot(source)
+            # A trigger that logs DDL meets the gate. The publications are harmless without a slot.
+            with suppress(psycopg.errors.ReadOnlySqlTransaction):
+                following.unpublish(source)
 
     def cancel(self) -> None:
         """The copy goes first, so that the two databases are never both open."""
-        with self._source() as source:
+        with self._cluster() as admin, self._source() as source:
             if (state := self._state()) == "open":
+                self._save()
                 raise Conflict(
                     "the cluster has been opened, and may have writes that the source lacks",
                     hint="Finish with `primacy import --cutover`.",
                 )
             if state == "copied":
-                with self._copy_admin() as admin:
-                    following.unsubscribe(admin)
-            if state == "copied" or self._copy_owner() == NAME:
-                self._drop_copy()
+                with self._copy_admin() as copy_admin:
+                    following.unsubscribe(copy_admin)
+                loading.drop_database(admin, self._target.database)
+            loading.drop_unfinished(admin)
             if gate.is_installed(source):
                 gate.set_source(source, is_closed=False)
+            following.drop_slot(source)
             following.unpublish(source)
             gate.remove(source, self._report)
-        with self._target.admin() as admin:
-            self._drop_loader(admin)
-            for name in self._record.new_roles:
-                with suppress(psycopg.errors.DependentObjectsStillExist):  # It has a use by now.
-                    admin.execute(composed("DROP ROLE IF EXISTS {}", name))
-        self._path.unlink()
-
-    def _drop_loader(self, admin: Connection) -> None:
-        if value(admin, f"SELECT to_regrole('{NAME}')::oid"):
-            admin.execute(f"DROP OWNED BY {NAME}; DROP ROLE {NAME}")
+            roles.drop_with_loader(admin, read_ledger(admin, self._record).new_roles)
+        (self._directory / RECORD_NAME).unlink(missing_ok=True)
