@@ -166,7 +166,8 @@ def _of_clocks(snapshot: ClusterStatus) -> Iterator[Finding]:
     }
     if snapshot.primary is None or len(times_s) < 2:
         return
-    usual_s = median([*times_s.values(), *[snapshot.read_at_s] * (len(times_s) % 2 == 0)])
+    tie_breaker = [snapshot.read_at_s] if len(times_s) % 2 == 0 else []
+    usual_s = median([*times_s.values(), *tie_breaker])
     for node, time_s in times_s.items():
         if abs(time_s - usual_s) > WRONG_CLOCK_S:
             yield _problem(
@@ -216,7 +217,7 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
             first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
             remedy = (
                 f"{first}. Then run `primacy diverged dismiss"
-                f" {record.ident}`{', which deletes the kept files' * bool(record.path)}."
+                f" {record.ident}`{', which deletes the kept files' if record.path else ''}."
             )
         code = FindingCode.REPLACED_DATA_KEPT if record.why_replaced else FindingCode.DIVERGED_SAVED
         check = "database" if record.why_replaced else "errant-transactions"
