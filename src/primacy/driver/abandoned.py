@@ -3,6 +3,10 @@
 Such a write may still be on its way, in the writer's queue, or hidden while it waits for replicas.
 A later request must not run before its outcome is certain, or a read would miss it and a write
 could be overwritten by it.
+
+`Core` calls `note` when it gives up on a response. Before its next request outside a transaction it
+calls `settle`, which asks the primary to end the noted sessions and waits for the answer. Pooled
+connections share the notes, because the application's next request may use any of them.
 """
 
 from collections.abc import Callable
@@ -26,10 +30,10 @@ POOLS_MAX = 1000
 
 @dataclass(slots=True)
 class _Record:
-    """Of one connection, or of a pool. Threads may share it."""
+    """The abandoned sessions of one connection, or of a pool. Threads may share it."""
 
     sessions: set[bytes] = field(default_factory=set)
-    """The nonces of their greetings. Each connection adds at most one before it has to wait."""
+    """Each is identified by its greeting's nonce. A connection adds at most one at a time."""
     latest: bytes = b""
     """The last one added. It stays, so that every connection of a pool learns of it."""
 
@@ -40,9 +44,9 @@ def _pool_record(_hosts: tuple[Address, ...], _database: str) -> _Record:
 
 
 class AbandonedWrites:
-    """What one connection has to wait for.
+    """The abandoned writes that one connection has to wait for.
 
-    A connection that may be led to a replica has no way to do so, and therefore notes nothing.
+    Only the primary can settle them, so a connection that may reach a replica notes nothing.
     """
 
     def __init__(self, target: Target) -> None:
@@ -64,8 +68,8 @@ class AbandonedWrites:
     def note(self, request: Request, greeting: Greeting | None, *, is_in_transaction: bool) -> None:
         """Call this if a request may have been sent, and its response will never be read."""
         if isinstance(request, Run):
-            is_alone = request.begin is Access.NONE and not is_in_transaction
-            may_commit = is_alone and not request.is_read
+            is_autocommit = request.begin is Access.NONE and not is_in_transaction
+            may_commit = is_autocommit and not request.is_read
         else:
             may_commit = isinstance(request, End) and request.is_commit
         self.hint = MAY_STILL_APPLY
@@ -79,9 +83,10 @@ class AbandonedWrites:
     def settle(
         self, primary: Greeting | None, ask: Callable[[list[bytes]], Steps[Done | Failure]]
     ) -> Steps[Failure | None]:
-        """Have the primary end the sessions. Returns its refusal, if any.
+        """Have the primary end the sessions. Returns its refusal, or None on success.
 
-        A primary of an earlier release has replaced the one that had them, which has ended them.
+        A primary that does not support `Settle` is not asked. It must have replaced the server that
+        had the sessions, so they have ended already.
         """
         record = self._record
         latest, sessions = record.latest, record.sessions.copy()

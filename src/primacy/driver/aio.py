@@ -154,12 +154,12 @@ class AsyncCursor(CursorAttributes):
         return await self._fetch(-1)
 
     async def _fetch(self, size: int) -> list[Any]:
-        found: list[Any] = []
-        while len(found) != size:
+        rows: list[Any] = []
+        while len(rows) != size:
             if (row := await self.connection.run(self._sql_session.row(self._sql_results))) is None:
                 break
-            self._take_rows(row, found, size)
-        return found
+            self._take_rows(row, rows, size)
+        return rows
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         while (

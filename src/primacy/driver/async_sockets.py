@@ -1,4 +1,11 @@
-"""Executes the driver's I/O effects on an asyncio event loop."""
+"""Executes the driver's I/O effects on an asyncio event loop.
+
+`AsyncRunner.run` drives a generator of `Session`: it performs each effect that the generator
+yields, and sends back the result or throws in the error. `effects.py` lists the effects.
+
+A session has up to two sockets, one through the router and one direct (see `direct.py`). Requests
+use the *active* one. The *spare* one is only watched, and its loss ends the session.
+"""
 
 import asyncio
 import math
@@ -79,6 +86,7 @@ class _Stream(asyncio.Protocol):
         return data
 
     def next_data(self, within_s: float) -> asyncio.Future[bytes]:
+        """A future for the next bytes, which are b"" at the end. It may raise `TimeoutError`."""
         self._waiter = waiter = self.loop.create_future()
         self._deadline_s = self.loop.time() + within_s
         if self._deadline_s < self._timer_s:
@@ -92,6 +100,7 @@ class _Stream(asyncio.Protocol):
         self._timer = self.loop.call_at(self._timer_s, self._on_timer)
 
     def _on_timer(self) -> None:
+        """Time the current wait out, or start again if the timer was set for an earlier wait."""
         is_due = self._deadline_s <= self._timer_s
         self._timer_s = math.inf
         if self._waiter is None or self._waiter.done():
@@ -142,6 +151,7 @@ class AsyncRunner:
             stream.loop.call_soon_threadsafe(stream.write_if_open, data)
 
     def close(self, *, resets: bool = False) -> None:
+        """Close both sockets. Each swap discards the one that is active."""
         if resets and self._active is not None:
             reset_on_close(self._active.transport.get_extra_info("socket"))
         self._swap(discard=True)

@@ -1,4 +1,8 @@
-"""The attributes that blocking and asyncio connections and cursors have in common."""
+"""The attributes that blocking and asyncio connections and cursors have in common.
+
+These are the parts of sqlite3's interface that need no I/O, so `connection.py` and `aio.py` both
+inherit them. Most read or set the state of the connection's `Session`.
+"""
 
 import operator
 import re
@@ -185,6 +189,7 @@ class ConnectionAttributes:
         self.token = ""
 
     def _commit_now(self) -> None:
+        """Commit from a property's setter. Only the blocking connection can, and overrides this."""
         raise ProgrammingError("a transaction is open", hint="Await commit() first.")
 
     @property
@@ -235,7 +240,7 @@ class CursorAttributes:
     _column_converters: tuple[object, list[Converter | None]] = (None, [])
     """The columns of a result, and the converter of each."""
     _described_as: tuple[Any, object, Any] = (None, None, None)
-    """The columns of a result, its row factory, and the cursor to give that, unless it is this."""
+    """The columns and the row factory of the last call of `_stand_in_for`, and its result."""
 
     def __init__(self, session: Session, row_factory: RowFactory | None) -> None:
         self.row_factory = row_factory
@@ -271,6 +276,10 @@ class CursorAttributes:
             found.append(self._made_row(arrived.popleft()))
 
     def _made_row(self, row: Row) -> Any:
+        """Apply the converters, the text factory and the row factory to a row from the server.
+
+        What depends only on the columns is computed once for each result.
+        """
         values: tuple[Any, ...] = row  # Any: what the text factory makes.
         text = self.connection.text_factory
         detect = self.connection.detect_types
@@ -292,5 +301,8 @@ class CursorAttributes:
         return factory(self if stand_in is None else stand_in, values)
 
     def _stand_in_for(self, names: tuple[str, ...], factory: RowFactory) -> object:
-        """`sqlite3.Row` takes the column names from the internals of a cursor of sqlite3."""
+        """The cursor to pass to the row factory instead of this one, or None to pass this one.
+
+        `sqlite3.Row` takes the column names from the internals of a cursor of sqlite3.
+        """
         return stdlib.cursor_with(names) if stdlib.ROW in getattr(factory, "__mro__", ()) else None

@@ -2,6 +2,16 @@
 
 Libraries test for these classes, and applications derive from them. The driver overrides every
 method. The part that belongs to sqlite3 is a closed connection, on which nothing can run.
+
+That part is called the *base* here, and `own` is the driver's `Connection` or `Cursor` class. Three
+cases need more than inheritance:
+
+- The application passes a subclass of sqlite3's class as `factory`. `on_cluster` derives a class
+  from both, so that the subclass's `super()` calls reach the driver.
+- The subclass calls `sqlite3.Connection.__init__` by name, which opens the base on an in-memory
+  database. `take_over_base` copies its options to the driver, and closes it.
+- `sqlite3.Row` reads column names from a cursor's base. `describe_base` puts them there, by running
+  an empty query with those names on an in-memory database.
 """
 
 import threading
@@ -27,13 +37,15 @@ else:  # A redirection replaces these names with subclasses.
 _CONNECTION: Any = ConnectionBase
 _CURSOR: Any = CursorBase
 
+# The first two columns become 1 if a converter is chosen by declared type and by column name. The
+# third shows whether the subclass has created something on the base, or enabled its foreign keys.
 _PROBE = """SELECT a, 0 AS "b [primacy_probe]", (SELECT count(*) FROM sqlite_master) > 1
     OR (SELECT * FROM pragma_foreign_keys) FROM probe"""
 _USE_SUPER = "Call the method on the connection, or through super()."
 
 
 def close_base(connection: ConnectionBase) -> None:
-    """Call this only once, because initializing sqlite3's class again erases all attributes."""
+    """Initialize the base and close it. A second call would erase the connection's attributes."""
     if stdlib.IS_PRESENT:
         _CONNECTION.__init__(connection, ":memory:", check_same_thread=False, cached_statements=0)
         _CONNECTION.close(connection)
@@ -48,7 +60,7 @@ def take_over_base(connection: Any) -> None:
     """Adopt the options with which a subclass has called `sqlite3.Connection.__init__` by name."""
     try:
         level = _CONNECTION.isolation_level.__get__(connection)
-    except sqlite3.ProgrammingError:  # It has not.
+    except sqlite3.ProgrammingError:  # The subclass has not initialized the base.
         close_base(connection)
         return
     if hasattr(_CONNECTION, "autocommit"):  # Python 3.12 has added it.
@@ -65,7 +77,7 @@ def take_over_base(connection: Any) -> None:
 
 
 def _detect_types_of_base(connection: Any) -> int:
-    """sqlite3 does not reveal this option either, but a query shows its effect."""
+    """Find the base's `detect_types` by its effect on a query, since sqlite3 does not reveal it."""
     sqlite3.converters.setdefault("PRIMACY_PROBE", lambda _: 1)
     cursor = _CURSOR(connection)
     cursor.executescript("CREATE TABLE probe (a primacy_probe); INSERT INTO probe VALUES (0)")
@@ -114,16 +126,16 @@ def made_by(factory: Any, own: Any, database: Any, options: dict[str, Any]) -> A
                 hint="Pass a subclass of sqlite3.Connection.",
             )
         return made
-    kind = on_cluster(factory, own)
-    if kind.__init__ is own.__init__:
-        return kind(database, **options)
+    combined_class = on_cluster(factory, own)
+    if combined_class.__init__ is own.__init__:
+        return combined_class(database, **options)
     # The subclass may initialize sqlite3's class by name instead of through `super()`.
-    connection = kind.__new__(kind)
-    known = {name: each for name, each in options.items() if name in database.ARGUMENTS}
+    connection = combined_class.__new__(combined_class)
+    standard_options = {name: each for name, each in options.items() if name in database.ARGUMENTS}
     connection.has_base = False
-    own.__init__(connection, database, **known)
+    own.__init__(connection, database, **standard_options)
     try:
-        kind.__init__(connection, database, **options)
+        combined_class.__init__(connection, database, **options)
         take_over_base(connection)
         connection.has_base = True
     except BaseException:
@@ -179,6 +191,7 @@ class _Describer:
         self._connection.set_authorizer(self._authorize)
 
     def _authorize(self, *_: object) -> int:
+        """Allow only the query of `describe`, since cursors stay attached to this connection."""
         return sqlite3.SQLITE_OK if self._caller == threading.get_ident() else sqlite3.SQLITE_DENY
 
     def describe(self, cursor: CursorBase, names: tuple[str, ...]) -> None:

@@ -22,8 +22,11 @@ class Blob:
         check: Callable[[], None],
         check_current: Callable[[bytes], None] = lambda _: None,
     ) -> None:
-        """`store` gets the old and the new value. `check` raises if the connection is unusable,
-        and `check_current` if the stored value is no longer the given one.
+        """Wrap `value`. The callbacks come from the connection.
+
+        - `store(old, new)` updates the row.
+        - `check()` raises if the connection is unusable.
+        - `check_current(value)` raises if it finds that the row no longer has that value.
         """
         self._check_current = check_current
         self._value = value

@@ -1,6 +1,13 @@
 """Runs the application's code while a request is outstanding: its functions and progress handler.
 
-It does no I/O. The errors have the messages of Python's sqlite3.
+SQL runs on the server, but a function from `create_function` lives in the client. When a statement
+needs it, the server sends a `Call` and waits for the `Return`. `Core` therefore sends such requests
+through `Callbacks.ask`, which answers calls until the response arrives.
+
+The client cannot count SQLite's instructions, so it calls the progress handler by the clock, and
+sends `Cancel` if the handler returns true.
+
+The module does no I/O. Its errors have the messages of Python's sqlite3.
 """
 
 from collections.abc import Callable
@@ -77,6 +84,7 @@ class Callbacks:
         self._due_s = 0.0
 
     def begin(self, functions: tuple[ClientFunction, ...], *, reports_progress: bool) -> None:
+        """Prepare for a request. The server refers to its functions by their index in the tuple."""
         self._functions = functions
         self._aggregates = {}
         self.error = None
@@ -131,6 +139,7 @@ class Callbacks:
         return max(PROGRESS_MIN_S, self.progress_instructions * INSTRUCTION_S)
 
     def _wants_interrupt(self) -> bool:
+        """Call the progress handler if it is due, and return whether to cancel the request."""
         if self._handler is None or self._now_s() < self._due_s:
             return False
         self.is_running = True
@@ -144,6 +153,7 @@ class Callbacks:
             self._due_s = self._now_s() + self._interval_s
 
     def _answer(self, call: Call) -> Return:
+        """Run the invocations in order, and return the last one's value or the first error."""
         value, method = None, "call"
         start_s = self._now_s()
         self.is_running = True
@@ -165,7 +175,7 @@ class Callbacks:
         return Return(call.serial, value)
 
     def take_calls_digest(self) -> int:
-        """Return a sum of hashes of all that functions were given since the last call."""
+        """Return and reset a digest of the calls and their arguments, which `ReadSet` compares."""
         digest, self._calls_digest = self._calls_digest, 0
         return digest
 
@@ -183,7 +193,7 @@ class Callbacks:
 
 
 def _value_of(result: Any) -> Value:
-    """Unlike a parameter, a result is not adapted."""
+    """Convert a function's result to a SQL value. As in sqlite3, adapters are not applied."""
     if result is None:
         return None
     if isinstance(result, float):
@@ -209,7 +219,7 @@ def _message(error: Exception, method: str) -> str:
 
 
 def _as_interrupted(answer: Done | Failure) -> Done | Failure:
-    """Programs compare the message with SQLite's. A request may also have finished first."""
+    """Give a cancelled request SQLite's error message, unless it finished first."""
     if isinstance(answer, Done) or answer.branch is not Branch.UNAVAILABLE:
         return answer
     return replace(

@@ -3,6 +3,13 @@
 Schema tools try to rename or drop every table that they do not know. A query of `sqlite_schema`
 therefore gets a common table expression of the same name, which leaves those tables out. A query
 that names one of them, in its text or its parameters, still finds it.
+
+For example, `SELECT name FROM sqlite_schema` becomes:
+
+    WITH sqlite_schema AS (
+        SELECT * FROM main.sqlite_schema
+        WHERE tbl_name NOT GLOB '_primacy_*' AND tbl_name NOT GLOB 'sqlite_stat*'
+    ) SELECT name FROM sqlite_schema
 """
 
 import re
@@ -11,10 +18,11 @@ from primacy.sqlwire.keywords import SQLITE, blanks_end, first_word, is_query
 from primacy.sqlwire.protocol import Parameters
 
 _HIDDEN = {"_primacy": "_primacy_*", "sqlite_stat": "sqlite_stat*"}
-"""By the text that names them. The server creates the statistics tables even without ANALYZE."""
+"""The GLOB pattern for each hidden prefix. The server has statistics tables without ANALYZE too."""
 _MENTION = re.compile(r"sqlite_master|sqlite_schema|table_list", re.I)
 _TABLE_LIST = re.compile(r"PRAGMA\s+(main\s*\.\s*)?table_list[\s;]*", re.I)
 _WITH = re.compile(r"WITH(?:\s+RECURSIVE)?\b", re.I)
+# Finds the schema tables, `*` and `rowid`. Strings, comments and `(*)` match only to be skipped.
 _TOKENS = re.compile(
     rf"""(?P<main>(?:\bmain|"main"|`main`|\[main]|'main')\s*\.\s*)?
         (?P<table>["`\[]?\b(?P<name>sqlite_master|sqlite_schema|pragma_table_list)\b["`\]]?)
@@ -39,6 +47,7 @@ def without_own_tables(sql: str) -> str:
         return ""
     tokens = list(_TOKENS.finditer(sql))
     names = {each["name"].lower() for each in tokens if each["name"]}
+    # A common table expression cannot replace a call with arguments, as pragma_table_list('t').
     names -= {each["name"].lower() for each in tokens if (each["call"] or "").endswith("(")}
     has_rowid = any(each["rowid"] for each in tokens)
     if has_rowid and any(each["star"] for each in tokens):
@@ -46,6 +55,7 @@ def without_own_tables(sql: str) -> str:
     if not names:
         return ""
     shadows = ", ".join(_shadow(name, visible, has_rowid=has_rowid) for name in sorted(names))
+    # Remove `main.` and `()` around the names, so that they refer to the new expressions.
     query = _TOKENS.sub(
         lambda each: each["table"] if (each["name"] or "").lower() in names else each[0],
         sql[start:],
@@ -54,7 +64,7 @@ def without_own_tables(sql: str) -> str:
 
 
 def with_table_expressions(query: str, expressions: str) -> str:
-    """Put these before any that the query has. It must begin with its first word."""
+    """Add common table expressions before the query's own. It must have no leading blanks."""
     if found := _WITH.match(query):
         return f"{found[0]} {expressions},{query[found.end() :]}"
     return f"WITH {expressions} {query}"

@@ -107,6 +107,11 @@ class Channel:
         raise Lost(f"the server sent {type(message).__name__} instead of {kind.__name__}")
 
     def ask(self, request: Request, *, deadline_s: float) -> Steps[Done | Failure]:
+        """Send a request and return its response. Reports of progress extend the deadline.
+
+        Raises `NotSent` if the server is known not to have received it, and `Lost` after any other
+        failure of the connection.
+        """
         if self._inbox:
             raise NotSent(self._final_message(b""))
         try:
@@ -131,7 +136,11 @@ class Channel:
         self._progress_at_s = self._now_s()
 
     def response_to(self, request: Request, message: FromServer) -> Done | Failure:
-        """Raises `Lost` if the message is anything else."""
+        """Return the message if it answers the request, and otherwise raise `Lost`.
+
+        A `Failure` with number 0 ends the session. If it shows that the server had not received the
+        request, the error is `NotSent`.
+        """
         if (type(message) is Done or type(message) is Failure) and message.number == request.number:
             return message
         if isinstance(message, Failure) and message.number == 0:

@@ -1,4 +1,12 @@
-"""The blocking connection and cursor, with the interface of Python's sqlite3."""
+"""The blocking connection and cursor, with the interface of Python's sqlite3.
+
+Most methods take a generator from `Session`, which has the logic, and give it to `_run_steps`,
+which performs its I/O. What sqlite3 does on the file itself, such as backups and BLOB access, is
+done with SQL here.
+
+A connection is opened with a URL, a parsed `Target`, or a `Database`. The last comes from
+`primacy.redirect`, or from a `factory` that was written for sqlite3 (see `bases.py`).
+"""
 
 import hashlib
 import os
@@ -80,7 +88,9 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         The other arguments are those of `sqlite3.connect` and the options of the URL.
         """
         options = dict(zip(Database.ARGUMENTS, arguments, strict=False)) | options
-        own = {name: options.pop(name) for name in Database.ARGUMENTS if name in options}
+        sqlite3_options = {
+            name: options.pop(name) for name in Database.ARGUMENTS if name in options
+        }
         file = target if isinstance(target, Database) and target.is_redirected else None
         is_like_sqlite3 = file is not None
         if isinstance(target, Database):
@@ -91,7 +101,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
             target = self._sql_session.core.target
         elif not isinstance(target, Target):
             target = target_of(str(target), **options)
-        checks_thread = own.get("check_same_thread", is_like_sqlite3)
+        checks_thread = sqlite3_options.get("check_same_thread", is_like_sqlite3)
         self._owner_thread_id = threading.get_ident() if checks_thread else None
         self._waits_for_threads = is_like_sqlite3
         if is_like_sqlite3:  # Programs compare these with the module's.
@@ -99,9 +109,11 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         is_new = not self._is_open_once  # Otherwise a subclass passes its arguments on.
         if is_new:
             self._set_up(target, file)
-        self._sql_session.isolation_level = checked_level(own.get("isolation_level", ""))
-        self.detect_types = own.get("detect_types", 0)
-        self.autocommit = own.get("autocommit", LEGACY_TRANSACTION_CONTROL)
+        self._sql_session.isolation_level = checked_level(
+            sqlite3_options.get("isolation_level", "")
+        )
+        self.detect_types = sqlite3_options.get("detect_types", 0)
+        self.autocommit = sqlite3_options.get("autocommit", LEGACY_TRANSACTION_CONTROL)
         self.explicit_settings = frozenset()
         try:
             if is_new:
@@ -273,7 +285,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
             changes_seen = self.total_changes
 
         def check_current(own: bytes) -> None:
-            """As on a file, only this connection's own writes can end a reader's snapshot."""
+            """Raise if the BLOB has changed. As on a file, look only after our own writes."""
             nonlocal changes_seen
             if self.total_changes != changes_seen:
                 digests = list(self._plain_rows(f"SELECT sha256({value}) FROM {table} {where}"))
@@ -449,12 +461,12 @@ class Cursor(CursorAttributes, bases.CursorBase):
         return self._fetch_up_to(-1)
 
     def _fetch_up_to(self, size: int) -> list[Any]:
-        found: list[Any] = []
-        while len(found) != size:
+        rows: list[Any] = []
+        while len(rows) != size:
             if (row := self._run_steps(self._sql_session.row(self._sql_results))) is None:
                 break
-            self._take_rows(row, found, size)
-        return found
+            self._take_rows(row, rows, size)
+        return rows
 
     def __iter__(self) -> Self:
         return self
@@ -505,9 +517,11 @@ def connect(
     if _is_sqlite3_class(factory):
         if options.get("isolation_level") == "":  # The default, which the subclass may replace.
             del options["isolation_level"]
-        known = Target.__dataclass_fields__
-        target = target_of(url, **{name: options.pop(name) for name in [*options] if name in known})
+        fields = Target.__dataclass_fields__
+        target = target_of(
+            url, **{name: options.pop(name) for name in [*options] if name in fields}
+        )
         database = Database(target, str(target))
-        made: Connection = bases.made_by(factory, Connection, database, options)
-        return made
+        connection: Connection = bases.made_by(factory, Connection, database, options)
+        return connection
     return factory(url, **options)

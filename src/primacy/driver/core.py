@@ -11,6 +11,13 @@ take effect twice is never sent twice. When a response is lost:
     a request with a key, until the timeout  OutcomeUnknown; repeat it with the same key
 
 After a write has lost its response, the next request outside a transaction is preceded by `Settle`.
+
+`Session` calls `run`, `fetch` and `end`. Between calls, the core remembers:
+
+- the connection's `state`, such as its pragmas, which it gives to each new server;
+- the `token` of the newest transaction that it has seen, for which later reads wait;
+- whether a transaction was *aborted*, that is, rolled back against the caller's will. Further
+  writes are then refused until `rollback`, so that half a transaction cannot commit.
 """
 
 from collections.abc import Callable, Sequence
@@ -74,6 +81,7 @@ RETRY_PAUSE_S = 0.02
 
 FROM_THE_BEGINNING = "Call rollback(), then run the transaction again from its beginning."
 
+# The values that these pragmas always have on a server of release 0.1.0.
 _RELEASED_FLAGS = {
     "foreign_keys": 1,
     "legacy_alter_table": 0,
@@ -125,6 +133,7 @@ class Core:
         """How the latest transaction began."""
         self.is_deferred = False
         """A `DeferredTransaction` is open, so losing the server's transaction aborts nothing."""
+        # How often the server's transaction was lost while `is_deferred` was set.
         self.deferred_loss_count = 0
         self.is_aborted = False
         """The transaction ended against the caller's will. Nothing may continue it."""
@@ -132,11 +141,12 @@ class Core:
         self._abort_reason = ""
         self._is_cut_short = False
         """The caller has not been told of the abort yet."""
+        # The error of a COMMIT with an unknown outcome, which a repeated commit raises again.
         self._unknown_commit: OutcomeUnknown | None = None
         self.abandoned = AbandonedWrites(target)
         self.state = ConnectionState()
         self._state_generation = 1
-        """The connection whose server knows `state`."""
+        """The `generation` whose server knows `state`, or 0 if none does."""
         if not target.foreign_keys:
             self.adopt_state(ConnectionState(pragmas={"foreign_keys": 0}))
         self.is_closed = False
@@ -145,7 +155,7 @@ class Core:
         self.token = ""
         """The token of the newest transaction that this session has written or seen."""
         self.is_beyond_token = False
-        """It may have written or seen more: its last request failed or was rolled back."""
+        """`token` may be outdated, because the last request failed or was rolled back."""
         self.update_token: Callable[[], None] | None = None
         """Set by a local read, which finds out how far it has read only when that matters."""
 
@@ -197,6 +207,10 @@ class Core:
         self._is_cut_short = not isinstance(error, Error)
 
     def _run_with_key(self, asked: RunRequest) -> Steps[Done]:
+        """Once a response has been lost, a later `Unavailable` no longer means "not applied".
+
+        Such an error is raised as `OutcomeUnknown` instead.
+        """
         lost: list[Lost] = []
         try:
             return (yield from self._run(asked, lost))
@@ -309,7 +323,7 @@ class Core:
         self._admit(asked)
         deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         is_first = not self.is_in_transaction
-        is_safe = is_first and (asked.is_read or asked.begin is not _NONE or bool(asked.key))
+        may_retry = is_first and (asked.is_read or asked.begin is not _NONE or bool(asked.key))
         while True:
             try:
                 channel = self._channel or (yield from self._connected(deadline_s))
@@ -324,8 +338,8 @@ class Core:
                 yield from self._drop(resets=True)
                 if not is_first:
                     raise _transaction_lost(lost) from lost
-                is_safe = is_safe or all(is_repeatable_pragma(s.sql) for s in asked.statements)
-                if not (is_safe or isinstance(lost, NotSent)):
+                may_retry = may_retry or all(is_repeatable_pragma(s.sql) for s in asked.statements)
+                if not (may_retry or isinstance(lost, NotSent)):
                     raise OutcomeUnknown(
                         f"the answer was lost: {lost}", hint=self.abandoned.hint
                     ) from lost
@@ -338,13 +352,13 @@ class Core:
                 continue
             if isinstance(answer, Done):
                 return answer
-            is_elsewhere = (
+            has_primary_moved = (
                 answer.branch is Branch.NOT_PRIMARY
                 and is_first
                 and self.target.wanted is Wanted.PRIMARY
             )
             deadline_s = channel.extended(deadline_s)
-            if not is_elsewhere or self._now_s() + RETRY_PAUSE_S >= deadline_s:
+            if not has_primary_moved or self._now_s() + RETRY_PAUSE_S >= deadline_s:
                 raise self.callbacks.error_for(answer)
             self._leader = answer.leader
             yield from self._drop()
@@ -429,7 +443,7 @@ class Core:
         return run
 
     def _declarations(self, asked: RunRequest) -> tuple[Function, ...]:
-        """An older server would ignore them, and so use its own LIKE or REGEXP."""
+        """The functions to declare. An older server would silently use its own LIKE or REGEXP."""
         declarations = tuple(each.declaration for each in asked.functions)
         if any(each.name in OPERATORS for each in declarations):
             self.require_private_state("a program's own LIKE or REGEXP")
@@ -449,6 +463,7 @@ class Core:
     def _exchange(
         self, channel: Channel, request: Request, deadline_s: float
     ) -> Steps[Done | Failure]:
+        """Send a request once, and update the state, token and transaction from its response."""
         self.outstanding, self.is_beyond_token = request.number, True
         try:
             if self._now_s() >= self._shortcut.due_s and not self.is_in_transaction:

@@ -1,8 +1,15 @@
 """A transaction that has not written yet, as after a plain BEGIN or with `autocommit = False`.
 
-It has nothing to lose, so it outlives the transactions that the server runs for it. Whenever it
-needs another one, for its first write or because its snapshot is gone, it checks that what it has
-read is still true. After its first write it is an ordinary transaction of `Core`.
+Such a transaction has no changes to lose, so it can survive a failover or the loss of its snapshot.
+The application sees one transaction, while the server may run several for it in turn:
+
+1. Each query runs in the server's current transaction, and is noted in a `ReadSet`.
+2. If that transaction is lost, or a write needs a lock that it lacks, `_acquire` begins another and
+   checks that the queries still give the same results.
+3. If they do, the application continues as if it had begun just now. Otherwise the transaction is
+   *outdated*, and a write fails with SQLite's "database is locked".
+
+After its first write it is an ordinary transaction of `Core`.
 """
 
 from collections.abc import Callable
@@ -69,7 +76,7 @@ class DeferredTransaction:
         """The kind of the server's transaction, once the reads are known to hold in it."""
         self._generation = core.generation
         self._commit_count: int | None = None
-        """The server's count at a time when the reads held. Releases up to 0.4.0 report none."""
+        """The server's count of commits when the reads last held. None up to release 0.4.0."""
         self._spent_before_s = core.callbacks.spent_s
         core.is_deferred = True
         core.trace_sql("BEGIN")
@@ -101,6 +108,7 @@ class DeferredTransaction:
             self._core.forget_abort()
 
     def _retry(self, attempt: Callable[[], Steps[Done]]) -> Steps[Done]:
+        """Repeat `attempt` if the server has taken back the lock or lost its transaction."""
         core = self._core
         deadline_s = self._now_s() + raised_limit_s(core.state, core.target.timeout_s)
         attempts_left = ATTEMPTS_MAX
@@ -123,7 +131,11 @@ class DeferredTransaction:
         return self._retry(partial(self._try_read, request))
 
     def _skip_if_idle(self, request: RunRequest) -> Steps[Done | None]:
-        """A statement whose program writes nothing has only read which objects exist."""
+        """Answer a statement such as CREATE TABLE IF NOT EXISTS as a read, if it has no effect.
+
+        Its outcome then depends only on which objects exist, so that list joins the read set.
+        Returns None if the statement has to run as a write.
+        """
         core = self._core
         if core.state.temporary:  # The server replaces lost temporary tables.
             return None
@@ -133,6 +145,7 @@ class DeferredTransaction:
             plan = yield from self._read(RunRequest([explain], is_read=True, is_internal=True))
         except (StatementRefused, DataError):
             return None  # Running it gives the right error.
+        # A Transaction opcode whose operand P2 is not 0 begins a write.
         if plan.cursor or any(row[1] == "Transaction" and row[3] for row in plan.rows):
             return None
         generation, count = self._generation, self._commit_count
@@ -190,7 +203,12 @@ class DeferredTransaction:
         return (yield from core.run(request))
 
     def _after_failed_write(self, error: BaseException) -> Steps[None]:
-        """As in sqlite3, a write that breaks a constraint keeps the lock."""
+        """Decide what becomes of the transaction after its first write has failed.
+
+        If the lock is still held, a broken constraint keeps it, as in sqlite3. Another error of the
+        database releases it if the transaction is implicit. Without the lock, an explicit
+        transaction is aborted, unless the statement was merely invalid.
+        """
         core = self._core
         if core.is_in_transaction and self._held is Access.WRITE:
             is_refused = isinstance(error, Error) and not isinstance(error, IntegrityError)
@@ -225,7 +243,11 @@ class DeferredTransaction:
         return False
 
     def _check_reads(self, access: Access) -> Steps[bool]:
-        """Others wait while it holds the lock, and nothing can interrupt the application's code."""
+        """Return whether the earlier queries still give the same results.
+
+        Under the write lock, others wait, so the check fails after `CHECK_S`. The application's
+        functions cannot be interrupted, so it fails at once if they took longer the first time.
+        """
         core = self._core
         if access is not Access.WRITE:
             return (yield from self.reads.still_holds(core, None))
@@ -248,7 +270,7 @@ class DeferredTransaction:
         yield from self._core.end(is_commit=False)
 
     def _locked(self) -> Error:
-        """SQLite's error. After a failover it has the class that applications expect of one."""
+        """The error for an outdated write: `Conflict`, or `Unavailable` after a reconnection."""
         is_same_server = self._generation == self._core.generation
         kind, hint = (
             (Conflict, NOT_APPLIED) if is_same_server else (Unavailable, FROM_THE_BEGINNING)

@@ -2,6 +2,10 @@
 
 The connection through the router stays open. When the router closes it, because of a failover or
 a lagging replica, the session ends exactly as it would without the shortcut.
+
+At login, the server sends its own address and a ticket. After `REQUESTS_FIRST` requests, the driver
+connects to that address and presents the ticket, which attaches the new socket to the same session.
+`Swap` then chooses between the two sockets. If the attempt fails, the session stays on the router.
 """
 
 import math
@@ -39,6 +43,7 @@ class Shortcut:
         self._is_open = self._is_direct = False
 
     def step(self) -> Steps[None]:
+        """Open the direct socket when it is time, or change sockets around a keepalive request."""
         self._requests += 1
         if self._is_open:
             yield Swap()
@@ -63,9 +68,10 @@ class Shortcut:
         return False
 
     def _attach(self, address: Address) -> Steps[bool]:
+        """Connect and present the ticket. Returns False if another node answers, or it refuses."""
         within_s = min(ATTEMPT_S, self._target.timeout_s / 4)
         channel = Channel(self._now_s)
-        known = self._channel.greeting
+        first = self._channel.greeting
         until_s = self._now_s() + within_s
         yield Connect(address, within_s)
         greeting = yield from channel.expect(Greeting, deadline_s=until_s)
@@ -73,9 +79,9 @@ class Shortcut:
             yield StartTls(tls, within_s)
             channel = Channel(self._now_s)
             greeting = yield from channel.expect(Greeting, deadline_s=until_s)
-        if known is None or not isinstance(greeting, Greeting):
+        if first is None or not isinstance(greeting, Greeting):
             return False
-        if (greeting.cluster, greeting.node) != (known.cluster, known.node):
+        if (greeting.cluster, greeting.node) != (first.cluster, first.node):
             return False
         yield from channel.send(Attach(self._channel.welcome.ticket), deadline_s=until_s)
         return isinstance((yield from channel.expect(Welcome, deadline_s=until_s)), Welcome)

@@ -49,15 +49,15 @@ def dumped(ask: Ask, *, only: str = "") -> Iterator[str]:
 
 def _tables(ask: Ask, only: str) -> dict[bytes, tuple[Value, bool]]:
     """By folded name: the kind of each table or view, and whether it has rowids."""
-    found = {}
+    tables = {}
     for _, name, kind, _, without_rowid, *_ in ask("PRAGMA main.table_list"):
         owner = str(name).rpartition("_")[0] if kind == "shadow" else name
         is_wanted = not only or _folded(only) == _folded(owner)
         if is_wanted and not str(name).startswith(("sqlite_", OWN_PREFIX)):
-            found[_folded(name)] = kind, not without_rowid
-    if only and not found:
+            tables[_folded(name)] = kind, not without_rowid
+    if only and not tables:
         raise StatementRefused(f"no such table: {only}", hint="List the tables with .tables.")
-    return found
+    return tables
 
 
 def _statements(
@@ -120,6 +120,7 @@ def _rows(ask: Ask, name: str, *, has_rowid: bool) -> Iterator[str]:
 def _hidden_rowid(ask: Ask, table: str, info: list[Row]) -> str:
     """A name for the table's rowid, or "" if it is the primary key."""
     has_key_index = "pk" in [row[3] for row in ask(f"PRAGMA main.index_list({table})")]
+    # Column 5 marks the primary key. A key without an index of its own is the rowid.
     if any(row[5] for row in info) and not has_key_index:
         return ""
     taken = {str(row[1]).lower() for row in info}

@@ -1,4 +1,9 @@
-"""Reads the change feed of a SQLite cluster. See `docs/topics/changes.md`."""
+"""Reads the change feed of a SQLite cluster. See `docs/topics/changes.md`.
+
+The client asks the primary for *pages* of its log, through a SQL function. A page consists of
+*pieces*, each with the encoded changes of a transaction or of a part of one, and the client decodes
+them. A position that ends in `+N` lies inside a piece, after its first N changes.
+"""
 
 import logging
 import re
@@ -117,19 +122,19 @@ class ChangeFeed:
 
     def _read(self) -> Iterator[Change]:
         """Hold one change back, until it is known whether its transaction has another."""
-        held: Change | None = None
+        previous: Change | None = None
         skip = 0 if self.position == OLDEST else parse_position(self.position).delivered
         for page in self._pages():
             for piece in page.pieces:
                 for change in self._wanted(piece, skip):
-                    if held is not None:
-                        yield held
-                    held = change
+                    if previous is not None:
+                        yield previous
+                    previous = change
                 skip = 0
-                if piece.is_last and held is not None:
-                    yield replace(held, position=piece.position, is_last=True)
-                    held = None
-            if held is None:
+                if piece.is_last and previous is not None:
+                    yield replace(previous, position=piece.position, is_last=True)
+                    previous = None
+            if previous is None:
                 self.position = page.position
 
     def _wanted(self, piece: Piece, skip: int) -> Iterator[Change]:
@@ -144,6 +149,7 @@ class ChangeFeed:
                 )
 
     def _pages(self) -> Iterator[Page]:
+        """Fetch pages for ever or, without `follow`, up to where the log ended at the start."""
         after, end = self.position, 0
         while True:
             try:
@@ -198,7 +204,7 @@ def read_page(connection: Connection, request: Request) -> Page:
 
 
 def ask_feed(connection: Connection, request: Request) -> Page | Batch | Blocked:
-    """The connection must not be in a transaction."""
+    """Send one request, outside a transaction. Raises `PositionPurged` or `PositionLost`."""
     connection.token = ""  # The request's position is checked instead.
     try:
         (answer,) = connection.execute(READ, (images.encode(request),)).fetchone()

@@ -5,7 +5,10 @@ that replaces one of the server's is sent under another name, because indexes ma
 original. Collations are not called back. Libraries register some on every connection, so
 registering succeeds, and a statement is refused only if it needs one.
 
-If a name is also the server's, `EXPLAIN` shows which statements would still get the server's code.
+A registration is *shadowing* if the server has a built-in of the same name. With the application's
+own `lower`, for example, `SELECT lower(a)` is sent as `SELECT primacy_client_lower(a)`, and the
+result's column gets its original name back. A call inside a view or trigger cannot be renamed. So
+`_check` looks for the built-in in the output of `EXPLAIN`, and refuses a statement that uses it.
 """
 
 import math
@@ -108,12 +111,13 @@ class ClientFunctions:
         self._now_s = now_s
         self._registered: dict[tuple[Kind, str, int], _Registration] = {}
         self._shadowing: list[_Registration] | None = []
-        """Those for which the server would use something else. None until it has been asked."""
+        """The shadowing registrations, or None if they have to be determined again."""
         self._distinct: list[ClientFunction] = []
         """The functions whose names the server does not have."""
         self._has_integer_floor = False
 
     def register_function(self, declaration: Function, code: object) -> None:
+        """Note a function, unless the server can compute the same without calling back."""
         name = folded(declaration.name)
         is_random = name == "rand" and code == random.random  # noqa: TID251  # Django registers it.
         is_floor = name == "floor" and code is math.floor
@@ -123,14 +127,15 @@ class ClientFunctions:
             ClientFunction(replace(declaration, name=each), code)
             for each in (name, ALIAS_PREFIX + name)
         )
-        own = _Registration("function", name, declaration.argument_count, function, alias)
+        registration = _Registration("function", name, declaration.argument_count, function, alias)
         self._register(
-            own, is_wanted=not (_is_equivalent(code) or is_random or is_floor or is_removed)
+            registration,
+            is_wanted=not (_is_equivalent(code) or is_random or is_floor or is_removed),
         )
 
     def register_collation(self, name: str, code: object) -> None:
-        own = _Registration("collation", folded(name), -1)
-        self._register(own, is_wanted=code is not None and not _is_equivalent(code))
+        registration = _Registration("collation", folded(name), -1)
+        self._register(registration, is_wanted=code is not None and not _is_equivalent(code))
 
     def _register(self, own: _Registration, *, is_wanted: bool) -> None:
         key = (own.kind, own.name, own.argument_count)
@@ -167,6 +172,7 @@ class ClientFunctions:
         return replace(done, columns=[_as_written(each, sql) for each in done.columns])
 
     def _explain_missing(self, error: StatementRefused) -> None:
+        """Raise a clearer error if what the server lacks is registered in this program."""
         if missing := _MISSING.search(error.what):
             name = (missing[1] or "function", folded(missing[2]).removeprefix(ALIAS_PREFIX))
             for each in self._registered.values():
@@ -182,14 +188,14 @@ class ClientFunctions:
             for each in self._distinct
             if self._core.state.temporary or _is_called(each.declaration.name, text)
         ]
-        for own in shadowing:
-            if own.function is None or own.alias is None or own.name not in text:
+        for entry in shadowing:
+            if entry.function is None or entry.alias is None or entry.name not in text:
                 continue
-            if own.name not in OPERATORS and _is_called(own.name, text):
-                statements = [Statement(_with_alias(s.sql, own), s.rows) for s in statements]
-                functions.append(own.alias)
-            elif any(uses_function(each.sql, own.name) for each in statements):
-                functions.append(own.function)
+            if entry.name not in OPERATORS and _is_called(entry.name, text):
+                statements = [Statement(_with_alias(s.sql, entry), s.rows) for s in statements]
+                functions.append(entry.alias)
+            elif any(uses_function(each.sql, entry.name) for each in statements):
+                functions.append(entry.function)
         if len(functions) > FUNCTIONS_MAX:
             raise StatementRefused(
                 f"a request can use at most {FUNCTIONS_MAX} functions", hint="Register fewer."
@@ -234,6 +240,7 @@ class ClientFunctions:
         return shadowing
 
     def _listing(self) -> Steps[frozenset[Row]]:
+        """The kind and name of each function and collation that the server has."""
         cluster = str(self._core.target)
         read_s, listing = _LISTINGS.get(cluster, (-math.inf, frozenset()))
         if self._now_s() - read_s > LISTING_KEPT_S:
@@ -258,6 +265,7 @@ class ClientFunctions:
         functions: tuple[ClientFunction, ...],
         shadowing: list[_Registration],
     ) -> Steps[None]:
+        """Refuse a statement that would use a built-in that the application has replaced."""
         if first_word(statement.sql) in _HAS_NO_PLAN or not statement.rows:
             return
         usual_plan = yield from self._plan(statement, functions)
@@ -276,6 +284,7 @@ class ClientFunctions:
     def _plan(
         self, statement: Statement, functions: tuple[ClientFunction, ...]
     ) -> Steps[list[Row] | None]:
+        """The rows of EXPLAIN for the statement, or None if it has no usable plan."""
         # It may need an earlier statement of its batch, or show a BLOB as text that is invalid.
         with suppress(StatementRefused, DataError):
             if first_word(statement.sql) != "ALTER":  # Its plan has SQLite's own queries.
@@ -361,6 +370,11 @@ def _check_no_reference(sql: str, calls: list[FunctionCall]) -> None:
 
 
 def _is_in_plan(own: _Registration, plan: list[Row]) -> bool:
+    """Whether the program uses the function or collation.
+
+    EXPLAIN shows a function as `lower(1)`, a collation as `NOCASE-8`, and the collations of a key
+    as `k(2,NOCASE,B)`, where B is BINARY.
+    """
     for row in plan:
         opcode, operand = str(row[_OPCODE]), str(row[_OPERAND] or "").lower()
         if own.kind == "collation":

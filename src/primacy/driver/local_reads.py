@@ -3,6 +3,10 @@
 The node's status file says how current the database is. It is checked before a query, for
 staleness and read-your-writes, and after it, in case the file was rewound meanwhile. Whenever a
 check fails the query goes to the server instead.
+
+The status file is mapped into memory, so the usual check only compares its bytes with those seen
+last. It has the token of the last applied transaction, the time at which the copy was known to be
+current, and a *generation*, whose change tells readers to open the database again.
 """
 
 import math
@@ -66,6 +70,7 @@ class LocalReads:
         self._token = ""
         self._generation = 0
         self._until_s = self._reopen_s = self._catch_up_s = self._hurry_s = -math.inf
+        """When the last check expires, and the earliest times to repeat the other three actions."""
         self._misses = 0
         self._check_directory()
         _all.add(self)
@@ -90,8 +95,11 @@ class LocalReads:
             return True
 
     def catch_up(self, *, is_read: bool) -> Steps[bool]:
-        """Each remote read raises the connection's token, so under steady writes by others a busy
-        reader would stay ahead of the replica for ever. Now and then it waits briefly instead."""
+        """Wait briefly for the local copy after many misses. Returns True if it has caught up.
+
+        Each remote read raises the connection's token. Under steady writes by others, a busy reader
+        would otherwise stay ahead of the replica for ever.
+        """
         if not is_read:
             self._misses = 0
         if self._misses < CATCH_UP_AFTER_READS or monotonic() < self._catch_up_s:
@@ -122,6 +130,10 @@ class LocalReads:
             self.close()
 
     def _is_usable(self) -> bool:
+        """Whether the file is fresh enough, and contains all that the connection has seen.
+
+        A positive answer holds until `_until_s`, while the status and the token stay the same.
+        """
         now_s = monotonic()
         self._until_s = -math.inf
         if self._reader is None and not self._open(now_s):
@@ -158,10 +170,10 @@ class LocalReads:
     def _update_token(self) -> None:
         """Keep later reads on a server from going back behind the local ones."""
         with self._lock:
-            known = token_in(self._core.token)
+            token = token_in(self._core.token)
             epoch, index = self._reader.position() if self._reader else (0, 0)
-            if epoch == known.epoch and index > known.place:
-                self._core.token = str(known._replace(place=index))
+            if epoch == token.epoch and index > token.place:
+                self._core.token = str(token._replace(place=index))
 
     def _file_contains(self, token: Token) -> bool:
         """The status follows a commit by some milliseconds, so ask the database itself."""
@@ -169,6 +181,7 @@ class LocalReads:
         return epoch == token.epoch and index >= token.place
 
     def _open(self, now_s: float) -> bool:
+        """Open the status and the database. Returns False if they cannot be used at present."""
         if now_s < self._reopen_s or self.is_forbidden:
             return False
         import apsw  # Only local reads need SQLite in the client.

@@ -13,6 +13,7 @@ _PRAGMAS = {
     1012: "legacy_alter_table",
     1017: "trusted_schema",
 }
+# These options are enabled while their pragma is 0.
 _INVERTED_PRAGMAS = {
     1003: "skip_triggers",  # SQLITE_DBCONFIG_ENABLE_TRIGGER
     1013: "strict_quotes_dml",  # SQLITE_DBCONFIG_DQS_DML

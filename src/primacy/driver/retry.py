@@ -3,6 +3,9 @@
 Each attempt begins by inserting a receipt. If the response to COMMIT is lost, the next attempt
 finds out from the receipt whether it was committed. It holds the write lock while it looks, so the
 earlier attempt cannot commit later.
+
+A *receipt* is a row with a random identifier, which is the same for all attempts and commits
+together with the application's changes.
 """
 
 import functools
@@ -67,6 +70,7 @@ class Attempts:
                 await asyncio.sleep(self._pause_after(error))  # noqa: TID251 - as above.
 
     def _pause_after(self, error: Exception) -> float:
+        """Return the seconds to wait before the next attempt, or raise if there is to be none."""
         cause = error if isinstance(error, Connection.Error) else error.__cause__
         if isinstance(cause, OutcomeUnknown):
             self._unknown = error

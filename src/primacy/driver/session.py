@@ -1,4 +1,19 @@
-"""The transaction and cursor rules of Python's sqlite3, shared by both drivers and free of I/O."""
+"""The transaction and cursor rules of Python's sqlite3, shared by both drivers and free of I/O.
+
+A `Session` decides when a statement begins a transaction, follows savepoints and `with` blocks, and
+fills each cursor's `Results`. Statements leave through `send`. They pass `ClientFunctions`,
+`RedirectedFile` and `DeferredTransaction`, where those are in use, and end at `Core`.
+
+Two things differ from a local file:
+
+- The server keeps one cursor for each connection. Before another statement runs, `_settle` fetches
+  the remaining rows of the previous one into memory.
+- A failover can abort a transaction. The transaction belongs to the `with` block in which it began,
+  and entering or leaving an inner block does not clear the abort. Otherwise the rest of the outer
+  block could commit alone.
+
+Throughout, `word` is a statement's first keyword, and `key` an idempotency key or "".
+"""
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -93,6 +108,7 @@ class Session:
         self._now_s = now_s
         self._send_nowait = send_nowait
         self._pending: PendingRows | None = None
+        """Unsent rows of `execute_many`. They go first if its iterator runs a statement too."""
         self._open: weakref.ref[Results] | None = None
         """The results for which the server still has rows. It keeps one cursor per connection."""
 
@@ -269,6 +285,11 @@ class Session:
             yield from self._pending.flush()
 
     def _send_rows(self, sql: str, rows: list[Parameters], word: str, key: str) -> Steps[int]:
+        """Run the statement for all rows, and return the number of changes.
+
+        A request is atomic. With `keeps_earlier_rows`, one that breaks a constraint is therefore
+        halved repeatedly, until all rows before the offending one have been applied.
+        """
         try:
             return (yield from self._send_atomically(sql, rows, word, key))
         except IntegrityError:
@@ -316,22 +337,22 @@ class Session:
     def batch(self, statements: Sequence[tuple[str, Given]], *, key: str = "") -> Steps[Done]:
         """Run statements atomically in one round trip, as part of any open transaction."""
         converted = ((sql, parameters_of(given, checked_sql(sql))) for sql, given in statements)
-        made = [Statement(text_to_send(sql, row), [row]) for sql, row in converted]
-        if not made:
+        prepared = [Statement(text_to_send(sql, row), [row]) for sql, row in converted]
+        if not prepared:
             raise ProgrammingError("the batch is empty", hint="Pass at least one.")
-        for each in made:
+        for each in prepared:
             if classify(each.sql).control is not None:
                 raise ProgrammingError(
                     f"a batch is one transaction and cannot contain {first_word(each.sql)}",
                     hint="Leave it out.",
                 )
-        is_read = all(is_query(each.sql) for each in made)
+        is_read = all(is_query(each.sql) for each in prepared)
         self._check_key(key)
         yield from self._settle()
         begin = self._build_request(
-            made[-1].sql if is_read else "", [], "", key, is_read=is_read
+            prepared[-1].sql if is_read else "", [], "", key, is_read=is_read
         ).begin
-        return (yield from self.send(RunRequest(made, begin, is_read, key)))
+        return (yield from self.send(RunRequest(prepared, begin, is_read, key)))
 
     def begin(self, access: Access, *, is_deferred: bool = False) -> Steps[None]:
         yield from self._flush()
@@ -390,16 +411,16 @@ class Session:
 
     def leave_block(self, *, is_success: bool) -> Steps[None]:
         """End the transaction. One that an enclosing block has lost stays aborted for it."""
-        is_own = self._depth_at_begin in (0, self._depth)
+        owns_transaction = self._depth_at_begin in (0, self._depth)
         self._depth = max(0, self._depth - 1)
         try:
             if is_success:
                 yield from self.commit()
                 self.core.check_not_aborted()  # With `autocommit = True`, commit() does nothing.
-            elif is_own or not self.core.is_aborted:
+            elif owns_transaction or not self.core.is_aborted:
                 yield from self.rollback()
         finally:
-            if is_own:
+            if owns_transaction:
                 self._depth_at_begin = 0
                 self.core.forget_abort()
 
@@ -528,6 +549,7 @@ class Session:
     def _build_request(
         self, sql: str, rows: list[Parameters], word: str, key: str, *, is_read: bool
     ) -> RunRequest:
+        """Make the request, and begin an implicit transaction if sqlite3 would begin one here."""
         if key:
             self._check_key(key)
         request = RunRequest([Statement(sql, rows)], _NO_BEGIN, is_read, key)
@@ -592,7 +614,8 @@ class Session:
             yield from self.end(is_commit=True)
         else:
             yield from self._send_savepoint(sql)
-            del self._savepoints[places[-1] + (not is_release) :]
+            first_closed = places[-1] if is_release else places[-1] + 1
+            del self._savepoints[first_closed:]
 
     def _send_savepoint(self, sql: str) -> Steps[None]:
         if self.core.is_deferred:

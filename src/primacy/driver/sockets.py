@@ -1,4 +1,11 @@
-"""Perform the driver's I/O effects on a blocking socket, with optional TLS."""
+"""Perform the driver's I/O effects on a blocking socket, with optional TLS.
+
+`BlockingRunner.run` drives a generator of `Session`: it performs each effect that the generator
+yields, and sends back the result or throws in the error. `effects.py` lists the effects.
+
+Requests use the *active* socket. A session with a direct connection (see `direct.py`) also has a
+*spare* one, which is only watched for the end of the session.
+"""
 
 import contextlib
 import math
@@ -99,6 +106,7 @@ class BlockingRunner:
                     outcome = self._carry_out(effect)
                 except TimeoutError as error:
                     took_s = time.monotonic() - begun_s  # noqa: TID251 - as above.
+                    # A timeout that has no errno and comes too early is a signal handler's.
                     is_ours = (
                         error.errno is not None
                         or isinstance(error, _NothingYet)
@@ -180,6 +188,7 @@ class BlockingRunner:
         return b""
 
     def _exchange(self, exchange: Exchange) -> bytes:
+        """Send and receive, or raise `Unsolicited` if the idle connection had data or had ended."""
         try:
             if self._unread or self._readable(0):
                 raise Unsolicited(self._receive(0))

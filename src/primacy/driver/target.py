@@ -79,19 +79,19 @@ class Target:
 def target_of(url: str, **options: object) -> Target:
     """Parse a URL, whose options `options` override. Raises `InterfaceError` if invalid."""
     # `urlsplit` does not support host lists, and newer versions reject [::1] in one.
-    found = re.fullmatch(
+    url_parts = re.fullmatch(
         rf"(?:sqlite\+)?{SCHEME}://([^/?#]+)([^?#@]*)(?:\?([^#]*))?(?:#[^@]*)?", url
     )
-    if found is None or _AT_IN_OPTION_NAME.search(found[3] or ""):
+    if url_parts is None or _AT_IN_OPTION_NAME.search(url_parts[3] or ""):
         raise _bad(f"this is not a valid {SCHEME}:// URL")
-    authority, path, query = found.groups("")
-    login, _, places = authority.rpartition("@")
+    authority, path, query = url_parts.groups("")
+    login, _, host_list = authority.rpartition("@")
     user, _, password = login.partition(":")
     settings: dict[str, object] = {
         "database": unquote(path.lstrip("/")),
         "user": unquote(user),
         "password": unquote(password),
-        "hosts": tuple(_address(each) for each in places.split(",") if each),
+        "hosts": tuple(_address(each) for each in host_list.split(",") if each),
     }
     query = re.sub(r"^(hosts=[^&?]*)\?", r"\1&", query)  # Options were appended with `?`.
     for key, text in parse_qsl(query, keep_blank_values=True):
@@ -100,19 +100,21 @@ def target_of(url: str, **options: object) -> Target:
         settings.pop("target", None)
     settings.update(options)
     if isinstance(more := settings["hosts"], str):
-        settings["hosts"] = tuple(_address(each) for each in f"{places},{more}".split(",") if each)
+        settings["hosts"] = tuple(
+            _address(each) for each in f"{host_list},{more}".split(",") if each
+        )
     for name in ("timeout", "uri", "cached_statements", "check_same_thread"):
         settings.pop(name, None)  # Arguments of `sqlite3.connect` that concern only local files.
     return _checked(settings)
 
 
 def _checked(options: dict[str, object]) -> Target:
-    known = set(Target.__dataclass_fields__) - {"is_patient"} | {"target"}
-    unknown = sorted(set(options) - known)
+    option_names = set(Target.__dataclass_fields__) - {"is_patient"} | {"target"}
+    unknown = sorted(set(options) - option_names)
     if unknown:
         raise _bad(
             f"unknown options: {', '.join(unknown)}",
-            f"The options are {', '.join(sorted(known - {'wanted'}))}.",
+            f"The options are {', '.join(sorted(option_names - {'wanted'}))}.",
         )
     if "target" in options:
         options["wanted"] = options.pop("target")
@@ -126,7 +128,7 @@ def _checked(options: dict[str, object]) -> Target:
         names = ", ".join(each.value for each in Wanted)
         raise _bad(f"target = {wanted!r}", f"Use one of {names}.") from error
     fresh_ms = options.get("fresh_ms")
-    tls = {key: str(options.get(key) or "") for key in known if key.startswith("tls_")}
+    tls = {key: str(options.get(key) or "") for key in option_names if key.startswith("tls_")}
     if not tls["tls_ca"] and any(options.get(key) is not None for key in tls):
         raise _bad("TLS needs the option tls_ca", "Set it to the path of the cluster's ca.crt.")
     return Target(
@@ -151,14 +153,14 @@ def _checked(options: dict[str, object]) -> Target:
 
 def _seconds(options: dict[str, object], key: str, default: float) -> float:
     try:
-        found = float(str(options.get(key, default)))
+        seconds = float(str(options.get(key, default)))
     except ValueError:
-        found = -1.0
-    if not 0 < found <= 86_400:
+        seconds = -1.0
+    if not 0 < seconds <= 86_400:
         raise _bad(
             f"{key} = {options.get(key)!r}", "Use a number of seconds above 0 and at most 86400."
         )
-    return found
+    return seconds
 
 
 def _switch(options: dict[str, object], key: str) -> bool:
@@ -170,12 +172,12 @@ def _switch(options: dict[str, object], key: str) -> bool:
 
 def _milliseconds(value: object) -> int:
     try:
-        found = int(str(value))
+        milliseconds = int(str(value))
     except ValueError:
-        found = -1
-    if found < 0:
+        milliseconds = -1
+    if milliseconds < 0:
         raise _bad(f"fresh_ms = {value!r}", "Use a number of milliseconds, 0 or more.")
-    return found
+    return milliseconds
 
 
 def _address(text: str) -> Address:
