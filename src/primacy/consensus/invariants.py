@@ -305,6 +305,7 @@ class RaftHistory:
                 pass
 
     def _on_send(self, member: Raft, watched: _Watched, to: NodeId, message: Message) -> None:
+        """Check that an acknowledgement or a vote was on disk before it was sent."""
         name = "durable-before-acknowledged"
         node = member.node
         # A disk that joined later is a different voter, even under a name that has voted.
@@ -391,6 +392,11 @@ class RaftHistory:
                 _require("leader-completeness", holds, f"{member} lacks {index} of {entry_term}")
 
     def _on_commit(self, member: Raft, watched: _Watched) -> None:
+        """Check a new commit index.
+
+        A follower must not be ahead of all leaders. A leader may commit only an entry of its own
+        term that a majority of disks holds, and during joint consensus a majority of each half.
+        """
         index = int(member.commit_index)
         if index <= watched.commit:
             raise InvariantBroken("commit-monotonic", f"{member}: {index}")

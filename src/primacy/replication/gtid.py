@@ -182,16 +182,16 @@ def _merged(intervals: Iterable[Interval]) -> Intervals:
 
 def _without(intervals: Intervals, holes: Intervals) -> Iterator[Interval]:
     """Subtract `holes` from `intervals` in one pass. Both must be sorted and disjoint."""
-    place = 0
+    first_hole = 0
     for first, last in intervals:
-        while place < len(holes) and holes[place][1] < first:
-            place += 1
-        begin, each = first, place
-        while each < len(holes) and holes[each][0] <= last:
-            if begin < holes[each][0]:
-                yield begin, holes[each][0] - 1
-            begin = holes[each][1] + 1
-            each += 1
+        while first_hole < len(holes) and holes[first_hole][1] < first:
+            first_hole += 1
+        begin, hole_index = first, first_hole
+        while hole_index < len(holes) and holes[hole_index][0] <= last:
+            if begin < holes[hole_index][0]:
+                yield begin, holes[hole_index][0] - 1
+            begin = holes[hole_index][1] + 1
+            hole_index += 1
         if begin <= last:
             yield begin, last
 
@@ -213,7 +213,7 @@ def _printed(interval: Interval) -> str:
 
 
 def _read(text: str) -> dict[str, list[Interval]]:
-    found: dict[str, list[Interval]] = {}
+    by_source: dict[str, list[Interval]] = {}
     for column, item in _items(text):
         source, colon, rest = item.partition(":")
         match = _SOURCE.fullmatch(source.strip())
@@ -223,12 +223,12 @@ def _read(text: str) -> dict[str, list[Interval]]:
         if not colon:
             raise _malformed(text, column, item, "expected a colon and intervals after the source")
         name = str(int(match.group())) if match["domain"] else match.group().lower()
-        intervals = found.setdefault(name, [])
+        intervals = by_source.setdefault(name, [])
         at = column + len(source) + 1
         for part in rest.split(":"):
             intervals.append(_interval(text, at, part))
             at += len(part) + 1
-    return found
+    return by_source
 
 
 def _interval(text: str, column: int, part: str) -> Interval:

@@ -5,6 +5,10 @@
     copies/NODE            CopyRecord       that node before a clone, and a complete comparison
     reached/NODE           Reached          that node, together with its status
 
+A *copy* is one incarnation of a node's data, and a *mark* is a `SuspectRecord` about it. A copy
+that is marked as *wrong* may be replaced by a clone. In a *dispute*, copies differ, but it is not
+known which side is wrong. See docs/contributors/protocols/damage.md.
+
 A copy that fails its own check is wrong. When copies differ, a majority of the data nodes decides,
 also against the primary. A clone may have inherited its donor's damage, so it has no vote until it
 has compared equal to another node. The records need feature level 5.
@@ -171,9 +175,14 @@ def on_side_of(mark: SuspectRecord, member: Member) -> SuspectRecord:
 def marks_after_clone(
     clone: Member, donor: NodeId, suspects: Mapping[NodeId, SuspectRecord]
 ) -> list[SuspectRecord]:
-    """Return the marks that change when a clone takes its donor's side."""
-    of_donor, own = suspects.get(donor), suspects.get(clone.node)
-    is_marked_since = own is not None and (own.is_wrong or own.seen_on is not None)
+    """Return the marks that change when a clone takes its donor's side.
+
+    The clone inherits the donor's mark. The donor's opponents add the clone to their `others`, and
+    the other disputed marks drop it. Nothing changes if the donor has no mark to inherit, or if the
+    clone has since been marked as wrong or for an unreplicated change.
+    """
+    of_donor, of_clone = suspects.get(donor), suspects.get(clone.node)
+    is_marked_since = of_clone is not None and (of_clone.is_wrong or of_clone.seen_on is not None)
     if of_donor is None or not of_donor.is_inherited or is_marked_since:
         return []
     changed = [on_side_of(of_donor, clone)]
@@ -206,8 +215,13 @@ def judge_mismatch(
 ) -> Judgement:
     """Decide between groups of copies that are equal within each group and differ between groups.
 
-    Copies that are already known to be wrong accuse no other copy. `authors`, with the latest
-    first, cannot be outvoted.
+    Copies that are already known to be wrong are left out. `authors` has the latest first.
+
+    1. If at most one group remains, the judgement is empty.
+    2. If a mark with `seen_on` exists, all copies are disputed.
+    3. If one group has the votes of a majority of the data nodes, the others are outvoted. If that
+       would outvote an author, all are disputed instead.
+    4. Without a majority, all are disputed.
     """
     wrong = {Member(each.node, each.incarnation) for each in suspects.values() if each.is_wrong}
     sides = [side for group in groups if (side := sorted(set(group) - wrong, key=str))]
@@ -235,6 +249,7 @@ def authors_since(
 
     def is_author(member: Member) -> bool:
         copy = copies.get(member.node)
+        # A clone that was made after the node's last epoch as primary has written nothing.
         made_in = copy.epoch if copy and copy.replaces != member.incarnation else 0
         return member.node in last_epochs and last_epochs[member.node] >= made_in
 

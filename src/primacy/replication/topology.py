@@ -70,30 +70,31 @@ def plan(
 
     A replica attaches only to a node that is already attached, so no cycle can form.
     """
-    known = {each.node: each for each in replicas if each.node != primary}
-    wanted = {node: _wanted(primary, known[node], policy) for node in known}
-    upward = {node: up for node, (up, _) in wanted.items()}
+    by_name = {each.node: each for each in replicas if each.node != primary}
+    wanted = {node: _wanted(primary, by_name[node], policy) for node in by_name}
+    wanted_upstreams = {node: up for node, (up, _) in wanted.items()}
     chosen: dict[NodeId, Attachment] = {}
     children: dict[NodeId, int] = {}
 
     def obstacle(candidate: NodeId) -> str | None:
-        if candidate not in known:
+        if candidate not in by_name:
             return f"{candidate} is not a replica of this cluster"
         if candidate not in chosen:
             return f"the configured upstreams form a cycle through {candidate}"
-        if not known[candidate].serves:
+        if not by_name[candidate].serves:
             return f"{candidate} is not serving its log"
         if children.get(candidate, 0) >= policy.children_max:
             return f"{candidate} serves {policy.children_max} already"
         return None
 
-    for node in sorted(known, key=lambda each: (len(way_up(each, upward)), each)):
+    # Nodes nearer to the primary go first. Each moves up its chain until a node can serve it.
+    for node in sorted(by_name, key=lambda each: (len(way_up(each, wanted_upstreams)), each)):
         upstream, reason = wanted[node]
         tried: set[NodeId] = set()
         while upstream != primary and (why := obstacle(upstream)) is not None:
             reason = why
             tried.add(upstream)
-            above = upward.get(upstream, primary)
+            above = wanted_upstreams.get(upstream, primary)
             upstream = primary if above in tried or above == node else above
         chosen[node] = Attachment(node=node, upstream=upstream, reason=reason)
         children[upstream] = children.get(upstream, 0) + 1

@@ -4,6 +4,11 @@ key under cluster/     value              written by
 server-upgrade         UpgradeRecord      the job and the nodes; the last one is never removed
 upgrade-orders/ID      Order              the job or a command, and the node that answers
 docs/contributors/protocols/upgrade.md has the rules.
+
+An upgrade that restarts one server after another has the phase `rolling`. One that converts the
+data pauses writes (`requested`, `draining`), stops the primary (`stopped`) and builds the new data
+beside the old (`converted`). The *switch* then makes the new data the cluster's (`switched`), and
+going back to the old data is a second switch (`reverted`).
 """
 
 import re

@@ -44,6 +44,8 @@ Message = Election | Coordinator | Ack | Heartbeat
 
 @dataclass(frozen=True, slots=True)
 class _Hop:
+    """A message that awaits its `Ack`, and the nodes to try next if none comes by `due_s`."""
+
     message: Election | Coordinator
     alternatives: tuple[NodeId, ...]
     due_s: float
@@ -102,6 +104,7 @@ class Ring(Elector[Election | Coordinator | Ack]):
         self._forward(Coordinator(winner), live[1:])
 
     def _forward(self, message: Election | Coordinator, route: tuple[NodeId, ...]) -> None:
+        """Send to the first node of `route`. An election with nobody left to ask ends here."""
         if not route:
             if isinstance(message, Election):
                 self._announce(message.ids)

@@ -3,6 +3,10 @@
 The votes use the same write-ahead log as Raft. That log has no gaps, and overwriting an entry
 truncates it, so an empty slot is stored as a vote of ballot 0 and each write includes every slot
 after the first changed one. One write is in progress at a time; later changes form the next.
+
+A *slot* is a position in the log, and a *vote* is the value that this member has accepted for it,
+stored as an `Entry` whose term is the ballot. The *promise* is the lowest ballot that it still
+accepts. A value is *chosen* once a majority has voted for it in one ballot.
 """
 
 import math
@@ -21,6 +25,8 @@ GAP_MAX = 1024
 
 @dataclass(slots=True)
 class _Changes:
+    """What a write must store: the promise and incarnations, votes from a slot on, a snapshot."""
+
     has_hard_state: bool = False
     first_slot: float = math.inf
     snapshot: SnapshotMeta | None = None
@@ -105,7 +111,7 @@ class Acceptor:
         return tuple(new)
 
     def learn(self, chosen: int) -> None:
-        """Mark slots as chosen. A vote of an older ballot may hold a value that lost."""
+        """Mark slots as chosen, but only up to `received`: a later vote may hold a losing value."""
         self.chosen = max(self.chosen, min(chosen, self.received))
 
     def take_applicable(self) -> tuple[Entry, ...]:
@@ -134,6 +140,7 @@ class Acceptor:
             self.base += count
 
     def next_write(self, now_s: float) -> Persist | None:
+        """The write of all unsaved changes, or None if there are none or a write is in progress."""
         if self._saving is not _UNCHANGED or self._unsaved == _UNCHANGED:
             return None
         changes = self._saving = self._unsaved

@@ -68,7 +68,12 @@ class Group:
         self._admit_if_answered()
 
     def screen(self, sender: NodeId, message: Message) -> bool:
-        """Handle admission, and return whether Paxos may act on the message."""
+        """Handle admission, and return whether Paxos may act on the message.
+
+        A peer's refusal of this disk excludes this member. A sender whose disk is not the recorded
+        one is refused, unless this member still awaits its own admission and so has promised
+        nothing. It is admitted once every peer has accepted its `Hello`.
+        """
         body = message.body
         if sender not in self.peers or self.is_excluded:
             return False

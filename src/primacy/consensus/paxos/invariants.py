@@ -2,6 +2,9 @@
 
 The checker works out which values are chosen from the writes that disks have confirmed. It does
 not trust a member's own view of what is durable or chosen.
+
+A value is chosen for a slot once a majority has durably voted for it in one ballot. The central
+check is that no higher ballot then proposes another value for that slot.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -21,14 +24,19 @@ class PaxosHistory:
     def __init__(self, voters: Collection[NodeId]) -> None:
         self._majority = majority_of(len(voters))
         self._owners: dict[Term, NodeId] = {}
+        """The proposer of each ballot."""
         self._proposals: dict[int, dict[Term, bytes]] = {}
+        """For each slot, the value that each ballot has proposed."""
         self._origins: dict[tuple[int, bytes], Term] = {}
+        """For each slot and command, the ballot in which a client submitted it."""
         self._voters: dict[tuple[int, Term], set[NodeId]] = {}
+        """For each slot and ballot, the members whose vote is durable."""
         self._chosen: dict[int, Entry] = {}
         self._writes: dict[NodeId, Persist] = {}
         self._promised: dict[NodeId, Term] = {}
         self._last_vote: dict[NodeId, int] = {}
         self._reads: dict[tuple[NodeId, int], int] = {}
+        """For each member's pending read, the highest slot applied anywhere when it began."""
         self._applied = 0
 
     def started(self, member: MultiPaxos) -> None:
@@ -101,6 +109,7 @@ class PaxosHistory:
             self._applied = max(self._applied, entry.index)
 
     def _count(self, node: NodeId, durable: Iterable[Entry]) -> None:
+        """Count a member's durable votes, and note the lowest ballot that has chosen each slot."""
         for vote in durable:
             self._last_vote[node] = max(self._last_vote.get(node, 0), vote.index)
             voters = self._voters.setdefault((vote.index, vote.term), set())

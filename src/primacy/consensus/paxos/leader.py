@@ -2,6 +2,11 @@
 
 A read waits until the slots recovered in phase 1 are chosen and a majority has answered a
 heartbeat sent after the read arrived. It therefore depends on no clock.
+
+Proposals go to each follower in `Accept` messages, several at a time, and a slot is chosen once a
+majority reports it as durable. Heartbeats are numbered in *rounds*. A follower's reply names the
+first slot that it has missed, and the leader sends again from there, or sends a snapshot if that
+slot has been compacted.
 """
 
 from collections import deque

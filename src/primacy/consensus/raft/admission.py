@@ -87,21 +87,29 @@ class Admission:
             return True
         if isinstance(message, Heartbeat):  # Without an address it may be for an earlier disk.
             return not core.is_joined or message.commit_index == 0
-        known = core.membership.incarnations.get(sender)
-        if known not in (None, message.incarnation) and sender in core.membership.voters:
-            self._refuse(sender, known or "", message)
-        return known == message.incarnation and not isinstance(message, Hello)
+        configured = core.membership.incarnations.get(sender)
+        if configured not in (None, message.incarnation) and sender in core.membership.voters:
+            self._refuse(sender, configured or "", message)
+        return configured == message.incarnation and not isinstance(message, Hello)
 
     def on_invite(self, sender: NodeId) -> None:
-        """A disk that founded a group and never saw it change may hold an unrelated log."""
+        """Offer to join, if this disk is blank or takes its configuration from the log.
+
+        A disk that founded a group and never saw it change may hold an unrelated log.
+        """
         core = self._core
         if not core.is_admitted or core.is_reconfigured:
             core.send(sender, Join(core.term, core.incarnation))
 
     def _is_noted(self, sender: NodeId, message: Message) -> bool:
+        """Check the sender's disk against the recorded one, in the initial configuration.
+
+        Before its own admission, this member takes only greetings, from any disk. Afterwards it
+        records a peer's first disk, and refuses any other.
+        """
         core = self._core
-        known = core.incarnations.get(sender)
-        if known == message.incarnation:
+        recorded = core.incarnations.get(sender)
+        if recorded == message.incarnation:
             return core.is_admitted or isinstance(message, Hello | HelloReply)
         if not core.is_admitted:
             if not isinstance(message, Hello | HelloReply):
@@ -111,10 +119,10 @@ class Admission:
             if sender in core.membership.voters:
                 self._unanswered.add(sender)
             return True
-        if known is None:
+        if recorded is None:
             core.note_incarnation(sender, message.incarnation)
             return True
-        self._refuse(sender, known, message)
+        self._refuse(sender, recorded, message)
         return False
 
     def _refuse(self, sender: NodeId, known: str, message: Message) -> None:

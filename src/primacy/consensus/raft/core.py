@@ -3,6 +3,10 @@
 `flush` ends each step with one write of everything that changed. `reply` holds a message until all
 writes so far are durable. `reply_soon` waits only for term, vote and incarnations, so that a disk
 busy with entries does not make a follower look dead. `send` does not wait.
+
+The *hard state* is what is stored besides the log, such as the term and the vote. Entries are
+*stable* once this member's disk has confirmed them. Writes are numbered, and a held message waits
+for the number of the last write on which it depends.
 """
 
 import math
@@ -198,7 +202,10 @@ class Core:
 
     @property
     def may_campaign(self) -> bool:
-        """Until its removal is committed, a voter may be the only one with a log that can win."""
+        """Whether this member is a voter, or its removal is not committed yet.
+
+        Until then, it may be the only one with a log that can win.
+        """
         count = 2 if self.membership_index > self.commit_index else 1
         newest = self._memberships[-count:]
         return any(each.is_voter(self.node, self.incarnation) for _, each in newest)
@@ -213,10 +220,10 @@ class Core:
 
     def _read_memberships(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
-            if (found := membership_in(entry.data)) is not None:
+            if (membership := membership_in(entry.data)) is not None:
                 while len(self._memberships) > 1 and self._memberships[1][0] <= self.commit_index:
                     del self._memberships[0]
-                self._memberships.append((entry.index, found))
+                self._memberships.append((entry.index, membership))
                 self._use_newest_membership()
 
     def _drop_memberships_from(self, index: int) -> None:

@@ -65,13 +65,13 @@ class Log:
     def batch(self, first: int, *, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return entries from `first` on, within both limits. The first may exceed `bytes_max`."""
         start = first - self.base_index - 1
-        found = self._entries[start : start + entries_max]
+        entries = self._entries[start : start + entries_max]
         size_bytes = 0
-        for count, entry in enumerate(found):
+        for count, entry in enumerate(entries):
             size_bytes += len(entry.data)
             if size_bytes > bytes_max and count:
-                return tuple(found[:count])
-        return tuple(found)
+                return tuple(entries[:count])
+        return tuple(entries)
 
     def append(self, entries: Sequence[Entry]) -> None:
         if entries:
@@ -102,11 +102,11 @@ class Log:
 
     def compact(self, snapshot: SnapshotMeta, *, entries_max: int, bytes_max: int) -> None:
         """Discard the entries covered by `snapshot`, except for a tail within both limits."""
-        held = snapshot.index - self.base_index
-        if held > 0:
+        covered = snapshot.index - self.base_index
+        if covered > 0:
             self.compact_to(
                 self.base_index
-                + tail_start(self._entries, held, entries_max=entries_max, bytes_max=bytes_max)
+                + tail_start(self._entries, covered, entries_max=entries_max, bytes_max=bytes_max)
             )
 
     def compact_to(self, index: int) -> None:
@@ -133,8 +133,8 @@ class Log:
         if count > 0:
             place = bisect_right(self._entries, term, 0, count, key=_term_of)
             if place:
-                found = self._entries[place - 1]
-                return found.index, found.term
+                entry = self._entries[place - 1]
+                return entry.index, entry.term
         return self.base_index, self.base_term
 
 

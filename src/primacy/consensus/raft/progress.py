@@ -18,7 +18,7 @@ class Pace(Enum):
 
 
 class Progress:
-    """One follower, as its leader sees it. `match_index` only grows within a term."""
+    """One follower, as its leader sees it. `match_index` falls only after the follower restarts."""
 
     __slots__ = (
         "heard_at_s",

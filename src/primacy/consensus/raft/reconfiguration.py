@@ -69,10 +69,14 @@ class Reconfiguration:
         return sorted(set(wanted) - set(self._core.membership.members))
 
     def _approach(self, target: Target) -> None:
+        """Take one step: store the initial configuration, drop learners, or change the voters.
+
+        Missing nodes are invited meanwhile, and `on_join` adds them.
+        """
         core, current = self._core, self._core.membership
         if not current.is_stored:
-            known = core.incarnations | {core.node: core.incarnation}
-            self._append(current.voters, known.keys() & current.learners, new=known)
+            disks = core.incarnations | {core.node: core.incarnation}
+            self._append(current.voters, disks.keys() & current.learners, new=disks)
             return
         for node in self._missing():
             core.send(node, Invite(core.term, core.incarnation))

@@ -39,6 +39,7 @@ class TailCache:
         self._size_bytes_max = size_bytes_max
         self._size_bytes = 0
         self._chunks: list[Chunk] = []
+        """Oldest first. The first `_dropped` of them are evicted, and await their removal."""
         self._dropped = 0
         self._lock = threading.Lock()
 
@@ -62,12 +63,12 @@ class TailCache:
 
     def read(self, after: int, *, bytes_max: int, until: int) -> bytes | None:
         """Return one or more records from `after` + 1 up to `until`, or None on a cache miss."""
-        found = self._from(after + 1, bytes_max=bytes_max)
-        if not found:
+        chunks = self._from(after + 1, bytes_max=bytes_max)
+        if not chunks:
             return None
         pieces: list[bytes] = []
         size_bytes = 0
-        for chunk in found:
+        for chunk in chunks:
             if chunk.first > until:
                 break
             begin = chunk.place_of(after + 1) if chunk.first <= after else 0
@@ -97,14 +98,14 @@ class TailCache:
             if not chunks or not chunks[self._dropped].first <= index <= chunks[-1].last:
                 return []
             place = bisect_right(chunks, index, lo=self._dropped, key=_first) - 1
-            found = [chunks[place]]
+            selected = [chunks[place]]
             left_bytes = bytes_max
             for chunk in islice(chunks, place + 1, None):
                 if left_bytes <= 0:
                     break
-                found.append(chunk)
+                selected.append(chunk)
                 left_bytes -= len(chunk.data)
-            return found
+            return selected
 
 
 def _first(chunk: Chunk) -> int:

@@ -1,4 +1,8 @@
-"""Copies records from the log of a running server, without locking it or involving the server."""
+"""Copies records from the log of a running server, without locking it or involving the server.
+
+The backup process uses this to archive the log. It reads the segment files directly, verifies each
+record's checksum, and leaves out the sync marks, which belong to one file (see `segments.py`).
+"""
 
 import struct
 import zlib
@@ -17,6 +21,7 @@ from primacy.replication.log.segments import (
 )
 
 _PREFIX = struct.Struct("<II")
+"""The length and the checksum, with which both records and sync marks begin."""
 
 
 class LogCopier:
@@ -57,6 +62,7 @@ class LogCopier:
         return header_at(last)
 
     def _segment(self, after: int) -> Head:
+        """The header of the file that has the record after `after`. Raises `Purged` if none has."""
         head = None
         for number in reversed(file_numbers(self._directory)):
             head = read_head(file_path(self._directory, number), number)

@@ -62,12 +62,12 @@ def open_directory(directory: Path, *, base: Point, gtids: GtidSet, events: Sink
 def checked_heads(directory: Path, numbers: list[int]) -> list[Head]:
     """Read all file headers, oldest first. Raises `Corrupt` for a missing or misordered file."""
     heads = [read_head(file_path(directory, number), number) for number in numbers]
-    for before, behind in pairwise(heads):
-        path = file_path(directory, behind.number)
-        if behind.number != before.number + 1:
-            raise corrupt(path, 0, f"the file before it is missing: {before.number} is the next")
-        if behind.before <= before.before:
-            what = f"it begins at {behind.before}, and the file before it at {before.before}"
+    for earlier, later in pairwise(heads):
+        path = file_path(directory, later.number)
+        if later.number != earlier.number + 1:
+            raise corrupt(path, 0, f"the file before it is missing: {earlier.number} is the next")
+        if later.before <= earlier.before:
+            what = f"it begins at {later.before}, and the file before it at {earlier.before}"
             raise corrupt(path, 0, what)
     return heads
 

@@ -364,13 +364,13 @@ class Log(LogReader):
         """
         with self._writing:
             self._check_usable()
-            held = [*self._holds.indexes.values(), *archive_holds(self.directory)]
-            needed = min([before_index - 1, *held])
+            hold_indexes = [*self._holds.indexes.values(), *archive_holds(self.directory)]
+            needed = min([before_index - 1, *hold_indexes])
             left_bytes = self.size_bytes
             gone: list[Segment] = []
-            for segment, behind in zip(self._segments, self._segments[1:], strict=False):
+            for segment, successor in zip(self._segments, self._segments[1:], strict=False):
                 left_bytes -= segment.end_offset
-                if behind.head.before.index > needed or left_bytes < keep_bytes:
+                if successor.head.before.index > needed or left_bytes < keep_bytes:
                     break
                 gone.append(segment)
             if not gone:
@@ -432,7 +432,11 @@ class Log(LogReader):
             raise Unavailable(self._failure.what, hint=self._failure.hint) from self._failure
 
     def _poisoning(self, *, but_for_space: bool = False) -> "_AtDisk":
-        """Guard an operation whose failure would leave the disk's contents uncertain."""
+        """Guard an operation whose failure would leave the disk's contents uncertain.
+
+        An `OSError` *poisons* the log, which then refuses all changes. With `but_for_space`, a full
+        disk does not.
+        """
         return _AtDisk(self._at_disk, self._poison, but_for_space=but_for_space)
 
     def _poison(self, error: OSError) -> Unavailable:

@@ -1,7 +1,12 @@
-"""A sparse index between log indexes and positions in segment files.
+"""Finds and reads records in a segment file by their log index.
 
-A lookup scans at most `EVERY_BYTES` or one sync's worth of records. Only `intact_prefix` verifies
-checksums.
+Records vary in size, and have sync marks between them (see `segments.py`), so an offset cannot be
+computed from an index. Each file therefore has a `SparseIndex` in memory. A lookup starts at the
+nearest earlier entry, and steps from one length field to the next. It scans at most `EVERY_BYTES`
+or one sync's worth of records.
+
+`frames` yields single records, and `collect` returns a range of them for a replica. Only
+`intact_prefix` verifies checksums.
 """
 
 import os
@@ -60,11 +65,11 @@ class SparseIndex:
 
     def until(self, offset: int) -> "SparseIndex":
         """Return a copy without the entries at or after `offset`."""
-        made = SparseIndex(self._indexes[0], self._offsets[0])
-        for index, known in zip(self._indexes, self._offsets, strict=True):
-            if known < offset:
-                made.add(index, known)
-        return made
+        shortened = SparseIndex(self._indexes[0], self._offsets[0])
+        for index, entry_offset in zip(self._indexes, self._offsets, strict=True):
+            if entry_offset < offset:
+                shortened.add(index, entry_offset)
+        return shortened
 
 
 @dataclass(slots=True)
@@ -96,8 +101,8 @@ def frames(segment: Segment, index: int) -> Iterator[Frame]:
 
     Raises `Corrupt` for an impossible length, and `FileNotFoundError` if the file was purged.
     """
-    known = segment.index or index_of(segment)
-    at, offset = known.before(index)
+    sparse_index = segment.index or index_of(segment)
+    at, offset = sparse_index.before(index)
     end_offset = segment.end_offset
     fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -111,25 +116,26 @@ def frames(segment: Segment, index: int) -> Iterator[Frame]:
 def index_of(segment: Segment) -> SparseIndex:
     """Build a file's index by scanning it, and store it in `segment`."""
     head = segment.head
-    made = SparseIndex(head.before.index + 1, head.first_offset)
+    sparse_index = SparseIndex(head.before.index + 1, head.first_offset)
     fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         begin = (head.before.index + 1, head.first_offset)
         end_offset = segment.end_offset
         for frame in _walk(fd, segment.path, *begin, end_offset, step_bytes=INDEX_BYTES):
-            made.add(frame.index, frame.file_offset)
+            sparse_index.add(frame.index, frame.file_offset)
     finally:
         os.close(fd)
-    segment.index = made
-    return made
+    segment.index = sparse_index
+    return sparse_index
 
 
 def _walk(
     fd: int, path: Path, index: int, offset: int, end_offset: int, *, step_bytes: int
 ) -> Iterator[Frame]:
-    want = step_bytes
+    """Yield the records from `offset` on. One that exceeds `step_bytes` gets a larger read."""
+    read_bytes = step_bytes
     while offset < end_offset:
-        data = os.pread(fd, min(want, end_offset - offset), offset)
+        data = os.pread(fd, min(read_bytes, end_offset - offset), offset)
         place = 0
         while True:
             length = length_at(data, place)
@@ -143,9 +149,12 @@ def _walk(
                 break
         if place:
             offset += place
-            want = step_bytes
-        elif HEADER_BYTES <= length <= min(RECORD_BYTES_MAX, end_offset - offset) and want < length:
-            want = length
+            read_bytes = step_bytes
+        elif (
+            HEADER_BYTES <= length <= min(RECORD_BYTES_MAX, end_offset - offset)
+            and read_bytes < length
+        ):
+            read_bytes = length
         else:
             raise corrupt(path, offset, f"a record says that it is {length} bytes long")
 
@@ -155,14 +164,14 @@ def collect(segment: Segment, after: int, *, last: int, bytes_max: int) -> bytes
 
     The first is returned whatever its size. Raises `Corrupt` if it is missing.
     """
-    known = segment.index or index_of(segment)
-    index, offset = known.before(after + 1)
+    sparse_index = segment.index or index_of(segment)
+    index, offset = sparse_index.before(after + 1)
     end_offset = segment.end_offset
     fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         while True:
-            want = bytes_max + EVERY_BYTES + WALK_BYTES
-            data = os.pread(fd, min(want, end_offset - offset), offset)
+            read_bytes = bytes_max + EVERY_BYTES + WALK_BYTES
+            data = os.pread(fd, min(read_bytes, end_offset - offset), offset)
             taken = _take(data, index, after=after, last=last, bytes_max=bytes_max)
             if taken.pieces:
                 return b"".join(taken.pieces)
@@ -192,6 +201,7 @@ def _take(data: bytes, index: int, *, after: int, last: int, bytes_max: int) -> 
     """Extract the records after `after`, without sync marks. `data` begins at record `index`."""
     pieces: list[bytes] = []
     size = len(data)
+    # `begin` is the offset of the current run of wanted records, or -1 if there is none.
     left_bytes = bytes_max
     place = 0
     begin = -1

@@ -213,15 +213,15 @@ class LogReader:
         while True:
             seen = self._seen()
             try:
-                found: T | None = read(seen)
+                result: T | None = read(seen)
             except FileNotFoundError:
-                found = None
+                result = None
             except Corrupt:
                 if self.cut_count == seen.cut_count:
                     raise
                 continue
             if self.cut_count == seen.cut_count:
-                return found
+                return result
 
 
 def _size_of(segments: list[Segment]) -> int:

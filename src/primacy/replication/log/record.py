@@ -21,8 +21,8 @@ RECORD_BYTES_MAX = 16 << 20
 """The size limit of a record, chosen so that it fits in a wire frame with its envelope."""
 
 _SEALED = struct.Struct("<II8s")  # Length, checksum, chain.
-_BODY = struct.Struct("<BBHQ16sQqQ")
-_HEADER = struct.Struct("<IIQBBHQ16sQqQ")
+_BODY = struct.Struct("<BBHQ16sQqQ")  # Version, kind, flags, epoch, source, index, time, schema.
+_HEADER = struct.Struct("<IIQBBHQ16sQqQ")  # Both of the above.
 _PLAIN = struct.Struct("<II8sBBHQ16sQ")  # A header up to the index, the chain as bytes.
 _LENGTH = struct.Struct("<I")
 _CHECKED = struct.Struct("<II")  # The length and checksum, which precede the checked bytes.
@@ -197,18 +197,18 @@ def header_at(data: bytes | memoryview, offset: int = 0) -> Header:
     """Parse a header, leaving the checksum to the caller. Raises `Rejected` for a newer format."""
     fields = _HEADER.unpack_from(data, offset)
     length, _, chain, version, kind, flags, epoch, source, index, commit_time_us, schema = fields
-    known = _KINDS.get(kind)
-    if version != VERSION or flags or known is None:
+    record_kind = _KINDS.get(kind)
+    if version != VERSION or flags or record_kind is None:
         raise _newer(index, version, kind, flags)
-    return Header(length, chain, known, epoch, source, index, commit_time_us, schema)
+    return Header(length, chain, record_kind, epoch, source, index, commit_time_us, schema)
 
 
 def is_sound(data: bytes | memoryview, offset: int, length: int) -> bool:
     """Whether the record at `offset` is complete and has a valid checksum."""
     if length < HEADER_BYTES or length > RECORD_BYTES_MAX or len(data) - offset < length:
         return False
-    found: int = _LENGTH.unpack_from(data, offset + 4)[0]
-    return zlib.crc32(memoryview(data)[offset + _CHAIN_AT : offset + length], length) == found
+    checksum: int = _LENGTH.unpack_from(data, offset + 4)[0]
+    return zlib.crc32(memoryview(data)[offset + _CHAIN_AT : offset + length], length) == checksum
 
 
 def decode(data: bytes) -> Iterator[tuple[Header, bytes]]:
@@ -229,10 +229,10 @@ def decode(data: bytes) -> Iterator[tuple[Header, bytes]]:
         end = offset + length
         if not HEADER_BYTES <= length <= RECORD_BYTES_MAX or end > size:
             raise _no_record(offset, size)
-        known = kinds.get(kind)
-        if version != VERSION or flags or known is None:
+        record_kind = kinds.get(kind)
+        if version != VERSION or flags or record_kind is None:
             raise _newer(index, version, kind, flags)
-        header = Header(length, chain, known, epoch, source, index, time_us, schema)
+        header = Header(length, chain, record_kind, epoch, source, index, time_us, schema)
         yield header, data[offset + HEADER_BYTES : end]
         offset = end
 

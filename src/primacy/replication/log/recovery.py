@@ -2,6 +2,9 @@
 
 A torn write at the end of the last segment is truncated and reported. Damage to data that was
 already durable raises `Corrupt` with the file and offset, and changes nothing.
+
+The file's sync marks (see `segments.py`) tell the two apart. After the first invalid record, the
+rest of the file is searched for a mark that says that this offset had been synced.
 """
 
 import os

@@ -1,6 +1,10 @@
 """Names, headers and sync marks of log segment files. See `docs/contributors/formats/log.md`.
 
 A segment is created under a temporary name and renamed, so its header is always complete.
+
+A *sync mark* is a small entry between the records, which says how far the file had been synced when
+it was written. Damage before that offset cannot be a write that a crash has torn. Each mark repeats
+the random *salt* from the file's header, so that a record's payload cannot pass for one.
 """
 
 import os
@@ -54,8 +58,8 @@ def file_path(directory: Path, number: int) -> Path:
 
 def file_numbers(directory: Path) -> list[int]:
     """The sorted numbers of the segment files. Other files are ignored."""
-    found = (path.stem.removeprefix("log-") for path in directory.glob("log-*.bin"))
-    return sorted(int(name) for name in found if len(name) == 12 and name.isdigit())
+    names = (path.stem.removeprefix("log-") for path in directory.glob("log-*.bin"))
+    return sorted(int(name) for name in names if len(name) == 12 and name.isdigit())
 
 
 def create_file(directory: Path, number: int, *, before: Point, gtids: GtidSet) -> Head:
@@ -157,9 +161,9 @@ def durable_by_marks(data: bytes, offset: int, salt: int) -> int:
     """
     wanted = salt.to_bytes(8, "little")
     furthest = 0
-    while (found := data.find(wanted, offset)) >= 0:
-        furthest = max(furthest, mark_at(data, found - 8, salt) or 0)
-        offset = found + 1
+    while (salt_offset := data.find(wanted, offset)) >= 0:
+        furthest = max(furthest, mark_at(data, salt_offset - 8, salt) or 0)
+        offset = salt_offset + 1
     return furthest
 
 

@@ -88,10 +88,10 @@ class Tail:
             self._fd = -1
 
     def _write_or_undo(self, data: bytes) -> None:
-        behind = self.end_offset + len(data)
-        spare = bytes(AHEAD_BYTES) if behind > self._size_bytes else b""
+        new_end = self.end_offset + len(data)
+        zeros = bytes(AHEAD_BYTES) if new_end > self._size_bytes else b""
         try:
-            write_at(self._fd, data + spare if spare else data, self.end_offset)
+            write_at(self._fd, data + zeros if zeros else data, self.end_offset)
         except OSError as error:
             if not is_full(error):
                 raise
@@ -102,4 +102,4 @@ class Tail:
                 f"no space for {len(data)} bytes in {file_path(Path(), self.head.number)}",
                 hint="Nothing was written. Free some disk space in the node's state directory.",
             ) from error
-        self._size_bytes = max(self._size_bytes, behind + len(spare))
+        self._size_bytes = max(self._size_bytes, new_end + len(zeros))

@@ -51,6 +51,7 @@ def transactions(log: LogReader, *, after: int, until: int | None = None) -> Ite
             after = header.index
             if header.kind is Kind.PART:
                 run = run_of(header, payload)
+                # The run is unbroken if the record at its end, or at `until`, still belongs to it.
                 newest = record_at(log, min(run[-1], until))
                 if run_of(*newest) == run:
                     if run[-1] > until:

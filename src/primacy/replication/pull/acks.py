@@ -94,11 +94,11 @@ class Acks(Generic[T]):
         withdrawal were delayed. Otherwise a record that no replica can apply would never commit,
         and every new copy of the database would fail at the same record.
         """
-        known = self._reports.get(member.node)
+        report = self._reports.get(member.node)
         if (
-            known is not None
-            and known.incarnation == member.incarnation
-            and self._durable < known.received <= received
+            report is not None
+            and report.incarnation == member.incarnation
+            and self._durable < report.received <= received
         ):
             return False
         self.forget(member.node)
@@ -115,11 +115,11 @@ class Acks(Generic[T]):
         Lowering it while commits wait raises `Conflict`, unless `may_release` confirms that the
         durability record allows it.
         """
-        known = self.requirement
-        if known is not None and self._waiting and to.is_less_than(known) and not may_release:
+        current = self.requirement
+        if current is not None and self._waiting and to.is_less_than(current) and not may_release:
             raise Conflict(
-                f"{len(self._waiting)} commits wait for {known.acks} acknowledgement(s)"
-                f" ({known.ack_on}): fewer would answer them with success",
+                f"{len(self._waiting)} commits wait for {current.acks} acknowledgement(s)"
+                f" ({current.ack_on}): fewer would answer them with success",
                 hint="Update the durability record first.",
             )
         self.requirement = to

@@ -3,6 +3,10 @@
 Only durable records are reported, and nothing is written or reported after `stop` returns. The
 caller must first durably refuse older epochs, and must not append to the log meanwhile. The
 receiver does not apply records. If the logs have diverged, it reports where and stays idle.
+
+`Receiver` is the outermost of three layers, and keeps the status that operators see. For each
+attempt it creates a `ReceiverSession`, which has the protocol's rules, and an `UpstreamConnection`,
+which does the I/O. The way in which that session ends decides whether there is another attempt.
 """
 
 import asyncio
@@ -163,17 +167,17 @@ class Receiver:
         last one followed.
         """
         target = _Target(following, address)
-        known = self._target
-        if known is not None and following.epoch < known.following.epoch:
+        previous = self._target
+        if previous is not None and following.epoch < previous.following.epoch:
             raise Conflict(
-                f"epoch {following.epoch} is over: {known.following.epoch} was followed already",
+                f"epoch {following.epoch} is over: {previous.following.epoch} was followed already",
                 hint="Use the current epoch.",
             )
-        if self._task is not None and not self._task.done() and target == known:
+        if self._task is not None and not self._task.done() and target == previous:
             self.acknowledge(wanted=acknowledge)
             return
         await self.stop()
-        if known is None or known.following.epoch != following.epoch:
+        if previous is None or previous.following.epoch != following.epoch:
             self._level_as_of_s = -math.inf
         self._target = target
         self._acknowledges = acknowledge
@@ -217,21 +221,23 @@ class Receiver:
 
     @property
     def status(self) -> ReceiverStatus:
-        known, durable = self._status, self._log.durable
-        missing = known.source_end.index - durable.index
+        latest, durable = self._status, self._log.durable
+        missing = latest.source_end.index - durable.index
         return replace(
-            known,
+            latest,
             received=durable,
             applied=self._applied,
-            lag=replace(known.lag, transactions=missing) if missing > 0 else LEVEL,
-            acknowledges=self._acknowledges and known.state is not ReceiverState.STOPPED,
+            lag=replace(latest.lag, transactions=missing) if missing > 0 else LEVEL,
+            acknowledges=self._acknowledges and latest.state is not ReceiverState.STOPPED,
         )
 
     @property
     def source_end_as_of(self) -> tuple[Point, float] | None:
         """`source_end` and `as_of_s` while streaming. It costs much less than `status`."""
-        known = self._status
-        return (known.source_end, known.as_of_s) if known.state is ReceiverState.STREAMING else None
+        latest = self._status
+        return (
+            (latest.source_end, latest.as_of_s) if latest.state is ReceiverState.STREAMING else None
+        )
 
     # Reconnection
 
@@ -314,8 +320,8 @@ class Receiver:
 
     def _on_source_status(self, source_status: Welcome | Beat, asked_at_s: float) -> None:
         """Update the lag, freshness and path from a `Welcome` or `Beat`."""
-        own = self._target
-        if own is None:
+        target = self._target
+        if target is None:
             return
         end, before = self._log.end, self._status
         if end.index >= before.source_end.index:
@@ -335,7 +341,7 @@ class Receiver:
                     if missing
                     else LEVEL
                 )
-        hop = Hop(own.following.node, lag.transactions, lag.size_bytes, lag.delay_s)
+        hop = Hop(target.following.node, lag.transactions, lag.size_bytes, lag.delay_s)
         self._status = replace(
             self._status,
             source_end=source_status.end,
@@ -344,20 +350,20 @@ class Receiver:
             path=(*source_status.path, hop),
         )
         self._on_source_epoch(
-            SourceEpoch(own.following.epoch, self._status.path, self._level_as_of_s)
+            SourceEpoch(target.following.epoch, self._status.path, self._level_as_of_s)
         )
 
     def _show(self, state: ReceiverState, reason: str) -> None:
         """Set the state, and emit an event if it or its reason has changed."""
-        known = self._status
-        if (known.state, known.reason) != (state, reason):
+        previous = self._status
+        if (previous.state, previous.reason) != (state, reason):
             fields: dict[str, telemetry.Value] = {
                 "state": state.name.lower(),
-                "upstream": known.upstream,
-                "epoch": known.epoch,
+                "upstream": previous.upstream,
+                "epoch": previous.epoch,
                 "end": str(self._log.end.position),
             }
             self._events(Event("pull-state", fields | ({"why": reason[:300]} if reason else {})))
         self._status = replace(
-            known, state=state, reason=reason, refusal=None, parted=None, purged=None
+            previous, state=state, reason=reason, refusal=None, parted=None, purged=None
         )

@@ -2,6 +2,14 @@
 
 A payload is the byte 0 and one MessagePack message, or the byte 1 and raw log records. The values
 of `Refusal` are sent on the wire and must not change.
+
+The *receiver* is the replica, and the *source* is the node whose log it pulls. In a session:
+
+1. `Hello`, `Challenge` and `Proof` show each side that the other knows the cluster's secret.
+2. If the source's log contains the receiver's last record, it sends `Welcome`. Records and `Beat`
+   messages follow, and the receiver sends a `Report` as they become durable.
+3. Otherwise it sends `Parted`, and the receiver finds the last common record with `AskPoints`. If
+   the source has purged that part of its log, it sends `Gone`.
 """
 
 from enum import Enum

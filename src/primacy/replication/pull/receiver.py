@@ -3,6 +3,9 @@
 It accepts records only from a source that knows the cluster secret, is in the followed epoch and
 has this log's last point. It reports only what the caller has declared durable. Before the session,
 the caller must sync its log and durably refuse older epochs. The log itself validates the records.
+
+`upstream.py` passes events to `step`, and carries out the effects that it returns. `messages.py`
+shows the order of the messages.
 """
 
 from collections.abc import Sequence
@@ -394,6 +397,10 @@ class ReceiverSession:
         return self._ask(search)
 
     def _ask(self, search: Search) -> Sequence[ReceiverEffect]:
+        """Begin the next round of the search for the last common point, or end with its result.
+
+        Each round looks up some indexes in the local log, and then asks the source for the same.
+        """
         self._asked = search.ask()
         if self._asked:
             return [LookUp(self._asked)]

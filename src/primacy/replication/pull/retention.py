@@ -2,6 +2,9 @@
 
 A receiver's position is retained until `kept_s` after it disconnects or this process starts. A node
 that stays away longer, or lags until the disk fills, needs a new copy.
+
+Each receiver has a named *hold* on the log (see `log/holds.py`), which keeps the records after an
+index from being purged. The pull server moves it forward as the receiver reports progress.
 """
 
 import asyncio
@@ -64,7 +67,7 @@ class Retention:
             self._events(Event("pull-hold-released", {"node": node, "after_s": self._kept_s}))
 
     async def release_overdue(self, here: Callable[[], AbstractSet[NodeId]], clock: Clock) -> None:
-        """Release expired holds until cancelled.
+        """Release expired holds until cancelled. `here` returns the receivers that are connected.
 
         A receiver that leaves during a sleep expires after that sleep, so no wake-up is needed.
         """
@@ -81,15 +84,16 @@ class Retention:
 
     def overdue(self, here: AbstractSet[NodeId], now_s: float) -> list[NodeId]:
         """Remove and return the receivers whose retention period ended without a reconnection."""
-        found: list[NodeId] = []
+        expired: list[NodeId] = []
         while self._left and self._left[0][0] <= now_s:
             node = self._left.popleft()[1]
             has_left_again = any(each == node for _, each in self._left)
             if node not in here and not has_left_again:
-                found.append(node)
-        return found
+                expired.append(node)
+        return expired
 
     async def _run(self, work: Callable[[], None]) -> bool:
+        """Change a hold in a thread, and return whether that succeeded."""
         try:
             await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except Purged:

@@ -6,6 +6,10 @@ else. After `exclude`, `withdraw` or a change of epoch returns, no report from t
 is passed on. Truncating the log ends all sessions.
 
 Call `offer` from the event loop after each append, in log order.
+
+Each connection has a `SourceSession`, which decides what to send, and this module does the I/O. A
+receiver that has caught up gets the offered records from a cache of encoded frames. For one that
+lags, a thread reads the log. Reports go to `on_report`, where the primary counts acknowledgements.
 """
 
 import asyncio
@@ -163,13 +167,13 @@ class PullServer:
 
     def serve(self, source_epoch: SourceEpoch) -> None:
         """Serve an epoch. If it is already served, update only its path and freshness."""
-        known = self._source_epoch
-        if known is not None and known.epoch == source_epoch.epoch:
+        served = self._source_epoch
+        if served is not None and served.epoch == source_epoch.epoch:
             self._source_epoch = source_epoch
             return
-        if known is not None and known.epoch > source_epoch.epoch:
+        if served is not None and served.epoch > source_epoch.epoch:
             raise Conflict(
-                f"epoch {known.epoch} is served: {source_epoch.epoch} is over",
+                f"epoch {served.epoch} is served: {source_epoch.epoch} is over",
                 hint="Use the current epoch.",
             )
         self.withdraw()
@@ -312,7 +316,10 @@ class PullServer:
     def _perform(
         self, client: Client, effects: Sequence[SourceEffect], *, is_level: bool = False
     ) -> Fetched | None:
-        """Perform effects. Returns the session's next event if a fetch hit the cache."""
+        """Perform effects. Returns the session's next event if a fetch hit the cache.
+
+        The cache is used only with `is_level`. Otherwise a thread reads the records.
+        """
         fetched: Fetched | None = None
         for effect in effects:
             match effect:
@@ -337,14 +344,18 @@ class PullServer:
     async def _read_points(self, client: Client, indexes: tuple[int, ...]) -> None:
         """Look up points in a thread, and measure how many bytes the receiver lacks."""
         hello = client.session.hello
-        known = self._growth.end
+        offered_end = self._growth.end
         client.measured_total_bytes = self._growth.total_bytes
         log = self._log
-        own = hello.point.index if hello is not None else 0
+        receiver_end = hello.point.index if hello is not None else 0
 
         def read_points() -> tuple[PointsRead, int]:
             points = tuple(log.point(index) for index in indexes)
-            lacking = 0 if own >= known else log.bytes_after(own) - log.bytes_after(known)
+            lacking = (
+                0
+                if receiver_end >= offered_end
+                else log.bytes_after(receiver_end) - log.bytes_after(offered_end)
+            )
             return PointsRead(log.first, log.end, points), lacking
 
         loop = asyncio.get_running_loop()
@@ -367,8 +378,8 @@ class PullServer:
         if member is None:
             return
         for other in list(self._clients.values()):
-            known = other.session.member
-            if other is not client and known is not None and known.node == member.node:
+            rival = other.session.member
+            if other is not client and rival is not None and rival.node == member.node:
                 self._end(other, f"{member.node} has connected again", None)
         self._hold(client)
         self._emit(
@@ -492,8 +503,9 @@ class PullServer:
                 self._tasks.create_task(self._kept.keep(hello.node, index))
 
     def _held(self) -> set[NodeId]:
-        known = [(each.session.hello, each.is_held) for each in self._clients.values()]
-        return {hello.node for hello, is_held in known if hello is not None and is_held}
+        """The connected receivers that have a retention hold."""
+        clients = [(each.session.hello, each.is_held) for each in self._clients.values()]
+        return {hello.node for hello, is_held in clients if hello is not None and is_held}
 
     def _emit(self, name: str, **fields: telemetry.Value) -> None:
         self._events(Event(name, fields))

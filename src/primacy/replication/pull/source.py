@@ -3,6 +3,9 @@
 It sends records only to a receiver that knows the cluster secret, follows the same epoch and holds
 a prefix of this log. At most `window_bytes` and one batch are in flight. The caller must answer
 reads in order, and end the session when the epoch ends or the node is excluded.
+
+`server.py` passes events to `step`, and carries out the effects that it returns. `messages.py`
+shows the order of the messages.
 """
 
 import math

@@ -3,6 +3,9 @@
 One thread appends records in order, and all that arrive during a sync share the next one. After
 `silence`, nothing is sent and no write starts; `LogWriter.idle` waits for the one in progress.
 A server without clients makes small writes on the event loop instead.
+
+Records pass through `_take`, which queues them, `_store`, which starts a write of the whole queue,
+and `_stored`, which lets the session report them. The socket is not read while the queue is full.
 """
 
 import asyncio
