@@ -26,6 +26,8 @@ STEPS_BETWEEN_LOOKS = 10_000
 
 STRUCTURE = "*** in database main ***"
 _INDEX = re.compile(r"(?:row \d+ missing from|wrong # of entries in) index (.*)", re.DOTALL)
+# Leaves out partial indexes, and those with an expression (cid -2), a generated column or a
+# collation that is not built in.
 _ORDINARY_INDEXES = """
 SELECT list.name FROM sqlite_schema AS t, pragma_index_list(t.name) AS list
 WHERE t.type = 'table' AND t.rootpage > 0 AND NOT list.partial AND NOT EXISTS (
@@ -45,7 +47,7 @@ async def find_damage(path: Path, settings: StorageSettings) -> str:
 
 
 def lacks_database(path: Path) -> str:
-    """SQLite would take a missing or empty file for a new database."""
+    """Describe a missing or empty file, which SQLite would take for a new one, or return ""."""
     is_there = path.exists() and path.stat().st_size > 0
     return "" if is_there else f"the database file {path} is missing or empty"
 

@@ -136,10 +136,10 @@ class ControlClient:
 
     def forget(self) -> None:
         """Disconnect from a server that is stopping or has stopped. Pending requests fail."""
-        line, self._connection = self._connection, None
+        connection, self._connection = self._connection, None
         self._latest.clear()
-        if line is not None:
-            line.close()
+        if connection is not None:
+            connection.close()
 
     async def _answer(self, request: Request, within_s: float) -> Reply:
         future: asyncio.Future[Reply] | None = None
@@ -165,10 +165,10 @@ class ControlClient:
         async with self._connecting:
             if isinstance(request, _SHARED) and (earlier := self._unanswered(request)):
                 return earlier
-            line = self._connection
-            if line is None or not line.is_open:
-                line = self._connection = await self._connected()
-            future = line.send(request)
+            connection = self._connection
+            if connection is None or not connection.is_open:
+                connection = self._connection = await self._connected()
+            future = connection.send(request)
             if isinstance(request, _SHARED + _ROLE_CHANGES):
                 self._latest[type(request)] = future
             return future
@@ -187,8 +187,10 @@ class ControlClient:
                 f"the server's socket {self._path} does not answer: {error}",
                 hint="The server is down, or has just been started.",
             ) from error
-        _, line = await asyncio.get_running_loop().create_unix_connection(_Connection, sock=sock)
-        return line
+        _, connection = await asyncio.get_running_loop().create_unix_connection(
+            _Connection, sock=sock
+        )
+        return connection
 
 
 def _lost() -> OutcomeUnknown:

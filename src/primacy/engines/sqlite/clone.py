@@ -2,6 +2,14 @@
 
 The copy is consistent at one log position, and the log after it is retained for the receiver. An
 interrupted transfer can be resumed.
+
+This is the side of the *donor*, and runs in its agent. `clone_download.py` is the receiver's.
+
+1. The donor has its server copy the database to a file, and reports progress meanwhile. A *ticket*
+   identifies that copy (see `copies.py`).
+2. It sends an `Offer` with the copy's position, then the file in pieces, and then its digest.
+3. The receiver confirms, and the file is deleted. A receiver that was interrupted connects again
+   with the ticket and the number of bytes that it has.
 """
 
 import asyncio
@@ -104,26 +112,26 @@ class CloneServer:
     ) -> None:
         try:
             bytes_per_s = await self._bytes_per_s()
-            held = self._copies.known(request.ticket, request.node)
-            if held is None:
-                held = await self._copies.begin(request.node, bytes_per_s=bytes_per_s)
-            copied = await self._made(held, writer)
+            copy = self._copies.known(request.ticket, request.node)
+            if copy is None:
+                copy = await self._copies.begin(request.node, bytes_per_s=bytes_per_s)
+            copied = await self._made(copy, writer)
         except PrimacyError as error:
             await wire.send(writer, Status(error_message=error.what))
             raise
-        is_resumed = held.ticket == request.ticket
-        offset = min(request.offset, held.hashed_bytes) if is_resumed else 0
+        is_resumed = copy.ticket == request.ticket
+        offset = min(request.offset, copy.hashed_bytes) if is_resumed else 0
         name = "clone-resumed" if is_resumed else "clone-begun"
         self._emit(name, receiver=request.node, total_bytes=copied.size_bytes, offset=offset)
         offer = Offer(
             point=copied.point, gtids=copied.gtids, size_bytes=copied.size_bytes, offset=offset
         )
-        await wire.send(writer, Status(ticket=held.ticket, offer=offer))
-        await self._stream(writer, held, offer, bytes_per_s=bytes_per_s)
+        await wire.send(writer, Status(ticket=copy.ticket, offer=offer))
+        await self._stream(writer, copy, offer, bytes_per_s=bytes_per_s)
         within_s = self._settings.timing.clone_silence_s
         received = await wire.receive(reader, Received, within_s=within_s)
-        if received.ticket == held.ticket:
-            await self._copies.fetched(held)
+        if received.ticket == copy.ticket:
+            await self._copies.fetched(copy)
             self._emit("clone-given", receiver=request.node)
 
     async def _made(self, held: Held, writer: asyncio.StreamWriter) -> Copied:
@@ -161,9 +169,9 @@ class CloneServer:
                     await send_piece(writer, piece, ends_of(self._settings))
                 self._copies.touch(held)
                 if bytes_per_s:
-                    earned_s = (offset - offer.offset) / bytes_per_s
-                    late_s = self._clock.now_s() - began_at_s
-                    await self._clock.sleep(max(0.0, earned_s - late_s))
+                    required_s = (offset - offer.offset) / bytes_per_s
+                    elapsed_s = self._clock.now_s() - began_at_s
+                    await self._clock.sleep(max(0.0, required_s - elapsed_s))
         finally:
             os.close(fd)
         await wire.send_piece(writer, b"")

@@ -2,6 +2,8 @@
 
 When `fetch` returns, the directory is complete, checked and durable. A partial download is kept,
 and resumed if the donor still has the same copy.
+
+`clone.py` is the donor's side, and lists the steps of the protocol.
 """
 
 import os

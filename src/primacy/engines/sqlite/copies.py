@@ -2,6 +2,9 @@
 
 A copy is deleted when it has been fetched or abandoned. A marker file, written first, lets a later
 sweep release the log hold after a crash.
+
+Each copy has a *ticket*, a random name for its file and its log hold, with which the receiver can
+resume a download. The hold keeps the records after the copy's position from being purged.
 """
 
 import asyncio

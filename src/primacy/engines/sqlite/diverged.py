@@ -24,7 +24,11 @@ READ_BYTES = 4 << 20
 
 
 async def save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) -> Diverged:
-    """Save the diverged transactions. `branches` are the known starts of the cluster's epochs."""
+    """Save the diverged transactions. `branches` are the known starts of the cluster's epochs.
+
+    The result names no transactions if the log is unreadable or has not diverged. Its `is_certain`
+    is False if damage or a purge may hide some.
+    """
     return await to_its_end(_save_diverged, settings, branches)
 
 
@@ -33,10 +37,10 @@ def _save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) -> Dive
         log, damage = opened_until_damage(settings.layout.data / LOG_NAME)
     except (Corrupt, NotFound):
         return Diverged(is_certain=False)
-    held = [
+    local_branches = [
         Branch(epoch=each.epoch, node=each.node, first_sequence=each.first) for each in log.spans
     ]
-    branch = parting(branches, held, log.end.index)
+    branch = parting(branches, local_branches, log.end.index)
     if branch is None:
         return Diverged(is_certain=damage is None)
     return _save(settings, branch, log, damage)

@@ -1,6 +1,9 @@
 """Converts the SQLite server's status into the planner's `Observation`. No I/O.
 
 Only lasting faults are reported as errors; an unreachable upstream is not one.
+
+The status is the server's `Shown` message. `notes` is what the agent has stored about the data,
+which survives restarts. The data is *unfit* if the database does not match its log.
 """
 
 from collections import Counter

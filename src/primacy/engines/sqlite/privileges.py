@@ -99,8 +99,9 @@ def _entry(name: str) -> pwd.struct_passwd | None:
 
 
 def _closed_to(uid: int, place: Path) -> list[Path]:
-    found = {each: each.stat() for each in (place, *place.parents) if each.exists()}
-    return [each for each, s in found.items() if s.st_uid != uid and not s.st_mode & 0o001]
+    """The directories on the way to `place` that the user neither owns nor may enter as "other"."""
+    stats = {each: each.stat() for each in (place, *place.parents) if each.exists()}
+    return [each for each, stat in stats.items() if stat.st_uid != uid and not stat.st_mode & 0o001]
 
 
 def _is_mapped(uid: int) -> bool:

@@ -3,6 +3,10 @@
 The server uses it on its event loop, and the driver for local reads. A query that exceeds the
 budget, fails, or depends on connection state gets no result here. The caller then runs it the
 ordinary way, which also reports any error.
+
+Each SQL text is inspected once, to learn its columns and that it is a single read-only statement.
+While it runs, a progress handler enforces the time limit. An authorizer rejects the tables and
+functions whose results could be wrong here, or whose time cannot be limited.
 """
 
 import time
@@ -141,6 +145,7 @@ class QuickReader:
         return query.rows_max > 0
 
     def _is_overdue(self) -> bool:
+        """The progress handler. Its first call starts the budget, so tiny queries read no clock."""
         now_s = time.perf_counter()
         self._until_s = self._until_s or now_s + self._budget_s
         return now_s > self._until_s

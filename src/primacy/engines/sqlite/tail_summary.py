@@ -1,4 +1,9 @@
-"""Counts the transactions, rows and tables in a log's tail and decides if it can be undone."""
+"""Counts the transactions, rows and tables in a log's tail and decides if it can be undone.
+
+The *tail* is the part of a node's log that the new primary lacks. `tail_export.py` counts it for
+the operator, and `rewinder.py` asks for an *obstacle*: a reason why the node needs a clone instead
+of a rewind.
+"""
 
 from dataclasses import dataclass, field
 

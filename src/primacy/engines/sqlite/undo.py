@@ -44,7 +44,7 @@ def rewind(log: Log, settings: StorageSettings, *, database_path: Path, to: int)
 
 
 def _tail(log: Log, *, after: int) -> list[tuple[Header, bytes]]:
-    found: list[tuple[Header, bytes]] = []
+    records: list[tuple[Header, bytes]] = []
     size_bytes = 0
     while after < log.end.index:
         data = log.read(after, bytes_max=READ_BYTES)
@@ -54,6 +54,6 @@ def _tail(log: Log, *, after: int) -> list[tuple[Header, bytes]]:
                 f"more than {REWOUND_BYTES_MAX >> 20} MiB of the log would have to be undone",
                 hint="Clone the node.",
             )
-        found += decode(data)
-        after = found[-1][0].index
-    return found
+        records += decode(data)
+        after = records[-1][0].index
+    return records

@@ -90,8 +90,8 @@ class UserTable:
             self.is_current = not (self._path.parent.parent / OUTDATED_FILE).exists()
         if self._path is None or not self._path.exists():
             return False
-        found = self._path.stat()
-        if self._stamp == (stamp := (found.st_ino, found.st_ctime_ns)):
+        stat = self._path.stat()
+        if self._stamp == (stamp := (stat.st_ino, stat.st_ctime_ns)):
             return False
         self.users = merged(self._from_file, read_changes(self._path))
         self._stamp = stamp

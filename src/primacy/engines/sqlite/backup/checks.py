@@ -1,4 +1,10 @@
-"""Runs `integrity_check` on a restored file, and on the live one if it has found a fault."""
+"""Runs `integrity_check` on a restored file, and on the live one if it has found a fault.
+
+Damage to the file's structure fails the check at once. Other messages are grouped into one `Fault`
+for each index or virtual table. A fault that an application can cause in an undamaged file is only
+*advice* (see `../check.py`). `look_up` then shows whether the live database has the same fault, or
+only the backup.
+"""
 
 import re
 from collections.abc import Sequence
@@ -55,7 +61,10 @@ def find_faults(database: apsw.Connection) -> list[Fault]:
 
 
 def _of_virtual_table(name: str, sql: str, message: str) -> Fault:
-    """An index on another table's text is out of date whenever its application lets it be."""
+    """Describe a virtual table's fault.
+
+    It is inconclusive with external content, which the application itself must keep in step.
+    """
     table = quoted(name)
     repair = "Create it again from its rows."
     if _FULL_TEXT.search(sql):
@@ -69,12 +78,13 @@ def _of_virtual_table(name: str, sql: str, message: str) -> Fault:
 
 
 def _of_rows(message: str) -> Fault:
-    """An example is a NULL in a NOT NULL column. Any later write may have corrected it."""
+    """Describe a fault such as NULL in a NOT NULL column, which a later write may correct."""
     text = f"PRAGMA integrity_check reports: {message}"
     return Fault(("", message), text, "Correct those rows.", is_advice=True, is_conclusive=False)
 
 
 def look_up(database: apsw.Connection, faults: Sequence[Fault]) -> list[Presence]:
+    """For each fault: PRESENT in the live file, ABSENT from its object, or else REPLACED."""
     live = {each.subject for each in find_faults(database)}
     names = {name for (name,) in database.execute("SELECT name FROM sqlite_schema")}
 

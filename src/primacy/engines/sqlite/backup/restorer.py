@@ -1,6 +1,10 @@
 """Rebuilds a plain SQLite file from a base backup and archived log.
 
 The records pass through a short scratch log, so they get the same checks as on a replica.
+
+A restore calls `unpack` to copy the base backup, `replay` to apply the archived chunks up to the
+target, and `check`. At the end of the replay, primacy's own tables are removed, unless the restore
+serves as a proof of the backup. `commits` and `transactions` only list what the archive holds.
 """
 
 import io
@@ -109,7 +113,7 @@ class SqliteRestorer:
         return replace(reached, warnings=warnings)
 
     def roll_back_prepared(self, output: Path, prefix: str) -> tuple[str, ...]:
-        """A plain file has none."""
+        """Do nothing, because a plain file has no prepared transactions."""
         del output, prefix
         return ()
 
@@ -169,7 +173,10 @@ class SqliteRestorer:
 
 
 def _apply(applier: Applier, log: Log, batch: bytes) -> LogPoint | None:
-    """Apply the log, which ends with `batch`. An earlier attempt may have applied some of it."""
+    """Apply the log, which ends with `batch`. An earlier attempt may have applied some of it.
+
+    Returns the point reached, or None if that is not a record of this batch.
+    """
     while applier.position.index < log.end.index and applier.advance(log, until=log.end.index):
         pass
     index = applier.position.index
@@ -194,6 +201,7 @@ def _from_first_record(info: BaseInfo, chunks: Iterator[Chunk]) -> tuple[BaseInf
 
 
 def _prepared(path: Path) -> set[str]:
+    """The names of the transactions across shards that are prepared in the file."""
     with closing(apsw.Connection(str(path))) as database:
         if not database.table_exists("main", PREPARED_TABLE):
             return set()
@@ -236,6 +244,7 @@ def _batches(chunks: Iterator[Chunk], after: int, target: Target) -> Iterator[by
 
 
 def _statements(transaction: Transaction) -> tuple[str, ...]:
+    """Summarize a transaction in lines such as `UPDATE orders (3 rows)`, or by its logged SQL."""
     rows: Counter[str] = Counter()
     for payload in transaction.payloads():
         for step in images.decode(payload):

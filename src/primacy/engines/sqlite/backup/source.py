@@ -1,6 +1,9 @@
 """Reads base backups and log from the files of a running SQLite server.
 
 A base backup is the database file, and a chunk is a run of unchanged log records.
+
+This runs outside the server. It opens the files directly, and uses the control socket only to ask
+how far the log is acknowledged and where its epochs begin.
 """
 
 import asyncio
@@ -78,7 +81,7 @@ class SqliteSource:
         return BaseInfo(point.position, details, settings=(self.settings(),))
 
     def remove_leftovers(self) -> None:
-        """The copy is in the scratch directory."""
+        """Do nothing, because `write_base` creates files only in the scratch directory."""
 
     def _copy(self, into: Path) -> Point:
         path = database_in(self._settings.layout.data, self._settings.database)

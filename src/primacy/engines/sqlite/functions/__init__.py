@@ -66,6 +66,7 @@ def register_functions(
         registrar.create_aggregate(name, 1, aggregate)
     registrar.create_function("rand", 0, random.SystemRandom().random)
     registrar = Registrar(connection)
+    # The new registrar collects only the configured names, which the driver asks about.
     configured = registrar.names
     connection.create_scalar_function(
         "primacy_is_configured", lambda *kind_and_name: kind_and_name in configured, 2
@@ -121,11 +122,11 @@ def _unless_null(function: Function, *values: Any) -> Any:
 
 
 def _call(name: str, function: Function, *values: Any) -> Any:
-    """Any failure ends only the statement."""
+    """Call a function, and turn any failure into `Rejected`, which ends only the statement."""
     try:
         result = function(*values)
         if isinstance(result, int):
-            result.to_bytes(8, signed=True)
+            result.to_bytes(8, signed=True)  # Raises `OverflowError` beyond 64 bits.
         elif not isinstance(result, str | float | bytes | None):
             raise TypeError(f"SQLite cannot store a result of type {type(result).__name__}")
     except Exception as error:

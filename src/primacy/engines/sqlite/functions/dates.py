@@ -2,6 +2,10 @@
 
 Timestamps are ISO 8601 text in the connection's time zone, and durations are microseconds. A value
 that is not a date or time gives NULL. Django itself is not needed on the server.
+
+For example, `django_date_trunc('month', '2024-05-17 09:30:00', NULL, NULL)` is '2024-05-01'. Below,
+`*value` is the text and its optional time zones, as `_parse` takes them, and `shown` selects the
+date, the time or the whole of the resulting text.
 """
 
 import operator

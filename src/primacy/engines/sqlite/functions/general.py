@@ -55,7 +55,11 @@ def _hash(algorithm: str, value: object) -> str:
 
 
 class _Variance:
-    """Welford's algorithm, which needs constant memory. NULLs are skipped."""
+    """Welford's algorithm, which needs constant memory. NULLs are skipped.
+
+    `AGGREGATES` derives four classes from it. `correction` is 1 for a sample and 0 for a
+    population, and `exponent` is 0.5 for the standard deviation.
+    """
 
     correction = 0
     exponent = 1.0

@@ -1,6 +1,10 @@
 """Carries the calls of a client's functions from the thread that runs its statement to the client.
 
 The thread blocks until the client answers or the request is aborted.
+
+Each call is a round trip, so two kinds are saved: the steps of an aggregate are sent in batches,
+and the result of a deterministic function is remembered for its arguments. The client's side is
+`driver/callbacks.py`.
 """
 
 import asyncio
@@ -47,6 +51,7 @@ class ClientCalls:
         self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._answers: SimpleQueue[Return | Exception] = SimpleQueue()
+        """Passes the client's answer, or the reason for an abort, to the blocked thread."""
         self._awaited = 0
         self._sent_s = self._waited_s = 0.0
         self._batch: list[Invocation] = []
@@ -93,6 +98,7 @@ class ClientCalls:
         return value
 
     def _flush(self) -> Value:
+        """Send the collected invocations, block until the answer, and return the last result."""
         call = Call(next(self._serials), self._batch)
         self._batch, self._batch_bytes = [], 0
         if self.aborted_by is not None:

@@ -1,4 +1,12 @@
-"""What a session keeps for its client between requests. Use it from the event loop."""
+"""What a session keeps for its client between requests. Use it from the event loop.
+
+Clients share the server's SQLite connections, yet each expects its own pragmas, `last_insert_rowid`
+and temporary tables. `equip` therefore attaches these to each job for the writer, and `on_answer`
+takes the changes back.
+
+Responses report the state to the driver, which presents it to the next server after a reconnection.
+Of temporary tables it has only the names, so they are then marked as lost.
+"""
 
 from collections.abc import Callable
 from itertools import count
@@ -88,8 +96,10 @@ class ClientState:
         return answer if answer.state is self.state else replace(answer, state=self.state)
 
     def data_version(self, *, is_on_snapshot: bool = False) -> int:
-        """Changes when another client has committed. It follows the log index, so that a client
-        that reconnects does not see an earlier value again."""
+        """The value of `PRAGMA data_version`, which changes when another client has committed.
+
+        It follows the log index, so that a client that reconnects sees no earlier value again.
+        """
         server = self._server
         if self._commits_seen != server.data_commits and not is_on_snapshot:
             self._commits_seen = server.data_commits

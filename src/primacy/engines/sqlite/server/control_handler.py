@@ -233,17 +233,17 @@ class ControlHandler:
 
     async def _sums(self, request: control.TableSums) -> Sums:
         path, settings = self._spec.database_path, self._spec.storage
-        found = await asyncio.to_thread(table_sums, path, settings, request.tables)
-        if request.at and found.point.index != request.at:
+        result = await asyncio.to_thread(table_sums, path, settings, request.tables)
+        if request.at and result.point.index != request.at:
             raise Conflict(
-                f"checksums were requested at record {request.at}, but {found.point.index}"
+                f"checksums were requested at record {request.at}, but {result.point.index}"
                 " is applied",
                 hint="Follow with a limit, and wait until it is reached.",
             )
         sums = tuple(
-            Sum(table=each.table, rows=each.rows, digest=each.digest) for each in found.sums
+            Sum(table=each.table, rows=each.rows, digest=each.digest) for each in result.sums
         )
-        return Sums(point=found.point, sums=sums)
+        return Sums(point=result.point, sums=sums)
 
 
 def address_in(text: str) -> Address:

@@ -1,4 +1,9 @@
-"""The open result of one session, and the snapshot that it or a read-only transaction holds."""
+"""The open result of one session, and the snapshot that it or a read-only transaction holds.
+
+A long result is sent in pages, which the client fetches by the cursor's number. A query keeps its
+`Reader`, and so its snapshot, until the last page. The rows of a statement that ran on the writer
+are kept in memory instead, so that the writer is free again.
+"""
 
 import asyncio
 from collections import deque

@@ -1,4 +1,12 @@
-"""Parses the directives of sharded clients, and keeps the fence at hand for queries."""
+"""Parses the directives of sharded clients, and checks their queries against the shard's fence.
+
+A *directive* is a pseudo-statement such as `PRIMACY PREPARE`; `sqlwire/shards.py` defines them. The
+*fence* is a row with the oldest version of the shard map that this shard still serves. A client
+names its own version in a FENCE directive, and is refused if that is older, because rows may have
+moved since. `participant.py` makes the same check for writes.
+
+`is_in` is the kind of transaction that the session has open.
+"""
 
 from pathlib import Path
 
@@ -26,8 +34,10 @@ class FenceReader:
         self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
         self._connection: apsw.Connection | None = None
         self._read_at: object = None
+        """The applied position at which `_fence` was read."""
         self._fence: object = None
         self._passed: object = None
+        """The last FENCE statement that was admitted. That holds at the position `_passed_at`."""
         self._passed_at: object = None
 
     def admits(self, version: int, applied: object) -> bool:

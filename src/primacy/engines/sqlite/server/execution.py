@@ -41,6 +41,7 @@ def is_quick(writer: Writer, job: Job) -> bool:
         return False
     if job.is_private or writer.temporary.is_in_use:
         return False
+    # Every flag must have its default, which is on for foreign_keys and off for the others.
     if pragmas and any(
         pragmas[name] != (name == "foreign_keys") for name in FLAGS & pragmas.keys()
     ):
@@ -86,15 +87,15 @@ def run_alone(
         result = writer.run(*simple)
         return _answer(result), writer.change()
     with writer.transaction():
-        known = kept.answer_to(writer, run) if run.key else None
-        answer = known or run_inside(writer, run)
-        if run.key and known is None:
+        stored = kept.answer_to(writer, run) if run.key else None
+        answer = stored or run_inside(writer, run)
+        if run.key and stored is None:
             kept.keep(writer, run, answer)
-    if known is not None:
+    if stored is not None:
         client = writer.client
-        client.last_rowid = known.last_rowid
-        client.changes = known.rows_affected
-        client.total_changes += known.rows_affected
+        client.last_rowid = stored.last_rowid
+        client.changes = stored.rows_affected
+        client.total_changes += stored.rows_affected
     return answer, writer.change()
 
 

@@ -2,6 +2,13 @@
 
 The primary applies a transaction only after it is acknowledged, so the feed ends at the applied
 position. The server keeps no state for a reader.
+
+A request names a position, such as `b@3:101-9f2c41d7`: a record's GTID and a part of its chain
+hash, which tells histories apart. The answer is one of these:
+
+- a `Page` of row changes, for an application (see `driver/feed.py`);
+- a `Batch` of the messages that it has not seen, for a linked site, or `Blocked`;
+- a `Gap`, if the position was purged or is not in this history.
 """
 
 import asyncio
@@ -128,11 +135,12 @@ def _start(log: LogReader, text: str, until: int) -> int | None:
         return None
     if position.checksum and not _position_at(log, position.record).endswith(position.checksum):
         return None
-    return position.record - bool(position.delivered)
+    # A partly delivered record is sent again, and the client skips what it has.
+    return position.record - 1 if position.delivered else position.record
 
 
 def _before_markers(log: LogReader, index: int) -> int:
-    """A marker is applied before it is acknowledged, so a failover may remove it."""
+    """Step back over trailing markers. They are applied unacknowledged, so they may be lost."""
     while index > log.first.index and record_at(log, index)[0].kind is Kind.MARKER:
         index -= 1
     return index
@@ -179,10 +187,10 @@ def _batch(log: LogReader, known: Positions, after: int, until: int) -> Batch:
     for header, last, payload in _records(log, after, until):
         for step in _raw_steps(payload) if payload else ():
             if memoryview(step)[1] == _PUBLISHED_TAG:
-                found = _published(step)
-                for at, stamp in enumerate(found.stamps):
+                published = _published(step)
+                for at, stamp in enumerate(published.stamps):
                     if not has_seen(known, stamp):
-                        messages.append((stamp, found.messages[at]))
+                        messages.append((stamp, published.messages[at]))
         after = header.index
         time_us = header.commit_time_us
         is_whole = header.index == last.index

@@ -1,7 +1,13 @@
 """The gate of a shard, which holds back commits that decide a transaction across shards.
 
-A client locks the gates of all shards to take snapshots that agree. Holders share the gate, and so
-do commits. When both kinds are waiting they take turns. Call everything from the event loop.
+A client that reads several shards needs snapshots that agree on every such transaction. It locks
+the gates of all shards, opens its snapshots, and unlocks them.
+
+The gate admits either any number of such *holders* (`lock`, `unlock`) or any number of commits
+(`enter`, `leave`), but never both kinds. When both are waiting they take turns. A holder waits for
+at most `GATE_WAIT_S`, and loses the gate after `GATE_HOLD_S`.
+
+Call everything from the event loop.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""The transactions that have run but are not logged yet, and will share one commit."""
+"""The transactions that have run but are not logged yet, and will share one commit.
+
+The pipeline opens a group, runs requests in it, and adds each one's answer and changes. `flush`
+commits them all with one sync and one wait for the replicas (see `committer.py`). It then sends the
+answers, each with the token of its own position in the log.
+"""
 
 from itertools import accumulate
 
@@ -41,6 +46,7 @@ class Group:
 
     @property
     def is_due(self) -> bool:
+        """Whether to commit now instead of taking further requests."""
         committer = self._committer
         return (
             self.size_bytes > GROUP_BYTES_MAX

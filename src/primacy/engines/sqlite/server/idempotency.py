@@ -1,10 +1,15 @@
 """Stores the results of requests that carry an idempotency key.
 
 A result is written to `_primacy_requests` in the request's own transaction, so it replicates with
-the data and the request takes effect at most once. The row with the empty key holds the horizon: an
-unknown key that sorts before it may have expired, and gets `OutcomeUnknown`. Keys made by
-a clock that was ahead move the horizon into the future, so the row `~gaps` lists the stretches of
-time before the horizon from which no key has been deleted.
+the data, and the request takes effect at most once.
+
+A key begins with the time of its creation, and old results are deleted in that order. The
+*horizon*, stored under the empty key, lies just after the newest deleted key. An unknown key before
+it may have been used already, so its request gets `OutcomeUnknown`.
+
+A clock that was ahead can move the horizon into the future, where it would reject all new keys. The
+row `~gaps` therefore lists the periods before the horizon from which no key has been deleted. A
+recent key in such a *gap* is known to be new.
 """
 
 from hashlib import blake2b
@@ -94,9 +99,9 @@ class IdempotencyTable:
 
     def answer_to(self, writer: Writer, run: Run) -> StoredAnswer | None:
         """Return an earlier attempt's result. After None, run the request and call `keep`."""
-        found = writer.execute_own(_FIND, (run.key,)).rows
-        if found:
-            return _same(run, found[0])
+        rows = writer.execute_own(_FIND, (run.key,)).rows
+        if rows:
+            return _same(run, rows[0])
         horizon = writer.execute_own(_FIND, ("",)).rows
         is_behind = bool(horizon) and run.key < _text(horizon[0][1])
         if is_behind and not self._is_new(writer, created_ms_of(run.key)):

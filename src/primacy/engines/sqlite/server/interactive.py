@@ -89,6 +89,7 @@ class InteractiveTransaction:
             raise self._damage
 
     async def _request(self, job: Job, run: Run) -> Answer:
+        """Run one request, on top of the group if that is allowed, and else after its commit."""
         quick = is_quick(self._writer, job)
         group = self._group
         if group.answers:

@@ -2,6 +2,9 @@
 
 A paused queue refuses new transactions but accepts primacy's own records. A closed one accepts
 nothing.
+
+The `Inbox` has three queues: jobs that wait to start a transaction, further requests of the
+transaction that holds the writer (`held`), and the server's own records (`own`).
 """
 
 import asyncio
@@ -121,7 +124,10 @@ class Inbox:
         return True
 
     def put_held(self, item: Job | Left) -> bool:
-        """A refused request ends its transaction, even if the queue is resumed first."""
+        """Queue an item for the open transaction. Returns False if that is being aborted.
+
+        The transaction then ends, even if the queue is resumed first.
+        """
         self.held.append(Left(item.owner) if self.is_aborting else item)
         self.wake()
         return not self.is_aborting

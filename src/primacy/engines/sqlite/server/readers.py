@@ -88,6 +88,7 @@ class Reader:
 
     @property
     def is_private(self) -> bool:
+        """Whether the connection has state of one client, so that no other may use it."""
         client = self.client
         return bool(self.own_thread or client.temporary.is_in_use or client.stubs.like.is_replaced)
 
@@ -306,6 +307,7 @@ class Readers:
                 self._free.append(reader)
 
     def _reserve(self, reader: Reader) -> None:
+        """Keep a private connection for its session's next query, or close it."""
         like = reader.client.stubs.like
         if reader.owner in self._reserved or (like.is_replaced and not like.is_case_sensitive):
             self._discard(reader)

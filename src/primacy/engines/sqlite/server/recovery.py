@@ -82,10 +82,10 @@ def check_same_history(reached: Point, log: Log) -> None:
             f"the database is at {reached.position}, but its log begins after {log.first.position}",
             hint=_RESTORED,
         )
-    known = log.point(reached.index)
-    if known is not None and known != reached:
+    logged = log.point(reached.index)
+    if logged is not None and logged != reached:
         raise Corrupt(
-            f"the database is at {reached}, but its log has {known} there, so their histories"
+            f"the database is at {reached}, but its log has {logged} there, so their histories"
             " differ",
             hint=_RESTORED,
         )

@@ -291,6 +291,7 @@ class Replica:
         self._is_more.set()
 
     async def _find_due(self) -> None:
+        """On a delayed replica, advance `_due` to the last record that has waited long enough."""
         await self._clock.sleep(DELAY_POLL_S)
         delay_s = self._delay_s
         by_s = self._clock.wall_s() - delay_s
@@ -314,6 +315,7 @@ class Replica:
         return is_confirmed and self._applied.index < self._wanted()
 
     def _wanted(self) -> int:
+        """The last index that may be applied now, given any delay, limit or hold."""
         durable = self._due if self._delay_s else self._log.durable.index
         return min(durable, self._apply_until or durable, self._held_at or durable)
 

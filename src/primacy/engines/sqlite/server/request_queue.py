@@ -48,7 +48,7 @@ class RequestQueue:
         self.pending.clear()
 
     def cancel(self, number: int) -> bool:
-        """Returns True if it concerns the current request."""
+        """Note a cancellation. Returns True if the request is running, and must be interrupted."""
         is_current = self.current is not None and self.current.number == number
         is_to_come = number > self.newest_number and len(self._cancelled) < WAITING_MAX
         if is_current or is_to_come or any(each.number == number for each in self.pending):
@@ -56,7 +56,10 @@ class RequestQueue:
         return is_current
 
     def check_wanted(self, number: int) -> None:
-        """Call this just before a query too, since SQLite ignores earlier interrupts."""
+        """Raise `Unavailable` if the request has been cancelled.
+
+        Call this just before a query too, since SQLite ignores earlier interrupts.
+        """
         if self._cancelled:
             is_cancelled = number in self._cancelled
             self._cancelled = {each for each in self._cancelled if each > number}

@@ -1,4 +1,8 @@
-"""Validates and routes client requests, and encodes responses."""
+"""Validates and routes client requests, and encodes responses.
+
+These are the parts of `session.py` that need no state of the session. A `Run` is a request with
+statements, and `is_in` is the kind of transaction that is already open.
+"""
 
 from primacy.engines.sqlite.server.jobs import Inbox
 from primacy.engines.sqlite.server.readers import Readers
@@ -37,6 +41,7 @@ def framed(answer: FromServer) -> bytes:
 
 
 def may_read(run: Run) -> bool:
+    """Whether the request looks like a query, so that a reader should try it first."""
     if len(run.statements) == 1:
         return first_word(run.statements[0].sql) in MAY_READ
     return all(first_word(each.sql) in READS for each in run.statements)
@@ -79,6 +84,7 @@ def check_begin(run: Run, *, is_in: Access) -> None:
 def quick_answer(run: Run, readers: Readers, state: ServerState) -> Done | None:
     """Answer a short query on the event loop. Returns None if it needs a reader."""
     statements = run.statements
+    # A sharded client puts a FENCE directive before its query (see `directives.py`).
     if len(statements) == 2 and readers.fence.passes(run, state.applied):
         statements = statements[1:]
     if len(statements) != 1 or len(statements[0].rows) != 1 or run.state or run.functions:

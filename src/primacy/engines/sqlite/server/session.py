@@ -278,6 +278,7 @@ class Session:
             self._answer(not_primary(self._context.state, run.number))
 
     def _run_barrier_step(self, run: Run, directive: str) -> None:
+        """Run a directive with which a client takes matching snapshots of shards (`gate.py`)."""
         directives.check_alone(run, is_in=self._is_in)
         self._cursor.close()
         pipeline = self._context.state.pipeline
@@ -311,7 +312,10 @@ class Session:
             answer([] if is_lost else [(self._context.readers.fence.read(directive), stamp)])
 
     def _is_stale(self) -> bool:
-        """Checked after a query has its snapshot, which is then no newer than the fence."""
+        """Whether the request's shard map is outdated.
+
+        This is checked after a query has its snapshot, which is then no newer than the fence.
+        """
         fence, version = self._context.readers.fence, self._map_version
         is_checked = version != 0 and self._is_in is _NONE
         return is_checked and not fence.admits(version, self._context.state.applied)
@@ -352,6 +356,8 @@ class Session:
             self._submit(end)
 
     def _commit_decision(self, end: End, gate: Gate) -> None:
+        """Submit a commit that the gate has admitted, and leave the gate when it is answered."""
+
         def answered(answer: Answer) -> None:
             self._answered(answer)
             gate.leave()
@@ -363,7 +369,10 @@ class Session:
             self._job.answer = answered
 
     async def _settle(self, settle: Settle) -> None:
-        """Only a primary that takes writes knows what has become of those of earlier epochs."""
+        """End the sessions that a client has abandoned, and wait for the outcome of their writes.
+
+        Only a primary that takes writes knows what has become of the writes of earlier epochs.
+        """
         state = self._context.state
         if self._is_in is not _NONE:
             raise Rejected("a transaction cannot wait for other sessions", hint="End it first.")
@@ -515,6 +524,7 @@ class Session:
                 self._task = None
 
     async def _read(self, run: Run) -> None:
+        """Run a request on a reader. If it turns out to write, pass it on to the writer."""
         number, state = run.number, self._context.state
         deadline_s = self._context.clock.now_s() + run.within_ms / 1000
         self._close_cursor()

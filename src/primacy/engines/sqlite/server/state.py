@@ -1,4 +1,8 @@
-"""The state that all sessions share: the server's role and how far the log is applied."""
+"""The state that all sessions share: the server's role and how far the log is applied.
+
+A *token* is a record's GTID, such as `b@3:101`. Clients send the newest one that they have seen,
+and `wait_for` delays their read until this server has applied it.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -116,10 +120,10 @@ class ServerState:
             return
         if token.place > self.applied.index:
             await self._until(token, deadline_s)
-        found = str(self._gtid_of(token.place))
-        if found != after:
+        logged = str(self._gtid_of(token.place))
+        if logged != after:
             raise Conflict(
-                f"{after} is not in this history: record {token.place} is {found}",
+                f"{after} is not in this history: record {token.place} is {logged}",
                 hint="That transaction was lost in a failover. Set connection.token = ''.",
             )
 

@@ -38,7 +38,7 @@ class StatusReporter:
         log = self._roles.log
         primary_role, pull_server = roles.primary_role, roles.pull_server
         replica = roles.replica if roles.now is RoleNow.FOLLOWING else None
-        asked = primary_role.requirement if primary_role is not None else None
+        requirement = primary_role.requirement if primary_role is not None else None
         log_sender = primary_role.log_sender if primary_role is not None else None
         now_s = self._clock.now_s()
         failure = roles.failure if roles.must_clone else None
@@ -58,8 +58,8 @@ class StatusReporter:
             write_access=WriteAccess.CLOSED if primary_role is None else primary_role.write_access,
             writes=Writes.NONE if primary_role is None else primary_role.writes,
             writes_reason=_reason(primary_role),
-            acks=asked.acks if asked is not None else 0,
-            ack_on=asked.ack_on if asked is not None else "received",
+            acks=requirement.acks if requirement is not None else 0,
+            ack_on=requirement.ack_on if requirement is not None else "received",
             attached=_attached(pull_server),
             excluded=tuple(sorted(pull_server.excluded)) if pull_server is not None else (),
             waiting_commits=log_sender.waiting_count if log_sender is not None else 0,
@@ -83,8 +83,8 @@ class StatusReporter:
 
     def _stuck_s(self, now_s: float) -> float:
         """How long the oldest pending disk operation has been observed to wait."""
-        known = self._at_disk
-        self._at_disk = {step: known.get(step, now_s) for step in self._roles.log.steps_at_disk}
+        since_s = self._at_disk
+        self._at_disk = {step: since_s.get(step, now_s) for step in self._roles.log.steps_at_disk}
         return now_s - min(self._at_disk.values(), default=now_s)
 
 

@@ -132,8 +132,8 @@ class Applier:
         """
         after = self.position.index
         until = log.durable.index if until is None else until
-        found = record.decode(log.read(after, bytes_max=bytes_max, until=until))
-        if batch := list(takewhile(lambda each: each[0].kind is not Kind.PART, found)):
+        records = record.decode(log.read(after, bytes_max=bytes_max, until=until))
+        if batch := list(takewhile(lambda each: each[0].kind is not Kind.PART, records)):
             self.apply(batch)
             return batch
         large = next(transactions(log, after=after, until=until), None)
@@ -251,6 +251,7 @@ class Applier:
         self.position = reached
 
     def _check_alone(self) -> None:
+        """Raise if another program has changed the file. A failed check is repeated next time."""
         if not self._recording.sees_others() and not self._has_failed:
             return
         self._has_failed = True
@@ -377,8 +378,8 @@ class Applier:
     def _table(self, raw: msgspec.Raw) -> tuple[int, TableSql]:
         """Return a table's number in the record, and its statements."""
         data = bytes(raw)
-        found = self._known.get(data)
-        if found is None:
+        entry = self._known.get(data)
+        if entry is None:
             named = decode_table(raw)
             table = self._recording.schema.tables.get(named.name)
             if table is None:
@@ -386,8 +387,8 @@ class Applier:
                 raise SchemaMismatch(what, hint=RECLONE)
             if len(self._known) >= KNOWN_MAX:
                 self._known.clear()
-            found = self._known[data] = (named.number, TableSql(table))
-        return found
+            entry = self._known[data] = (named.number, TableSql(table))
+        return entry
 
     # Replayed statements
 

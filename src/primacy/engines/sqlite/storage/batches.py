@@ -60,6 +60,7 @@ def check_order(records: Sequence[tuple[Header, bytes]], *, after: Point) -> Non
 
 
 def check_tail(records: Sequence[tuple[Header, bytes]], to: Point, end: Point) -> None:
+    """Check that a rewind has exactly the records from `to` to `end`, and no large transaction."""
     indices = [header.index for header, _ in records]
     ends_here = bool(records) and records[-1][0].point == end
     if not ends_here or indices != list(range(to.index + 1, end.index + 1)):

@@ -5,6 +5,11 @@ captured sets `problem`, and the statement must then be undone. A statement that
 limit is interrupted at once.
 
 The hook sees neither AUTOINCREMENT counters nor rollbacks; call `cut` after a rollback.
+
+Each change becomes an *event*, a tuple such as `(INSERT, table number, rowid, values)`. A *mark* is
+the number of events at some moment, to which `cut` can return. Older events of a large transaction
+move to a file, the *spool*. A table is *opaque* if the hook cannot read its values, and only the
+rowids of its changes are noted.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -176,6 +181,7 @@ class Capture:
         if self.blobs:
             self._settle_blobs(table, row)
         if row.opcode == apsw.SQLITE_DELETE:
+            # SQLite reports an incremental blob write as a DELETE with the column's number.
             if row.blob_write >= 0:
                 written: list[Value] = [None]
                 self.blobs.append((table, row.rowid, row.blob_write, written))

@@ -57,30 +57,30 @@ def table_sums(path: Path, settings: StorageSettings, tables: Iterable[str]) -> 
             if table is None:
                 sums.append(TableSum(name, MISSING_ROWS, ""))
                 continue
-            found, size_bytes = _sum_of(connection, table, left_bytes)
+            table_sum, size_bytes = _sum_of(connection, table, left_bytes)
             left_bytes -= size_bytes
-            sums.append(found)
+            sums.append(table_sum)
         return TableSums(point, tuple(sums))
 
 
 def _sum_of(connection: apsw.Connection, table: Table, bytes_max: int) -> tuple[TableSum, int]:
-    made = blake2b(_encode(table.map.columns), digest_size=16)
+    hasher = blake2b(_encode(table.map.columns), digest_size=16)
     size_bytes = count = 0
     rows = connection.execute(_all_rows(table))
-    while some := list(islice(rows, ROWS_AT_A_TIME)):
-        data = _encode(some)
-        count += len(some)
+    while batch := list(islice(rows, ROWS_AT_A_TIME)):
+        data = _encode(batch)
+        count += len(batch)
         size_bytes += len(data)
         if size_bytes > bytes_max:
             raise Conflict(
                 f"the tables to be compared have more than {SUMMED_BYTES_MAX >> 20} MiB",
                 hint="Clone the node.",
             )
-        made.update(data)
+        hasher.update(data)
     if table.has_counter:
         counter = "SELECT seq FROM sqlite_sequence WHERE name = ?"
-        made.update(_encode(connection.execute(counter, (table.name,)).fetchall()))
-    return TableSum(table.name, count, made.hexdigest()), size_bytes
+        hasher.update(_encode(connection.execute(counter, (table.name,)).fetchall()))
+    return TableSum(table.name, count, hasher.hexdigest()), size_bytes
 
 
 def _all_rows(table: Table) -> str:

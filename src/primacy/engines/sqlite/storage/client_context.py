@@ -4,6 +4,10 @@ It covers `last_insert_rowid()`, `changes()`, `total_changes()`, `data_version`,
 `pragmas.py`, and the client's functions and temporary tables.
 
 Not thread-safe: use it from the thread that uses the connection.
+
+Before a client's statements, `enter` installs its `ConnectionState`, and afterwards `state` returns
+the updated one. *Flags* are the pragmas that change what statements do. Only those that differ from
+the previous client's are set on the connection.
 """
 
 from collections.abc import Callable, Iterator
@@ -123,6 +127,7 @@ class ClientContext:
         return pragmas.reply_with(name, value)
 
     def _apply(self, wanted: dict[str, int]) -> None:
+        """Make `wanted` the client's pragmas, and set the flags that change on the connection."""
         overrides = {
             name: 1 - default
             for name, default in self._defaults.items()

@@ -36,6 +36,9 @@ def define(
 ) -> set[str]:
     """Run a statement and record what a replica has to do. The caller undoes it on an error.
 
+    `run` executes the statement, and `step` is its form in the log. The step is left out if it
+    has had no effect on the schema, unless it is one such as ANALYZE that every node must run.
+
     Returns the other tables whose rows a DROP TABLE changed.
     """
     mark = recording.capture.count
@@ -117,8 +120,9 @@ def _own(schema: Schema) -> set[str]:
 def _take_down_filled(
     recording: ChangeRecorder, connection: apsw.Connection, before: Schema
 ) -> None:
-    made = [each for each in recording.schema.tables.values() if each.name not in before.tables]
-    for table in made:  # Empty if IF NOT EXISTS found an existing table.
+    """Log the result of CREATE TABLE ... AS as a plain CREATE TABLE and an insert for each row."""
+    created = [each for each in recording.schema.tables.values() if each.name not in before.tables]
+    for table in created:  # Empty if IF NOT EXISTS found an existing table.
         recording.capture.add(Ddl(table.sql))
         name = quoted(table.name)
         rowid = quoted(table.rowid_name)

@@ -29,19 +29,20 @@ _CREATE_SEQUENCE = (
     f"CREATE TABLE {OWN}load(n INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE {OWN}load;"
 )
 _NEW_SCHEMA_VERSION = f"CREATE VIEW {OWN}load AS SELECT 1; DROP VIEW {OWN}load;"
+"""Raises the schema's version, so that other connections read it again."""
 
 
 def loads_schema(sql: str) -> bool:
-    found = _LOADS.match(sql, blanks_end(sql))
-    return found is not None and is_blank(sql[found.end() :])
+    match = _LOADS.match(sql, blanks_end(sql))
+    return match is not None and is_blank(sql[match.end() :])
 
 
 def script_for(connection: apsw.Connection, rules: Authorizer, sql: str) -> str:
     """What every node runs in place of a statement for which `loads_schema` holds."""
-    found = _LOADS.match(sql, blanks_end(sql))
-    if found is None or found["definition"] is None:
+    match = _LOADS.match(sql, blanks_end(sql))
+    if match is None or match["definition"] is None:
         return _CREATE_SEQUENCE
-    definition = found["definition"][1:-1].replace("''", "'")
+    definition = match["definition"][1:-1].replace("''", "'")
     names = []
     if definition.startswith("CREATE VIRTUAL TABLE "):
         actions = prepare(connection, rules, definition, ()).actions

@@ -26,12 +26,12 @@ def check(connection: apsw.Connection, expected: Point) -> None:
 
     Call it inside a transaction, before any write.
     """
-    found = position.read(connection)
+    stored = position.read(connection)
     path = Path(connection.filename)
-    if found == expected and not _ends_with_foreign_commit(path, position.page(connection)):
+    if stored == expected and not _ends_with_foreign_commit(path, position.page(connection)):
         return
     raise ChangedByOthers(
-        f"another program wrote to {path}, bypassing the log (at {found.position})",
+        f"another program wrote to {path}, bypassing the log (at {stored.position})",
         hint=f"Only primacy may write to that file. {RECLONE}",
     )
 

@@ -3,6 +3,10 @@
 SQLite cannot restore a built-in function once it has been replaced, so the driver gives such a
 function another name. Only the functions behind LIKE and REGEXP, which have no other spelling, are
 really replaced.
+
+The connection is shared, so `replace_with` removes one request's stubs and installs those of the
+next. A stub passes its function's index and its arguments to `Callbacks.invoke`, which
+`server/calls.py` implements.
 """
 
 from collections.abc import Callable, Iterator
@@ -95,7 +99,10 @@ class FunctionStubs:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """A virtual table's open blob would count as a running statement. A savepoint closes it."""
+        """Allow functions to be replaced, which SQLite refuses while a statement is running.
+
+        A virtual table's open blob counts as such a statement, and a savepoint closes it.
+        """
         with self._rules.as_caller(Caller.OWN):
             if self._connection.in_transaction:
                 self._connection.execute("SAVEPOINT _primacy_f; RELEASE _primacy_f")
@@ -113,6 +120,7 @@ class FunctionStubs:
         self.functions = ()
 
     def _install_all(self, functions: tuple[Function, ...]) -> None:
+        """Install the stubs. The server's configured functions, and the schema's, are skipped."""
         if not functions:
             return
         if not self.like.stays_deterministic and self._is_in_schema("like"):

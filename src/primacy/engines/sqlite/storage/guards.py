@@ -30,6 +30,7 @@ def check_guards(facts: Facts, plan: Plan, schema: Schema) -> None:
         table = action.first.lower()
         inside = action.inside.lower()
         if action.code in _USES and table in schema.guarded and inside not in exempt:
+            # A write that uses the table without naming it does so through a foreign key.
             text = schema.texts.get(inside, facts.sql)
             if plan.form is Form.READ or mentions(text, table):
                 raise Rejected(GUARD_MESSAGE.format(action.first), hint=GUARD_HINT)

@@ -3,6 +3,10 @@
 Values keep their types, and an invalid payload raises `Corrupt`. The writer builds rows as plain
 tuples, which encode like the structs below at half the cost. See
 `docs/contributors/formats/changes.md`.
+
+A payload is a list of *steps*, such as `Rows`, a `Statement` to repeat, or `Ddl`. An *image* is the
+values of a row before or after a change. Rows refer to their table by a number, which a `TableMap`
+in the same step explains.
 """
 
 import zlib

@@ -2,6 +2,11 @@
 
 The source is read in one transaction, including its WAL, so the application may keep running. All
 checks run on the copy, under the same rules and limits as a client's statements.
+
+1. Copy the file, and note what its views and computed columns give (`version_checks.py`).
+2. Check every table. Any *problem* refuses the import, and all are reported together.
+3. Rebuild the indexes that depend on the version of SQLite.
+4. Compare the results of step 1 with those under the server's SQLite, and collect warnings.
 """
 
 from collections import deque
@@ -43,6 +48,7 @@ WHERE t.type = 'table' AND t.rootpage AND (
 _WITH_CHECKS = (
     "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage AND sql LIKE '%CHECK%'"
 )
+# Values of the column `hidden` in pragma_table_xinfo.
 _ORDINARY = 0
 _VIRTUAL = 2
 
@@ -121,8 +127,8 @@ def _problems(copy: apsw.Connection, rules: Authorizer, report: Report) -> Itera
                 yield f"{kind} {name}: names that begin with {schema.OWN} are reserved"
         elif kind == "table":
             report(f"checking table {name}")
-            if found := _table_problem(copy, rules, name, is_virtual=not root_page):
-                yield f"table {name}: {found}"
+            if problem := _table_problem(copy, rules, name, is_virtual=not root_page):
+                yield f"table {name}: {problem}"
     try:
         schema.load(copy)
     except Rejected as error:
@@ -157,6 +163,7 @@ def _repair(
 
 
 def _table_problem(copy: apsw.Connection, rules: Authorizer, name: str, *, is_virtual: bool) -> str:
+    """Why a cluster could not use the table, or "" if it can."""
     try:
         return _check_virtual(copy, name) if is_virtual else _check_table(copy, rules, name)
     except Rejected as error:
@@ -196,7 +203,7 @@ def _check_virtual(copy: apsw.Connection, name: str) -> str:
 
 
 def _roll_back_prepared(copy: apsw.Connection) -> list[str]:
-    """No resolver knows the new cluster, so a prepared transaction would block it forever."""
+    """Delete prepared transactions, which nothing would ever resolve, and return warnings."""
     if not copy.table_exists("main", shards.PREPARED_TABLE):
         return []
     names = set(copy.execute(f"DELETE FROM {shards.PREPARED_TABLE} RETURNING id"))
@@ -204,7 +211,7 @@ def _roll_back_prepared(copy: apsw.Connection) -> list[str]:
 
 
 def _actions(copy: apsw.Connection) -> Iterator[str]:
-    """An application that has never turned foreign keys on does not expect their actions."""
+    """Warn of foreign key actions, which surprise an application that never had them enabled."""
     tables = [name for (name,) in copy.execute(_WITH_ACTIONS)]
     if tables:
         more = f" and {len(tables) - NAMES_MAX} more" if len(tables) > NAMES_MAX else ""

@@ -3,6 +3,9 @@
 Each name becomes a temporary view of a table that cannot exist. SQLite then resolves the name as
 before, so it never reaches a permanent table, and every use fails with an error that is recognized
 here. The client can drop the table or create it again.
+
+For a lost table `t`, this *placeholder* is `CREATE VIEW "t" AS SELECT * FROM _primacy_lost_74`,
+where 74 is the name in hexadecimal. A loss is *reported* once the client has had the error for it.
 """
 
 import re
@@ -22,6 +25,8 @@ from primacy.sqlwire.protocol import TEMPORARY_LOST
 _MISSING = f"{OWN}lost_"
 _ERROR = re.compile(rf"no such table: (?:\w+\.)?{_MISSING}((?:[0-9a-f]{{2}})*)$")
 _NOT_A_TABLE = re.compile(r"may not be (?:altered|indexed)$|to a view$|(?:of|from) view ")
+# These two match a statement's tokens, joined by spaces, up to the object's name. The number of
+# spaces in the match is therefore the name's index among the tokens.
 _COLUMN_LIST = re.compile(r"pragma (?:temp \. )?table_x?info [(=] ")
 _HEAD = re.compile(
     r"drop (?:table|view|index) (?:if exists )?(?:temp \. )?"
@@ -31,6 +36,7 @@ _HEAD = re.compile(
 
 
 def image_of_lost(names: tuple[str, ...]) -> Image:
+    """Build a temporary database with placeholders for the names that a client has presented."""
     try:
         with closing(apsw.Connection(":memory:")) as scratch:
             for script in filter(None, map(temporary_notes.script_of, names)):
@@ -80,7 +86,10 @@ def asks_for_reported_loss(sql: str, temporary: TemporaryDatabase) -> bool:
 def valid_placeholders(
     sql: str, connection: apsw.Connection, temporary: TemporaryDatabase
 ) -> Iterator[None]:
-    """ALTER TABLE fails if any view is invalid. After an error, the caller must roll back."""
+    """Make the placeholders valid views during an ALTER TABLE, which would otherwise fail.
+
+    After an error, the caller must roll back.
+    """
     is_needed = temporary.is_in_use and first_word(sql) == "ALTER"
     lost = [name for name in temporary.entries if _is_lost(name, temporary)] if is_needed else []
     for name in map(quoted, lost):

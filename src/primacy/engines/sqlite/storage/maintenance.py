@@ -64,7 +64,7 @@ def _write_copy(connection: apsw.Connection, path: Path) -> None:
 
 
 def _restore_counters(connection: apsw.Connection, copy: apsw.Connection) -> None:
-    """SQLite omits the table once nothing uses it, but a node that has not run VACUUM keeps it."""
+    """Copy `sqlite_sequence`, which VACUUM omits once it is unused, but other nodes still have."""
     copy.execute(f"PRAGMA writable_schema = ON; CREATE TABLE {SEQUENCE}(name,seq)")
     rows = connection.execute(f"SELECT rowid, name, seq FROM {SEQUENCE}", can_cache=False)
     copy.executemany(f"INSERT INTO {SEQUENCE} (rowid, name, seq) VALUES (?, ?, ?)", rows)
@@ -75,7 +75,10 @@ def scratch_of(path: Path) -> Path:
 
 
 def _identity(connection: apsw.Connection, schema: Schema) -> list[object]:
-    """Renumbering would make a table's rowids run from 1 without gaps, and so move an end."""
+    """What VACUUM must not change: the schema's text, and each table's first and last rowid.
+
+    Renumbering would make the rowids run from 1 without gaps, and so change one of the two.
+    """
     rowids = {name: each.rowid_name for name, each in schema.tables.items() if not each.is_keyed}
     if schema.has_counters:
         rowids[SEQUENCE] = "rowid"

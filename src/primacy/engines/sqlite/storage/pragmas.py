@@ -98,7 +98,7 @@ def parse_value(name: str, argument: str) -> int:
     if name in TUNING:
         is_size = name == "mmap_size"  # An in-memory database does not keep this one.
         return _read_back("journal_size_limit" if is_size else name, argument[:100])
-    value = _read_back("recursive_triggers", argument[:100])
+    value = _read_back("recursive_triggers", argument[:100])  # Any boolean pragma would do.
     if name in (ALWAYS_OFF if value else ALWAYS_ON):
         state = "on" if value else "off"
         raise Rejected(
@@ -110,6 +110,7 @@ def parse_value(name: str, argument: str) -> int:
 
 @lru_cache(maxsize=256)
 def _read_back(name: str, argument: str) -> int:
+    """Let SQLite parse the argument, by setting and reading the pragma on an empty database."""
     with closing(apsw.Connection(":memory:")) as scratch:
         scratch.execute(f"PRAGMA {name} = {quoted(argument)}").fetchall()
         return int(scratch.pragma(name))

@@ -1,4 +1,9 @@
-"""Inspects a statement by preparing it without running it."""
+"""Inspects a statement by preparing it without running it.
+
+While SQLite prepares a statement, its authorizer reports the tables and functions that it uses.
+`prepare` collects these as `Facts`, from which `statements.py` makes a plan. `is_bounded` and
+`check_program` read the statement's bytecode, its *program*, as EXPLAIN shows it.
+"""
 
 import apsw
 
@@ -15,6 +20,7 @@ _OE_ROLLBACK = 1
 """The conflict action in SQLite's bytecode that rolls back the whole transaction."""
 _HALTING = frozenset({"Halt", "HaltIfNull"})
 _BOUNDED_OPCODES_MAX = 500
+# Opcodes of loops, triggers, whole-table operations and other work without a known limit.
 _UNBOUNDED = frozenset(
     {"Prev", "SorterNext", "Yield", "Program", "Count", "Clear", "IntegrityCk"}
     | {"VOpen", "VUpdate", "Function", "PureFunc", "Concat", "Expire"}

@@ -2,6 +2,10 @@
 
 Other nodes have neither. So the schema may not depend on them, and a write that does is logged as
 rows.
+
+For example, with a client's own `f`, `UPDATE t SET a = f(a)` is allowed but is not replayable, and
+`CREATE INDEX i ON t (f(a))` is refused. LIKE counts as such a function while the client has `PRAGMA
+case_sensitive_like` on.
 """
 
 from dataclasses import replace
@@ -20,7 +24,7 @@ _MAINTAINING = (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX)
 
 
 def check_definition(sql: str, client: ClientContext) -> None:
-    """Call this before a statement is prepared, in case it defines a table or an index."""
+    """Refuse a table or index that uses a client's function. Call it before preparing the SQL."""
     word = first_word(sql)
     if word in ("ALTER", "DROP"):
         client.stubs.protect_schema()
@@ -38,7 +42,10 @@ def check_definition(sql: str, client: ClientContext) -> None:
 
 
 def restricted(plan: Plan, facts: Facts, schema: Schema, client: ClientContext) -> Plan:
-    """Adapt a plan to the client, or raise `Rejected`."""
+    """Return the plan, marked as not replayable if it uses something that only this client has.
+
+    Raises `Rejected` if a client's function would be used for a table's or an index's definition.
+    """
     called = {each.second.lower() for each in facts.actions if each.code == apsw.SQLITE_FUNCTION}
     reason = ""
     for name in sorted(client.stubs.names):

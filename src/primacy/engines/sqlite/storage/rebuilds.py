@@ -38,6 +38,7 @@ class RebuildGuard:
         return {each for each in others if self._is_copy(tables[name], tables[each])}
 
     def note_drop(self, index: int, name: str, *, copies: set[str], changed: set[str]) -> None:
+        """Refuse a DROP that has changed other tables, if its table has a copy. Else note it."""
         if changed and copies - changed:
             raise _refused(name, changed)
         self.drops.append((index, name, changed))
@@ -46,6 +47,7 @@ class RebuildGuard:
         self.drops = [each for each in self.drops if each[0] < index]
 
     def check_commit(self, schema: Schema) -> None:
+        """Refuse the transaction if it has reused the name of a table whose DROP changed others."""
         drops, self.drops = self.drops, []
         for place, (_, name, changed) in enumerate(drops):
             # Child tables that are dropped afterwards were not meant to keep their rows.
@@ -54,6 +56,11 @@ class RebuildGuard:
                 raise _refused(name, kept)
 
     def _is_copy(self, old: Table, new: Table) -> bool:
+        """Guess whether `new` is a copy of `old`.
+
+        If a statement has copied rows between them, similar or equally many columns are enough.
+        Otherwise the first rows must also agree in the columns that they share.
+        """
         ours, theirs = ({each.lower() for each in table.map.columns} for table in (old, new))
         shared = ours & theirs
         is_similar = 2 * len(shared) >= min(len(ours), len(theirs))

@@ -2,6 +2,9 @@
 
 It does what a replica does with a log record. The database has not changed since the transaction
 ran, so the result is the same, whatever clocks, random numbers or triggers it involved.
+
+This is the COMMIT of a transaction across shards. `server/participant.py` explains how PREPARE has
+saved the changes.
 """
 
 from collections.abc import Iterable

@@ -50,7 +50,7 @@ def all_rows(
 
 
 def is_explanation(sql: str) -> bool:
-    """An EXPLAIN does not notice schema changes, so a cached one may describe an old schema."""
+    """Whether it is an EXPLAIN, which must not be cached since it misses schema changes."""
     return first_word(sql) == "EXPLAIN"
 
 

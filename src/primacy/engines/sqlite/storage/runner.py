@@ -163,18 +163,18 @@ class Runner:
 
     def is_quick(self, sql: str, params: Params) -> bool:
         """Whether a statement has run before, does bounded work and is deterministic."""
-        known = self._quick.get(sql)
-        if known is not None:
-            return known
+        is_known_quick = self._quick.get(sql)
+        if is_known_quick is not None:
+            return is_known_quick
         plan = self._plans.get(sql)
         if plan is None or plan.form not in (Form.READ, Form.WRITE):
             return False
         try:
-            known = is_bounded(self._connection, sql, params, plan)
+            is_known_quick = is_bounded(self._connection, sql, params, plan)
         except (apsw.Error, KeyError, TypeError):
             return False  # The parameters do not fit, which running it will report.
-        self._quick[sql] = known
-        return known
+        self._quick[sql] = is_known_quick
+        return is_known_quick
 
     def returns_own_rows(self, sql: str) -> bool:
         """See `Plan.returns_own_rows`. False for a statement that has not run before."""
@@ -292,8 +292,8 @@ class Runner:
         return Result((), rows, changes, self._connection.last_insert_rowid())
 
     def write_blob(self, table: str, column: str, rowid: int, offset: int, data: bytes) -> Result:
-        found = self._recording.schema.tables.get(table)
-        if found is None or table.startswith(OWN) or found.is_opaque or found.is_keyed:
+        target = self._recording.schema.tables.get(table)
+        if target is None or table.startswith(OWN) or target.is_opaque or target.is_keyed:
             raise Rejected(
                 f"{table!r} has no values that can be written in part",
                 hint="Use an ordinary table with a rowid, and without VIRTUAL columns.",
@@ -378,6 +378,7 @@ class Runner:
         self._determinism.next_statement(reads_time=plan.reads_time, draws=plan.draws)
 
     def check_captured(self, plan: Plan | None = None) -> None:
+        """Raise `Rejected` if a changed row was not captured, unless `plan` expects opaque rows."""
         capture = self._recording.capture
         problem = capture.problem
         if problem is None and (capture.opaque_count == 0 or (plan and plan.is_opaque)):

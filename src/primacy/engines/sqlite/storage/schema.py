@@ -2,6 +2,10 @@
 
 The hash covers tables, indexes, triggers, views, `user_version` and `application_id`. It leaves out
 statistics and primacy's own tables.
+
+Each log record carries the hash, so a replica notices a schema that differs from the primary's. The
+schema is loaded again after each statement that changes it. To keep long migrations fast, `load`
+reads only the new rows of `sqlite_schema` after a plain CREATE.
 """
 
 import re
@@ -123,7 +127,7 @@ class Schema:
 
     @cached_property
     def hash(self) -> int:
-        """A transaction needs it only once, however many objects it creates."""
+        """The schema's hash. It is computed lazily, since a transaction needs only its last one."""
         packed = msgspec.msgpack.encode([*self.hashed, self.numbers])
         return int.from_bytes(blake2b(packed, digest_size=8).digest(), "little")
 
@@ -186,9 +190,9 @@ def _extended(
     texts = base.texts.copy()
     for name, sql in defined:
         texts[name] = f"{texts[name]}\n{sql}" if name in texts else sql
-    made = {name: sql or "" for kind, name, _, sql in entries if kind == "table"}
-    virtual = {name for name, sql in made.items() if sql[:14].upper() == "CREATE VIRTUAL"}
-    stored = {name: sql for name, sql in made.items() if name not in virtual}
+    table_sql = {name: sql or "" for kind, name, _, sql in entries if kind == "table"}
+    virtual = {name for name, sql in table_sql.items() if sql[:14].upper() == "CREATE VIRTUAL"}
+    stored = {name: sql for name, sql in table_sql.items() if name not in virtual}
     tables, next_number = _with_tables(connection, base, stored, reusable)
     counted = [each for each in entries if not each[2].startswith(OWN) and each[1] != SEQUENCE]
     hashed = base.hashed.copy() or counted
@@ -196,9 +200,11 @@ def _extended(
         insort(hashed, entry)
     text = "\n".join(sql for *_, sql in counted if sql is not None)
     all_text = "\n".join(sql for _, sql in defined).lower()
-    added = {name.lower(): on.lower() for kind, name, on, _ in entries if kind == "trigger"}
-    triggers = base.triggers | added
-    guarded = base.guarded.union(on for name, on in added.items() if name.startswith(GUARD_PREFIX))
+    new_triggers = {name.lower(): on.lower() for kind, name, on, _ in entries if kind == "trigger"}
+    triggers = base.triggers | new_triggers
+    guarded = base.guarded.union(
+        on for name, on in new_triggers.items() if name.startswith(GUARD_PREFIX)
+    )
     return Schema(
         tables=tables,
         texts=texts,
@@ -220,6 +226,8 @@ def _extended(
 
 
 _ColumnRow = tuple[str, str, int, int, str, str, int, int]
+"""A row of `_COLUMNS`: the table's name, type and WITHOUT ROWID flag, and the column's position,
+name, type, place in the primary key and `hidden` value, which is 2 if VIRTUAL and 3 if STORED."""
 
 
 def _with_tables(

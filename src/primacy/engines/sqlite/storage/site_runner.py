@@ -1,6 +1,10 @@
 """Extends the statement runner for a cluster that is, or may become, a linked site.
 
 The package `merge` is imported only when the database has a site's tables or is about to get them.
+
+A *linked site* is one of several clusters that all accept writes and merge each other's changes.
+There, this runner lets `merge/linked_writer.py` adapt each write and publish each schema change. It
+also handles `SITE_CALL`, through which links and commands reach the writer.
 """
 
 from collections.abc import Callable
@@ -74,7 +78,10 @@ class SiteRunner(Runner):
         return result
 
     def _check_no_table_hidden(self) -> None:
-        """The statements that keep a site's metadata name tables without their database."""
+        """Refuse a temporary object that has the name of a permanent one.
+
+        The statements that keep a site's metadata name tables without their database.
+        """
         for name in self.client.temporary.entries:
             if name.lower() in self._recording.schema.texts:
                 raise Rejected(
@@ -122,6 +129,7 @@ class SiteRunner(Runner):
         return Result(_CALL_PLAN.columns, [(reply,)], 0, self.client.last_rowid)
 
     def _define_unpublished(self, sql: str) -> None:
+        """Run and log a schema change without sending it to other sites."""
         is_own = self._rules.caller is Caller.OWN
         form = Form.DEFINE if is_own else self._new_plan(sql, ()).form
         if form not in (Form.DEFINE, Form.RUN_AGAIN):

@@ -3,6 +3,11 @@
 A statement is replayable if it changes the same rows given the same data, time, seed and row order.
 It is order-free if the order does not matter. Only order-free statements are logged as statements,
 unless their rows cannot be captured. Replicas verify each replay with a digest.
+
+`plan_of` turns the `Facts` from `prepare.py` into the `Plan` that `runner.py` follows. For example,
+`UPDATE t SET a = a + 1` is order-free. `INSERT INTO t SELECT * FROM u` is only replayable, since
+its rowids depend on the order of the scan. A write that calls `sin` is neither, since hosts may
+compute it differently.
 """
 
 import re
@@ -74,6 +79,7 @@ class Plan:
     """A ROLLBACK conflict clause may apply, so its bytecode must be checked."""
     reads_time: bool = False
     draws: bool = False
+    """It may use random numbers."""
     is_simple: bool = False
     """It only writes ordinary tables, returns no rows, and uses no time, randomness or counter."""
     is_single_row: bool = False
@@ -295,6 +301,7 @@ def _is_header_pragma(action: Action) -> bool:
 
 
 def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
+    """Plan a write, including what its triggers and its tables' definitions do."""
     written = frozenset(each.first for each in facts.actions if each.code in _WRITING)
     _check_written(facts.actions)
     functions = {each.second.lower() for each in facts.actions if each.code == apsw.SQLITE_FUNCTION}

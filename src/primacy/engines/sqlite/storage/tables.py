@@ -2,6 +2,11 @@
 
 It uses OR ABORT to override the table's conflict clauses. Their effects are already in the log, so
 a conflict means that the replica has diverged.
+
+An UPDATE or DELETE also compares the old values, if the log has them, so it changes nothing in a
+row that differs from the primary's. The caller checks that exactly one row has changed:
+
+    DELETE FROM "t" WHERE "id" = ? AND ("id" IS ? COLLATE BINARY AND "a" IS ? COLLATE BINARY)
 """
 
 from collections.abc import Callable

@@ -3,6 +3,11 @@
 Functions such as `round` and the conversion of numbers to text differ between versions. Indexes
 that hold their results are rebuilt. Values that are computed when they are read are compared with
 those of Python's sqlite3, which stands in for the application's SQLite.
+
+`importing.py` calls `baseline_of` first, to take digests of those values, then the two functions
+that repair indexes, and finally `compare`.
+
+In the queries, `hidden = 2` means a VIRTUAL generated column, and `cid = -2` an indexed expression.
 """
 
 import hashlib
@@ -70,7 +75,7 @@ class Baseline:
 
     @property
     def is_reliable(self) -> bool:
-        """An older SQLite than the application's may differ from the server where that does not."""
+        """Whether Python's SQLite is at least as new as the file's, and so can stand in for it."""
         return tuple(map(int, self.version.split(".")))[:2] <= sqlite3.sqlite_version_info[:2]
 
 
@@ -114,6 +119,7 @@ def _computed_results(old: sqlite3.Connection) -> list[tuple[str, str, float]]:
 
 
 def _varies(old: sqlite3.Connection, view: str, texts: dict[str, str]) -> bool:
+    """Whether the view is invalid, or it or a view inside it matches `_VARIES`."""
     used = {view}
 
     def note(_code: int, *names: str | None) -> int:
@@ -196,8 +202,8 @@ def compare(
             changed.append(f"{name}: it works under {reference}, but fails here: {error}")
         else:
             if after.rounded != before.rounded:
-                found = changed if baseline.is_reliable else warnings
-                found.append(f"{name}: its values differ from those under {reference}")
+                messages = changed if baseline.is_reliable else warnings
+                messages.append(f"{name}: its values differ from those under {reference}")
             elif after.exact != before.exact:
                 warnings.append(f"{name}: the last digits differ from those under {reference}")
         finally:
@@ -211,6 +217,7 @@ def compare(
 
 
 def _stale_stored_columns(copy: apsw.Connection, report: Report) -> Iterator[str]:
+    """Describe the STORED columns whose formula now gives other values than the file has."""
     stored = f"SELECT name FROM pragma_table_xinfo(?) WHERE hidden = {_STORED}"
     for table, sql in list(copy.execute(_USER_OBJECTS, ("table",))):
         for (column,) in list(copy.execute(stored, (table,))):
@@ -228,7 +235,7 @@ def _stale_stored_columns(copy: apsw.Connection, report: Report) -> Iterator[str
 
 
 def _later_writes(copy: apsw.Connection) -> Iterator[str]:
-    """Triggers, defaults and constraints matter for rows that do not exist yet."""
+    """Warn of tables and triggers that round or format numbers, which affects future rows."""
     names = [
         f"{kind} {name}"
         for kind in ("table", "trigger")

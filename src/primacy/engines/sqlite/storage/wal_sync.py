@@ -70,6 +70,8 @@ def checkpoint_in_steps(path: str) -> bool:
 
 
 class _SteppedFile(apsw.VFSFile):
+    """A file of the checkpointing connection, which is synced after every `STEP_BYTES`."""
+
     wal: Path | None = None
     _unsynced_bytes = 0
 

@@ -5,6 +5,10 @@
 Several client transactions form a group with one SQLite COMMIT, which the caller may run only after
 their records are durable. A failed statement or transaction is undone alone, unless SQLite rolls
 back the whole group (`GroupLost`). Other SQLite errors are raised as `apsw.Error`.
+
+Savepoints make that possible: one for each client's transaction, one inside it for a request with
+several statements, and one for each writing statement, which is called a *part*. Each is paired
+with a `Mark` of the recorder, so that a rollback also forgets the captured changes.
 """
 
 import random
@@ -481,6 +485,7 @@ class Writer:
             self.temporary.refresh()
 
     def _check_in_group(self, error: BaseException | None = None) -> None:
+        """Raise `GroupLost` if SQLite has rolled back the whole group."""
         if not self._connection.in_transaction:
             self._start = None
             if isinstance(self._recording.capture.problem, TooLarge):
@@ -499,6 +504,7 @@ class Writer:
             )
 
     def _move_savepoint(self, plan: Plan, sql: str) -> Result:
+        """Run a client's SAVEPOINT, RELEASE or ROLLBACK TO, and keep the recorder in step."""
         # Lower-case the bytes, since SQLite ignores the case of ASCII letters only.
         action = plan.savepoint[0]
         name = plan.savepoint[1].encode().lower().decode()

@@ -2,6 +2,10 @@
 
 The client's INSERT ... SELECT is run on each withheld row, so that it gets the same renamed
 columns, conversions and new values as the visible rows.
+
+A *withheld* row is kept outside its table because it breaks a constraint (see `visibility.py`). A
+*rebuild* is the usual migration: create a table, copy the rows, drop the old table and rename the
+new one. `note_copy` sees the copying statement, and `rows` is called at the rename.
 """
 
 from collections.abc import Iterator
@@ -70,7 +74,7 @@ class CarryOver:
         old = copy.source.whole(key, values)
         try:
             cells = tuple(map(old.get, copy.source.spelling))
-            found = self._metadata.connection.execute(copy.query, cells).fetchall()
+            rows = self._metadata.connection.execute(copy.query, cells).fetchall()
         except ROW_ERRORS:
             return None
-        return dict(zip(copy.columns, found[0], strict=False)) if len(found) == 1 else None
+        return dict(zip(copy.columns, rows[0], strict=False)) if len(rows) == 1 else None

@@ -1,6 +1,10 @@
 """Finds the parts of SQL statements that SQLite has already accepted.
 
 Working on the original text keeps every expression exactly as it was written.
+
+Merging schemas needs the columns of a CREATE TABLE, the terms of an index and the like, for which
+SQLite has no interface. No grammar is needed, because parentheses count as one token, a *group*.
+`CREATE TABLE t (a INT, b)` has four tokens, and `items_of` splits the last into `a INT` and `b`.
 """
 
 import re
@@ -49,16 +53,16 @@ def tokens_of(sql: str, group: Token | None = None) -> list[Token]:
     tokens = []
     depth = 0
     opened = 0
-    for found in _TOKEN.finditer(sql, *span):
-        if found[0] == "(":
-            opened = opened if depth else found.start()
+    for match in _TOKEN.finditer(sql, *span):
+        if match[0] == "(":
+            opened = opened if depth else match.start()
             depth += 1
-        elif found[0] == ")":
+        elif match[0] == ")":
             depth -= 1
             if not depth:
-                tokens.append(Token("(", opened, found.end()))
-        elif not depth and not found["blank"]:
-            tokens.append(Token(fold(found[0]), *found.span()))
+                tokens.append(Token("(", opened, match.end()))
+        elif not depth and not match["blank"]:
+            tokens.append(Token(fold(match[0]), *match.span()))
     return tokens
 
 

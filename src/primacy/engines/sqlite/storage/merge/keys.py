@@ -3,6 +3,11 @@
 SQLite always continues after a table's largest key, which may be another site's. A client's INSERT
 is therefore rewritten to call `primacy_key()` wherever it leaves the key to SQLite. An INSERT
 inside a trigger cannot be rewritten, so a temporary trigger replaces its row instead.
+
+An *origin* is the number under which a site writes, and forms the upper bits of its keys. For
+example, `INSERT INTO t (a) VALUES (1)` becomes:
+
+    INSERT INTO t ("a", "id") VALUES(1, primacy_key('t'))
 """
 
 from collections import Counter
@@ -45,6 +50,7 @@ class KeyGenerator:
         self.last = max(self.last, stored or 0)
 
     def _next(self, *names: Cell) -> int:
+        """Implement `primacy_key(table)`: return the range's next key that the table lacks."""
         self._refresh()
         table = self._metadata.table(str(names[0]))
         while table is not None and (self.last + 1) % (1 << RANGE_BITS):
@@ -77,7 +83,10 @@ class KeyGenerator:
 
 
 def _trigger_for(table: LinkedTable, number: int) -> str:
-    """A BEFORE trigger sees -1 for a key that has not been chosen yet."""
+    """A trigger that inserts a row again with a generated key, and skips the original insert.
+
+    A BEFORE trigger sees -1 for a key that has not been chosen yet.
+    """
     name = quoted(table.name)
     key = quoted(table.key_names[0])
     columns = [quoted(each) for each in table.columns.values()]

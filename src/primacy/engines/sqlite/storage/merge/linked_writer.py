@@ -3,6 +3,11 @@
 Captured rows are stamped at the end of their transaction, or earlier if a rule or a schema change
 requires it. The resulting versions and messages join the same transaction, so a rollback undoes
 them together with the rows. An unlinked cluster never loads this module.
+
+To *stamp* a change is to give it a logical time and record that in the row's versions. To *publish*
+it is to add a message to the transaction's log record, where other sites read it. The site writes
+under an *origin*, a number that stands for one unbroken history. A site that was copied or may have
+lost writes takes a new one. For *withheld* rows, see `visibility.py`.
 """
 
 import secrets
@@ -85,7 +90,7 @@ class LinkedWriter:
         self._capture = recording.capture
         self._rows = LocalRows(self.metadata)
         self.lineage: str | None = None
-        """The cluster's current lineage, if the agent has recorded it."""
+        """Identifies the cluster and its last loss of writes, if the agent has recorded that."""
         self._is_stale = True
         self._spare_origin = 0
         self._handled = [0]
@@ -170,8 +175,8 @@ class LinkedWriter:
                 yield
             after = objects_of(connection.execute)
             check_objects(connection, self._recording.schema, after - before)
-            found = table_operation(schema, self._recording.schema)
-            operation, definition = found or (object_operation(before, after), "")
+            table_change = table_operation(schema, self._recording.schema)
+            operation, definition = table_change or (object_operation(before, after), "")
             if operation is None:
                 return
             if isinstance(operation, CreateTable | Define):
@@ -221,6 +226,7 @@ class LinkedWriter:
                 raise
 
     def refresh(self) -> None:
+        """Load the site's metadata, if it has not been read since the start or a rollback."""
         if not self._is_stale or not self.is_enabled:
             return
         with self.rules.as_caller(_OWN):
@@ -248,6 +254,7 @@ class LinkedWriter:
         self.publish(Join(metadata.name))
 
     def publish(self, operation: Operation) -> int:
+        """Log a message with one operation, and return its stamp."""
         stamp, seen = self._begin_message()
         self._end_message(stamp, seen, [msgspec.Raw(encode(operation))])
         return stamp
@@ -304,6 +311,7 @@ class LinkedWriter:
             self.settle()
 
     def _begin_message(self) -> tuple[int, Positions]:
+        """Return a new stamp, and the positions that this site had before it."""
         metadata = self.metadata
         if metadata.origin not in metadata.sites:
             self.join()

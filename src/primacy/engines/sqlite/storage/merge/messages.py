@@ -2,6 +2,13 @@
 
 `docs/contributors/protocols/merge.md` describes the encoding. Table and column names are
 case-folded, except where an operation introduces a name.
+
+The classes form three groups:
+
+- A `Message` carries *operations* on rows and on the schema from one site to the others. An update
+  may have an *edit* for a column, which says how to merge it (see `rows.py`).
+- A `Request` asks the site's own writer to do something, and gets a `Reply` (see `requests.py`).
+- A `ConflictRecord` is stored for the operator.
 """
 
 from typing import Literal

@@ -2,6 +2,11 @@
 
 They are written in the same transaction as the application's rows and reach the site's replicas
 through the log. What is cached here is read again after a rollback.
+
+An *origin* is the number under which a site writes, a *stamp* is a write's logical time, and the
+*positions* are the latest stamp applied from each origin. A row's versions are a list of
+*instances* (see `rows.py`). A row from before linking has none stored, and counts as inserted at
+stamp 0. docs/contributors/protocols/merge.md describes each table.
 """
 
 from collections.abc import Callable, Iterator
@@ -138,9 +143,9 @@ class Metadata:
 
     def load_rules(self) -> None:
         rows = self.execute(f"SELECT name, col, value FROM {SETTINGS} WHERE kind = 'rule'")
-        found = {(table, column): rule for table, column, rule in rows}
-        if found != self.rules:
-            self.rules = found
+        stored_rules = {(table, column): rule for table, column, rule in rows}
+        if stored_rules != self.rules:
+            self.rules = stored_rules
             self.forget_tables()
 
     def forget_tables(self) -> None:
@@ -155,10 +160,10 @@ class Metadata:
 
     def _describe(self, name: str) -> LinkedTable | None:
         tables = self.recording.schema.tables.values()
-        found = next((each for each in tables if fold(each.name) == name), None)
-        if found is None or name.startswith(OWN):
+        stored = next((each for each in tables if fold(each.name) == name), None)
+        if stored is None or name.startswith(OWN):
             return None
-        table = LinkedTable(self.connection, found)
+        table = LinkedTable(self.connection, stored)
         for column in table.columns.values():
             rule = self.rules.get((name, column)) or self.rules.get((name, ""), rules.LWW)
             if rule != rules.LWW and not table.type_needed(column, rule):

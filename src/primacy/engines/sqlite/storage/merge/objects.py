@@ -2,6 +2,11 @@
 
 An object that uses a table or column which was dropped concurrently is discarded. The same test
 decides that, whether the object or the drop arrives second.
+
+A `Define` from another site is first translated into this site's names (`translation.py`). If it is
+the latest for its name, it replaces the object here. If it cannot be used, it is recorded as a
+conflict. Rows that would prevent an index from being created are taken out of their table, and
+`visibility.py` then decides which of them return.
 """
 
 from collections.abc import Callable, Mapping
@@ -31,7 +36,7 @@ _SUPERSEDED = "a later change to this name has won"
 
 
 class Objects:
-    """`define` runs and logs one statement."""
+    """The schema objects other than tables. `define` runs and logs one statement."""
 
     def __init__(
         self, metadata: Metadata, visibility: Visibility, define: Callable[[str], None]
@@ -64,7 +69,7 @@ class Objects:
             metadata.keep_loss(define.table, {kind: name}, lost, message.stamp, problem)
 
     def _as_meant(self, define: Define, renamings: Mapping[str, Renaming]) -> tuple[str, str]:
-        """The statement in this site's names, or the reason why there is none."""
+        """Return the statement in this site's names and "", or "" and why it cannot be used."""
         if not define.sql or define.kind == "pragma":
             return define.sql, ""
         if define.kind in _RIVALS and (
@@ -140,7 +145,10 @@ class Objects:
             self._discard(each, _USES_DROPPED)
 
     def alter(self, sql: str) -> None:
-        """Run an ALTER TABLE. SQLite refuses one while any view or trigger is invalid."""
+        """Run an ALTER TABLE, which SQLite refuses while any view or trigger is invalid.
+
+        Such objects are dropped first, and created again afterwards.
+        """
         aside: list[SchemaObject] = []
         while True:
             try:

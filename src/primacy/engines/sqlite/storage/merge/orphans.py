@@ -1,4 +1,12 @@
-"""Records the rows that a merge has left without their parent."""
+"""Records the rows that a merge has left without their parent.
+
+One site may delete a row while another inserts a child of it. Both writes are valid, and merging
+does not enforce foreign keys, so the child becomes an *orphan*. It stays in its table, and gets a
+conflict record of the kind `foreign_key`.
+
+Only *suspects* are checked: rows whose foreign key was written concurrently, rows that have
+returned to their table, and the children of rows that were deleted, changed or withheld.
+"""
 
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
 from primacy.engines.sqlite.storage.merge.messages import (
@@ -31,7 +39,7 @@ class Orphans:
                 self._former.append((each, tuple(map(row.get, each.columns))))
 
     def record(self, concurrent: list[RowOperation], decided: dict[RowId, Values | None]) -> None:
-        """`decided` is the result of `Visibility.settle`."""
+        """Check the rows that concurrent operations and `Visibility.settle` may have orphaned."""
         if concurrent or decided:
             for (name, key), references in self._suspects(concurrent, decided).items():
                 if (table := self._metadata.table(name)) is not None:

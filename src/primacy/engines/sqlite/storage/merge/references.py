@@ -1,4 +1,9 @@
-"""The foreign keys between the application's tables."""
+"""The foreign keys between the application's tables.
+
+Other sites' changes are merged with foreign keys off, so the merge follows them itself:
+`visibility.py` withholds the children of a withheld row, and `orphans.py` reports those of a
+missing one. Names are *folded* to lower case.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -72,14 +77,17 @@ class References:
                 yield each.parent, key
 
     def depth(self, name: str) -> int:
-        """Greater than that of a table's parents, except within a cycle, where it is equal."""
+        """The number of a table's ancestors, including itself, by which parents sort first.
+
+        The tables of a cycle have the same depth.
+        """
         if name not in self._depths:
             ancestors = {name}
             waiting = [name]
             while waiting:
-                found = set(self.parents(waiting.pop())) - ancestors
-                ancestors |= found
-                waiting += found
+                new_parents = set(self.parents(waiting.pop())) - ancestors
+                ancestors |= new_parents
+                waiting += new_parents
             self._depths[name] = len(ancestors)
         return self._depths[name]
 
@@ -92,6 +100,7 @@ def _read(connection: apsw.Connection) -> Iterator[Reference]:
             for sql in (KEY_COLUMNS, _COLUMNS)
         )
         pairs = [(fold(row[4] or ""), fold(row[3])) for row in group]
+        # A foreign key that names no columns of its parent refers to the primary key.
         if len(pairs) == len(key):
             pairs = [
                 (theirs or name, ours) for (theirs, ours), name in zip(pairs, key, strict=True)

@@ -1,6 +1,9 @@
 """Restores and discards withheld rows at an operator's request.
 
 Both are ordinary writes, so they reach the other sites and merge with what those did meanwhile.
+
+A *withheld* row is one that a merge has kept out of its table (see `visibility.py`). The operator
+names it by the id of its conflict record.
 """
 
 from collections import deque
@@ -103,6 +106,11 @@ def _refused(problem: str, hint: str) -> NotRestorable:
 def _put_back(
     writer: LinkedWriter, table: LinkedTable, key: Key, changes: Values, *, checks_parents: bool
 ) -> None:
+    """Insert the row and publish that as an update.
+
+    Raises `NotRestorable` if the row breaks a constraint, or if its parent is withheld or missing.
+    The caller must then undo the insert.
+    """
     metadata, visibility = writer.metadata, writer.visibility
     old = visibility.withheld.values_of(table, key) or {}
     try:

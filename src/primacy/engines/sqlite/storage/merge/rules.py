@@ -1,4 +1,9 @@
-"""The conflict rules, and the values that they compute. No I/O."""
+"""The conflict rules, and the values that they compute. No I/O.
+
+A column's rule decides what concurrent writes leave in it: the latest value (`lww`), the sum of the
+increments, the merged elements of a JSON array, the largest or smallest value, or all of the
+values. `rows.py` applies the rules.
+"""
 
 import json
 from collections.abc import Iterable

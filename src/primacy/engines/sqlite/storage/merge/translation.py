@@ -2,6 +2,10 @@
 
 Only SQLite can tell which words of a statement name a table or column. The object is therefore
 created in an empty database, on tables with the writer's names, and these are renamed there.
+
+If this site has renamed column `a` to `b`, another site's `CREATE INDEX i ON t (a)` thus becomes an
+index on `b`. A dropped column is renamed to a reserved name, whose presence in the result shows
+that the object needs it.
 """
 
 from collections.abc import Mapping
@@ -34,9 +38,10 @@ class Renaming(NamedTuple):
 def translated(
     connection: apsw.Connection, sql: str, renamings: Mapping[str, Renaming]
 ) -> str | None:
-    """None if the object uses something that has been dropped.
+    """Return the SQL in this site's names, or None if it uses something that has been dropped.
 
-    An object that is invalid for another reason is left as it is.
+    `renamings` is keyed by the writer's table names. An object that is invalid for another reason
+    is left as it is.
     """
     words = normalized(sql)
     if renamings.keys().isdisjoint(words):
@@ -63,8 +68,8 @@ def translated_column(
     for keyword, group in reversed(list(pairwise(tokens))):
         if renaming is None or keyword.word != "check":
             continue
-        own = tokens[0].name
-        renamings = {table: Renaming(renaming.name, {**renaming.columns, own: own})}
+        column = tokens[0].name
+        renamings = {table: Renaming(renaming.name, {**renaming.columns, column: column})}
         start = f"CREATE VIEW {_INTERIM}_view AS SELECT 1 FROM {quoted(table)} WHERE "
         if (
             view := translated(connection, start + sql[group.start : group.end], renamings)
@@ -104,9 +109,9 @@ def _imitate_one(
     connection: apsw.Connection, scratch: apsw.Connection, name: str, kind: str
 ) -> None:
     try:
-        found = list(connection.execute("SELECT name FROM pragma_table_xinfo(?)", (name,)))
-        columns = ", ".join(quoted(column) for (column,) in found)
-        query = f" AS SELECT {', '.join('0' * len(found))}" if kind == "view" else ""
+        names = list(connection.execute("SELECT name FROM pragma_table_xinfo(?)", (name,)))
+        columns = ", ".join(quoted(column) for (column,) in names)
+        query = f" AS SELECT {', '.join('0' * len(names))}" if kind == "view" else ""
         scratch.execute(f"CREATE {kind} {quoted(name)}({columns}){query}")
     except apsw.SQLError:
         return  # An invalid view, or one of SQLite's own tables.

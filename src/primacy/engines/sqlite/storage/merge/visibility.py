@@ -1,5 +1,9 @@
 """Decides which rows of the merged state are in their tables, and which are withheld.
 
+Two sites may each insert a row with the same unique value. The table can hold only one of them, so
+the other is *withheld*: kept aside, where changes still reach it. All sites must choose the same
+row. A *pinned* row stays withheld even when nothing is in its way, until it is written again.
+
 Rows have a total order: parent tables first, then older rows first. A row is withheld if it refers
 to an earlier row that is withheld, is pinned, collides with an earlier row that is visible, or
 cannot be stored at all. Each verdict depends only on earlier rows, so there is exactly one result,
@@ -106,14 +110,14 @@ class Visibility:
         would return is therefore pinned instead.
         """
         for table, key, values in self._candidates():
-            found = self._barred(table, key, values) or self._probe(table, key, values)
-            if not isinstance(found, Verdict):
+            obstacle = self._barred(table, key, values) or self._probe(table, key, values)
+            if not isinstance(obstacle, Verdict):
                 instances = self._metadata.take_instances(table.name, key)
                 operation = PinRow(table.name, key, last_write(instances) + 1)
                 pin(instances, operation.before)
                 self._metadata.save_instances(table.name, key, instances)
                 yield operation
-            self._keep_out(table, key, values, self._verdict_from(found, table, key))
+            self._keep_out(table, key, values, self._verdict_from(obstacle, table, key))
         self._taken_out.clear()
 
     def note_return(self, table: LinkedTable, key: Key) -> None:
@@ -185,9 +189,9 @@ class Visibility:
 
     def _admit(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
         """Insert a row, in place of any later rows with which it collides."""
-        while isinstance(found := self._insert(table, key, values), _Later):
-            self.take_out(table, found.key, found.values)
-        return found
+        while isinstance(obstacle := self._insert(table, key, values), _Later):
+            self.take_out(table, obstacle.key, obstacle.values)
+        return obstacle
 
     def _probe(self, table: LinkedTable, key: Key, values: Values) -> Verdict | _Later | None:
         """Find out what would keep a row out, without changing its table."""
@@ -196,13 +200,17 @@ class Visibility:
             raise capture.problem
         mark = capture.count
         self._execute("SAVEPOINT _primacy_v")
-        found = self._insert(table, key, values)
+        obstacle = self._insert(table, key, values)
         self._execute("ROLLBACK TO _primacy_v")
         self._execute("RELEASE _primacy_v")
         capture.cut(mark)
-        return found
+        return obstacle
 
     def _insert(self, table: LinkedTable, key: Key, values: Values) -> Verdict | _Later | None:
+        """Try to insert a row, and return None if that succeeds.
+
+        Returns `_Later` if it collides with a later row, and otherwise the verdict against it.
+        """
         cells = (*key, *values.values())
         try:
             self._execute(table.insert_new, cells)
@@ -231,5 +239,5 @@ class Visibility:
         self.withheld.put(table, key, values, verdict)
         for reference in self._metadata.references.to_key_of(table.name):
             if (child := self._metadata.table(reference.child)) is not None:
-                found = self._execute(reference.children_sql(child), key)
-                self.due.update((child.name, each) for each in found)
+                child_keys = self._execute(reference.children_sql(child), key)
+                self.due.update((child.name, each) for each in child_keys)

@@ -2,6 +2,10 @@
 
 A withheld row keeps its versions like any other row. Its values are in its conflict record, which
 is kept up to date and is deleted when the row returns.
+
+An example is the later of two rows that sites have inserted with the same unique value.
+`visibility.py` decides which rows these are. The table here maps each one's key to its conflict
+record and to its *cause*, the row that keeps it out, so that a change to the cause can find it.
 """
 
 from collections.abc import Callable
@@ -49,7 +53,7 @@ class WithheldRows:
         self._execute = metadata.execute
 
     def create_table(self) -> None:
-        """Sites that were linked by release 0.2.0 do not have it yet."""
+        """Create the table if it is missing, as at sites that were linked by release 0.2.0."""
         if not self._metadata.has_withheld_table:
             self._metadata.require_level()
             if self._metadata.recording.schema.has_counters:
@@ -60,12 +64,12 @@ class WithheldRows:
         """The id of a withheld row's conflict record. None for any other row."""
         if name not in self._metadata.withholding:
             return None
-        found: int | None = self._execute(_FIND, (name, encode(key))).get
-        return found
+        conflict: int | None = self._execute(_FIND, (name, encode(key))).get
+        return conflict
 
     def row_of(self, conflict: int) -> RowId | None:
-        found = self._select(f"SELECT tbl, key FROM {WITHHELD} WHERE conflict = ?", conflict)
-        return found[0] if found and not found[0][0].startswith(OWN) else None
+        rows = self._select(f"SELECT tbl, key FROM {WITHHELD} WHERE conflict = ?", conflict)
+        return rows[0] if rows and not rows[0][0].startswith(OWN) else None
 
     def rows_of(self, name: str) -> list[RowId]:
         return self._select(f"SELECT tbl, key FROM {WITHHELD} WHERE tbl = ?", name)
@@ -162,7 +166,10 @@ class WithheldRows:
 
 
 def _describe(record: ConflictRecord, verdict: Verdict) -> None:
-    """The sites stay as they were first found, because a rebuild writes all rows again."""
+    """Write a verdict into a conflict record.
+
+    The sites stay as they were first found, because a rebuild writes all rows again.
+    """
     record.kind = verdict.kind or record.kind
     record.reason = verdict.reason
     record.losing_site = record.losing_site or verdict.losing_site
@@ -174,5 +181,5 @@ def _describe(record: ConflictRecord, verdict: Verdict) -> None:
 
 
 def dropped_name(name: str) -> str:
-    """No table of an application has such a name."""
+    """The name under which a dropped table's rows are kept. No application's table can have it."""
     return OWN + name
