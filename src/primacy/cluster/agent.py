@@ -170,6 +170,7 @@ class Agent:
         self._failures: dict[str, ActionBackoff] = {}
         """Consecutive failures by kind of action, since the epoch or primary last changed."""
         self._premise: tuple[object, ...] = ()
+        """The result of `_premise` for the last plan. When it changes, most failures are reset."""
 
     @property
     def engine(self) -> Engine:
@@ -205,12 +206,14 @@ class Agent:
         """Watch the cluster's records, reloading them if missed changes were compacted."""
         while True:
             try:
-                found = await read_all(self._store, PREFIX)
-                unreadable = self._records.load(found.items, found.revision, self._clock.now_s())
+                listing = await read_all(self._store, PREFIX)
+                unreadable = self._records.load(
+                    listing.items, listing.revision, self._clock.now_s()
+                )
                 self._log_unreadable(unreadable)
                 self._is_loaded = True
                 self._wake.set()
-                await self._follow_changes(Revision(found.revision + 1))
+                await self._follow_changes(Revision(listing.revision + 1))
             except Compacted as gap:
                 self._events(Event("watch-compacted", {"reason": gap.what}))
             except PrimacyError as error:

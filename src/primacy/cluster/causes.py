@@ -85,11 +85,11 @@ class CauseRecorder:
     async def run(self, store: Store, is_enabled: Callable[[], bool]) -> None:
         """Write reports until cancelled. Only a node's first report of an epoch is kept."""
         while True:
-            at_s, own = await self._waiting.get()
+            at_s, report = await self._waiting.get()
             await self._clock.sleep(SETTLE_S)
             delays = self._delays(since_s=at_s - 2 * self._ttl_s)
-            await self._write(store, replace(own, delays=delays), is_enabled)
-            if not own.code and (former := self._of_stopped_agent(own.epoch)) is not None:
+            await self._write(store, replace(report, delays=delays), is_enabled)
+            if not report.code and (former := self._of_stopped_agent(report.epoch)) is not None:
                 await self._write(store, former, is_enabled)
 
     async def _write(self, store: Store, report: EndReport, is_enabled: Callable[[], bool]) -> None:
@@ -114,19 +114,20 @@ class CauseRecorder:
         )
 
     def _delays(self, *, since_s: float) -> tuple[str, ...]:
+        """Describe the recent stalls and elections that may have cost a primary its lease."""
         recent = [event for at_s, event in self._recent if at_s >= since_s]
-        found = []
+        delays = []
         for name, (field, text) in DELAYS.items():
             times = [float(event.fields[field] or 0) for event in recent if event.name == name]
             # Stalls follow one another, whereas several writes can wait for the same sync.
             lost_s = sum(times) if name == "loop-stalled" else max(times, default=0.0)
             if lost_s >= self._ttl_s / 10:
-                found.append(text.format(lost_s))
+                delays.append(text.format(lost_s))
         if self._elected_at_s >= since_s:
-            found.append("the store held an election")
+            delays.append("the store held an election")
         elif any(event.name == "store-leader" for event in recent):
-            found.append("contact with the store's leader was lost")
-        return tuple(found)
+            delays.append("contact with the store's leader was lost")
+        return tuple(delays)
 
 
 class Cause(NamedTuple):

@@ -1,4 +1,9 @@
-"""Performs the actions of `plan_damage`, and records the origin of each clone."""
+"""Performs the actions of `plan_damage`, and records the origin of each clone.
+
+A *mark* is a record in the store that says a node's data is suspected. A clone's origin matters
+because it repeats any fault of its donor: it may inherit the donor's mark, and it has no *vote* in
+a comparison of the copies until it has earned one. `replication/suspicion.py` has the rules.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -35,7 +40,7 @@ from primacy.telemetry import Event, Sink
 
 
 class DamageHandler:
-    """Engine and store errors propagate."""
+    """The executor's part for damaged data. Engine and store errors propagate."""
 
     def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
@@ -159,7 +164,10 @@ class DamageHandler:
             await self._put(key, encoded(first))
 
     def _note_fatal_record(self, donor: NodeId, view: View) -> None:
-        """A record that cannot be replayed ends a PostgreSQL server, which then reports nothing."""
+        """If the server keeps failing, note the stretch of the log that it could not apply.
+
+        A record that cannot be replayed ends a PostgreSQL server, which then reports nothing.
+        """
         reached, source = view.store.reached.get(view.node), view.store.nodes.get(donor)
         if keeps_failing(view) and reached is not None and source is not None:
             known = self._builder.damage
@@ -190,15 +198,20 @@ def _is_first_copy(view: View, policy: Policy) -> bool:
 
 
 def _copy_record(view: View, donor: NodeId) -> CopyRecord:
+    """Describe the clone that is about to be made.
+
+    `why_kept` is the reason to keep the replaced data for an operator. It is empty if there is no
+    data, if nothing speaks against either copy, or if this one merely lacks an unreplicated change.
+    """
     store, incarnation = view.store, view.incarnation or Incarnation("")
-    own, of_donor = store.suspects.get(view.node), store.suspects.get(donor)
-    lacks_change = own is not None and own.seen_on and not (own.is_origin or own.is_vote)
+    mark, donor_mark = store.suspects.get(view.node), store.suspects.get(donor)
+    lacks_change = mark is not None and mark.seen_on and not (mark.is_origin or mark.is_vote)
     if not incarnation or lacks_change:
         why_kept = ""
-    elif own is not None and not own.is_wrong and has_pending_reinit(view, view.node):
-        why_kept = f"its data is discarded, since {BY_OPERATOR}: {own.detail}"
-    elif own is not None:
-        why_kept = describe(own)
+    elif mark is not None and not mark.is_wrong and has_pending_reinit(view, view.node):
+        why_kept = f"its data is discarded, since {BY_OPERATOR}: {mark.detail}"
+    elif mark is not None:
+        why_kept = describe(mark)
     elif store.is_doubted(donor):
         why_kept = f"it was copied from {donor}, {SUSPECTED_DONOR}"
     else:
@@ -211,5 +224,5 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
         voter=incarnation if is_voter else Incarnation(""),
         replaces=incarnation,
         why_kept=why_kept,
-        awaits_mark=of_donor is not None and of_donor.is_inherited,
+        awaits_mark=donor_mark is not None and donor_mark.is_inherited,
     )

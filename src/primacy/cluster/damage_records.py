@@ -21,6 +21,12 @@ PREFIXES = (SUSPECTS_PREFIX, COPIES_PREFIX, REACHED_PREFIX)
 
 
 class DamageRecords:
+    """The part of `view_builder.Records` that concerns damage.
+
+    For each node, it has the mark on its data, the origin of its last clone, and the furthest
+    position that it has reported.
+    """
+
     def __init__(self, now_s: float) -> None:
         self._suspects: dict[NodeId, SuspectRecord] = {}
         self._copies: dict[NodeId, CopyRecord] = {}

@@ -1,4 +1,7 @@
-"""The findings in which a node reports a fault of its disk, its links or its server. No I/O."""
+"""The findings in which a node reports a fault of its disk, its links or its server. No I/O.
+
+The publisher adds them to the node's status, from which `status` and `doctor` take them.
+"""
 
 from collections.abc import Iterator
 

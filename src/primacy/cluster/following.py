@@ -27,7 +27,11 @@ def has_followed(view: View, policy: Policy) -> bool:
 
 
 def is_recent(view: View, policy: Policy, own: SealNote) -> bool:
-    """Whether `own` has all that a follower has, or all that the primary has reported."""
+    """Whether this node, whose seal is `own`, lacks at most the primary's last writes.
+
+    It must have followed the primary, or have as much as a node that has, or have all that the
+    primary has reported.
+    """
     ends = [
         each.received
         for each in view.store.seals.values()
@@ -52,6 +56,11 @@ class FollowingWatch:
         self._missed_s = math.inf
 
     def missed_s(self, store: StoreView, seen: Observation, now_s: float) -> float:
+        """Take the latest observation, and return the measurement.
+
+        Catching up resets it to 0. It grows only when the primary reports a new position that this
+        node lacks, so an idle or dead primary does not count against the replica.
+        """
         epoch = Epoch(0) if store.durability is None else store.durability.epoch
         if epoch != self._epoch:
             self._epoch, self._missed_s = epoch, math.inf

@@ -44,7 +44,10 @@ def shortfall(store: StoreView, member: Member, end: Position, *, is_cut: bool) 
 
 
 def seal_shortfall(store: StoreView, seal: SealNote) -> str:
-    """A seal with a shortfall does not count, since the node may have acknowledged more."""
+    """Describe what a restarted node's sealed log has lost, or return an empty string.
+
+    An election does not count such a seal, since the node may have acknowledged more.
+    """
     if not seal.is_restarted or seal.is_errant:
         return ""
     return shortfall(store, Member(seal.node, seal.incarnation), seal.received, is_cut=seal.is_cut)

@@ -1,4 +1,8 @@
-"""Performs a node's actions in a restore in place. Engine and store errors propagate."""
+"""Performs a node's actions in a restore in place. Engine and store errors propagate.
+
+`planner/plan_restore.py` chooses them. The *seed* is the data from which the new history starts: a
+restored backup, the result of an upgrade, or the old version's data in a rollback.
+"""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -32,7 +36,10 @@ class RestoreHandler:
         await self.commit(stopped_txn(view.store, _record(view), end), "stop")
 
     async def reseed(self, action: do.Reseed, view: View) -> None:
-        """A failure may have used up the seed, so it ends the attempt."""
+        """Replace this node's data with the seed.
+
+        A failure may have used up the seed, so it ends the attempt.
+        """
         record = _record(view)
         try:
             match record.source:

@@ -1,7 +1,11 @@
-"""Leaves the periods in which the store commits nothing out of the evidence against a node.
+"""Keeps a stall of the whole cluster from counting as a fault of one node. No I/O.
 
-No successor can be elected then. The usual cause is a stall that the disks share, during which
-every database hangs and every commit waits. No I/O.
+A *stall* is a period in which the store commits nothing. The usual cause is storage that the nodes
+share, so every database hangs and every commit waits too. Stepping down would not help, because no
+successor can be elected then.
+
+The publisher reports how long its writes to the store take. `discounted` then subtracts the stalls
+from the durations that the planner sees, such as the time for which the server has been hung.
 """
 
 from collections import deque
@@ -54,6 +58,7 @@ class StoreStalls:
             return view
 
         def counted_s(age_s: float) -> float:
+            """Return how much of the last `age_s` seconds lies outside the stalls."""
             covered_s = now_s - age_s
             for start_s, end_s in periods:
                 age_s -= max(0.0, min(end_s, now_s) - max(start_s, covered_s))

@@ -1,4 +1,8 @@
-"""Measures the duration of each step of a failover on the new primary's clock."""
+"""Measures the duration of each step of a failover on the new primary's clock.
+
+The executor also notes here why the epoch was claimed and what may have been lost. Once writes are
+enabled, `history` turns both into the record that `primacy history` shows.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

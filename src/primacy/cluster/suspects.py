@@ -3,6 +3,10 @@
 Every check and comparison of data reports its result here. The planner keeps a suspected node
 from donating a copy, lets a wrong primary hand over, and replaces a wrong replica. Below feature
 level 5 nothing is written.
+
+A mark says that a copy is *wrong* (damaged, older or outvoted), or merely *disputed*, if it differs
+from others and nothing has decided between them. Each report reads all marks, works out the
+changes, and commits them only if no other node has changed those records meanwhile.
 """
 
 import math
@@ -94,10 +98,10 @@ async def mark_suspect(
         return
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
-        known = marks.suspects.get(member.node)
-        if member not in marks.members or (known is not None and known.is_wrong):
+        old_mark = marks.suspects.get(member.node)
+        if member not in marks.members or (old_mark is not None and old_mark.is_wrong):
             return
-        side = origins(known.seen_on, marks.suspects) if known else []
+        side = origins(old_mark.seen_on, marks.suspects) if old_mark else []
         losers = [member]
         if detail.startswith(BY_OPERATOR) and side[:1] == [member.node]:
             losers = [Member(node, marks.suspects[node].incarnation) for node in side]
@@ -180,6 +184,7 @@ async def record_mismatch(
 
 
 async def _authors(store: Store, marks: _Marks) -> list[Member]:
+    """Return the copies that have been primary since a comparison last found all equal."""
     summary = await read_summary(store)
     items = (await read_all(store, BRANCHES_PREFIX)).items
     branches = [decoded(BranchRecord, item.value) for item in items]
@@ -191,7 +196,10 @@ async def _authors(store: Store, marks: _Marks) -> list[Member]:
 def _marks_of_vote(
     author: Member, side: Sequence[Member], opponents: Sequence[Member], detail: str, wall_s: float
 ) -> list[SuspectRecord]:
-    """`side` is the author and the copies that are equal to it."""
+    """Return the marks for a dispute between a present or former primary and the majority.
+
+    `side` is that `author` and the copies that are equal to it.
+    """
 
     def mark(member: Member, others: Sequence[Member]) -> SuspectRecord:
         return _mark(member, "disputed", detail, others, wall_s, seen_on=author.node, is_vote=True)
@@ -218,12 +226,12 @@ async def record_unreplicated(
         side = {it for it in marks.members if it.node in {origin, *(set(equal) - opposed)}}
         changes = []
         for member in sorted(marks.members, key=str):
-            known = marks.suspects.get(member.node)
-            is_elsewhere = known is not None and origin not in (known.node, known.seen_on)
-            if known and (known.is_wrong or (known.is_origin and is_elsewhere)):
+            old_mark = marks.suspects.get(member.node)
+            is_elsewhere = old_mark is not None and origin not in (old_mark.node, old_mark.seen_on)
+            if old_mark and (old_mark.is_wrong or (old_mark.is_origin and is_elsewhere)):
                 continue
             others = marks.members - side if member in side else side
-            is_vote = known is not None and known.is_vote
+            is_vote = old_mark is not None and old_mark.is_vote
             mark = _mark(
                 member, "disputed", joined, others, clock.wall_s(), seen_on=origin, is_vote=is_vote
             )

@@ -124,6 +124,7 @@ def carry_on_txn(store: StoreView, record: UpgradeRecord, why: str) -> Txn:
 
 
 def _with_switch(store: StoreView, attempt: RestoreRecord, record: UpgradeRecord) -> Txn:
+    """Combine a restore's switch, which skips one epoch, with a write of the upgrade record."""
     switch = restore.switch_txn(store, attempt)
     own = put_txn(store, replace(record, first_epoch=Epoch(store.epoch + 2)))
     return Txn((*switch.compares, *own.compares), (*switch.then, *own.then))

@@ -1,4 +1,8 @@
-"""Performs a node's actions in an upgrade of its server. Engine and store errors propagate."""
+"""Performs a node's actions in an upgrade of its server. Engine and store errors propagate.
+
+`planner/plan_upgrade.py` describes their order. Most have the engine's converter do one step, and
+then note that in the upgrade record, on which the other nodes plan their next steps.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

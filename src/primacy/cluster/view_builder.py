@@ -1,4 +1,9 @@
-"""Builds the planner's `View` from store changes, engine observations and elapsed time. No I/O."""
+"""Builds the planner's `View` from store changes, engine observations and elapsed time. No I/O.
+
+`Records` is the agent's copy of the store, and gives the `StoreView`. `ViewBuilder` adds what this
+node knows about itself. The planner has no memory and no clock, so both note when each condition
+began (`..._since_s`), and the view says how long it has lasted (`..._for_s`).
+"""
 
 import math
 from collections.abc import Callable, Iterable, Mapping
@@ -117,15 +122,15 @@ class Records:
 
     def load(self, items: Iterable[KeyValue], revision: Revision, now_s: float) -> list[str]:
         """Replace the copy with a listing taken at `revision`. Return the unreadable keys."""
-        found = {item.key: item for item in items}
-        gone = [key for key in self._single if key not in found]
+        listed = {item.key: item for item in items}
+        gone = [key for key in self._single if key not in listed]
         gone += [f"{SEALS_PREFIX}{node}" for node in self._seals]
         gone += [f"{NODES_PREFIX}{node}" for node in self._nodes]
         gone += [f"{TASKS_PREFIX}{node}" for node in self._tasks]
         gone += [f"{DIVERGED_PREFIX}{ident}" for ident in self._diverged]
         gone += self._damage.keys()
-        missing = [Change(key, None) for key in gone if key not in found]
-        changes = [*missing, *(Change(key, item) for key, item in found.items())]
+        missing = [Change(key, None) for key in gone if key not in listed]
+        changes = [*missing, *(Change(key, item) for key, item in listed.items())]
         unreadable = self.apply(changes, revision, now_s)
         self._claimed_at_s = -math.inf  # A listing does not say when the epoch was claimed.
         return unreadable
@@ -280,13 +285,13 @@ class Records:
 
     def _singleton_fields(self) -> dict[str, object]:
         """Return the `StoreView` fields for the singleton keys: each record and its revision."""
-        found: dict[str, object] = {}
+        fields: dict[str, object] = {}
         for key, (record, item) in self._single.items():
             name = SINGLE_KEYS[key][0]
-            found[name] = record
+            fields[name] = record
             if key not in (PAUSE_KEY, FIRST_EPOCH_KEY, LEVEL_KEY, STOPPED_KEY):
-                found[f"{name}_mod"] = item.mod
-        return found
+                fields[f"{name}_mod"] = item.mod
+        return fields
 
     def _recent_failovers(self, wall_s: float) -> int:
         """Count recent automatic failovers, ignoring any that a wrong clock dated far ahead."""
@@ -336,6 +341,7 @@ class ViewBuilder:
         self.damage = DamageView(is_restarted=True)
 
     def note_copy(self, now_s: float) -> None:
+        """Count a finished clone as futile until the replica has stayed healthy for a while."""
         since_last_s = _age_s(self._copied_at_s, now_s)
         self._futile_span_s = self._futile_span_s + since_last_s if self._futile_copies else 0.0
         self._futile_copies += 1
@@ -457,6 +463,7 @@ class ViewBuilder:
 
 
 def _since(known_s: float | None, condition: object, now_s: float) -> float | None:
+    """Return when `condition` became true, given the previous result, or None if it is false."""
     if not condition:
         return None
     return now_s if known_s is None else known_s

@@ -1,6 +1,11 @@
 """Tells the agents when idle sessions have left this node's database ahead of a switchover.
 
-Only a session's own router knows whether it is idle, so this one watches their number.
+A switchover is first *announced*, while writes go on, and idle sessions use that time to save their
+state and disconnect. Only a session's own router knows whether it is idle, so the router beside the
+database waits until the number of connections is small or has stopped falling.
+
+A request is identified by its revision in the store. The router writes that number, negated, to its
+key under `DRAINED_PREFIX` while it wants more time, and the number itself once it is ready.
 """
 
 import asyncio
@@ -46,13 +51,18 @@ async def report_departures(
 
 
 def _total(siblings: Siblings, request: Revision, count: Callable[[], int]) -> int:
-    """Publish this process's number. For one that has yet to do so, all its sessions count."""
+    """Publish this process's count of movable sessions, and return the sum of all processes.
+
+    If a process has not published its count for this request yet, all its sessions are counted.
+    """
     siblings.own.movable, siblings.own.announced = count(), request
-    return sum(it.movable if it.announced == request else it.sessions for it in siblings.slots)
+    return sum(
+        slot.movable if slot.announced == request else slot.sessions for slot in siblings.slots
+    )
 
 
 async def _report(context: SessionContext, store: Store, request: Revision, value: int) -> None:
-    """The negated revision asks for more time. A report for a drain is never overwritten."""
+    """Write `value` unless the request has changed, or a drain, which uses the same key, is on."""
     now_s = context.clock.boottime_s()
     if context.here not in draining_nodes(context.view(), context.policy, now_s=now_s):
         put = Put(DRAINED_PREFIX + context.here, msgspec.msgpack.encode(value))

@@ -1,6 +1,9 @@
 """A socket at which the router itself speaks a database's protocol, with TLS started on demand.
 
 Received bytes go to `receiver` if one is set. Otherwise they are buffered for a task to read.
+
+Session mode uses one for the client and one for its current server. A session reads the buffer
+during the login and for the router's own statements, and sets `receiver` while it only forwards.
 """
 
 import asyncio
@@ -14,7 +17,7 @@ from primacy.routing.pipe import HIGH_WATER_BYTES, PauseReason, Side
 
 
 class Link(Side):
-    """Unlike a plain `Side`, it passes on only back-pressure to `other`, and never its end."""
+    """A socket that can outlive `other`. It passes on back-pressure, but not its own closing."""
 
     parses_messages = True
 

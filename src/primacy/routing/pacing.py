@@ -3,6 +3,8 @@
 After a failover all clients reconnect at once. Passed on together, they would overflow the server's
 listen queue and starve its host. They wait at the router instead, in order of arrival, for as long
 as the server keeps answering.
+
+A *turn* is the permission to have one connection that the server has not answered yet.
 """
 
 import asyncio

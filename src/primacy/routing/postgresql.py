@@ -2,6 +2,9 @@
 
 The client speaks first, and cancels a query by opening a second connection that gets no answer.
 TLS passes through unchanged, so only the first packet of an encrypted connection can be read.
+
+This is the session of `tcp` mode, and of connections that another router has forwarded. See
+`cancels.py` for when a cancel request is delivered, and `moving/postgresql/` for session mode.
 """
 
 import asyncio
@@ -59,6 +62,7 @@ class PostgresSession(Session):
         await self._answer_first_packet(error)
 
     async def turn_away(self, error: bytes) -> None:
+        """Answer a startup packet with `error`, or deliver a cancel request to its server."""
         dialogue = await self._answer_first_packet(error)
         if not dialogue.cancel_request:
             return

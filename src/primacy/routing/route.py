@@ -6,6 +6,10 @@ is suitable, the connection waits.
 
 A forwarded connection is never forwarded again, and nothing goes to the primary while the view is
 older than one lease.
+
+In session mode, a planned stop begins with a *drain*: open transactions finish, new ones are held,
+and the sessions leave the server. The functions here also say which nodes are being drained, and
+when an established connection has to be closed.
 """
 
 from collections.abc import Mapping, Sequence, Set
@@ -182,20 +186,20 @@ def draining_nodes(
     if not policy.drain_s:
         return {}
     primary = view.primary and view.primary.node
-    found = {
+    requests = {
         node: mod
         for node, (task, mod) in view.tasks.items()
         if node != primary and node in view.nodes and task.stops(view.nodes[node].status)
     }
     if view.is_upgrading:
         spared = None if is_primary_held(view, policy, now_s=now_s) else primary
-        found |= {node: view.upgrade_mod for node in view.nodes if node != spared}
+        requests |= {node: view.upgrade_mod for node in view.nodes if node != spared}
     elif view.is_switching and is_switching(view, now_s=now_s, drain_s=policy.drain_s):
         # Clients can be held after a failed switchover's request is gone, but nothing is drained.
         is_held = is_primary_held(view, policy, now_s=now_s)
         nodes = (primary if is_held else None, view.switchover_target)
-        found |= {node: view.switchover_mod for node in nodes if node}
-    return found
+        requests |= {node: view.switchover_mod for node in nodes if node}
+    return requests
 
 
 def is_primary_held(view: RouterView, policy: RoutePolicy, *, now_s: float) -> bool:
@@ -228,18 +232,18 @@ def stalled_replicas(view: RouterView, policy: RoutePolicy, *, now_s: float) -> 
     """Return the replicas that have stopped replicating, if their readers can go elsewhere."""
     if view.open_epoch is None:
         return NO_NODES
-    found = frozenset(
+    stalled = frozenset(
         node
         for node, seen in view.nodes.items()
         if not seen.status.is_healthy_replica
         and seen.status.heartbeat_age_s > STALLED_AFTER_S
         and not _has_newest_heartbeat(seen, view, policy, now_s=now_s)
     )
-    if not found:
+    if not stalled:
         return NO_NODES
-    question = Question(here=min(found), intent=Intent.RO)
+    question = Question(here=min(stalled), intent=Intent.RO)
     is_held = isinstance(_to_replica(question, view, policy, now_s=now_s), Hold)
-    return NO_NODES if is_held else found
+    return NO_NODES if is_held else stalled
 
 
 def is_confirmed(view: RouterView, policy: RoutePolicy, *, now_s: float) -> bool:
@@ -254,6 +258,7 @@ def is_switching(view: RouterView, *, now_s: float, drain_s: float = 0.0) -> boo
 
 
 def _is_closed(view: RouterView, *, now_s: float) -> bool:
+    """Whether the primary has recently reported that it has disabled writes for a switchover."""
     return now_s - view.closed_at_s < SWITCHOVER_HOLD_S
 
 
@@ -284,6 +289,12 @@ def _to_primary(
 def _to_replica(
     question: Question, view: RouterView, policy: RoutePolicy, *, now_s: float
 ) -> Route:
+    """Route a read-only connection.
+
+    A forwarded one goes to the local database or is refused. Any other prefers a suitable replica
+    that has not failed it yet, then the primary if the policy allows that, and then a replica that
+    has failed it.
+    """
     here = question.here
     draining = {} if question.is_auxiliary else draining_nodes(view, policy, now_s=now_s)
     fits = [
@@ -305,13 +316,13 @@ def _to_replica(
         if here in view.nodes and not policy.purposes.get(here):
             return _here(question, view)
         return Refuse(f"{here} has no database that this router knows")
-    fresh = [node for node in fits if node not in question.avoid]
-    found: Route | None = _nearest(fresh, question, view, policy, now_s=now_s)
-    if found is None and policy.ro_to_primary:
-        found = _to_primary(question, view, policy, now_s=now_s)
-    if found is None or isinstance(found, Hold):
-        found = _one_of(fits, question) or found
-    return found or Hold("no replica is within the lag bound")
+    untried = [node for node in fits if node not in question.avoid]
+    choice: Route | None = _nearest(untried, question, view, policy, now_s=now_s)
+    if choice is None and policy.ro_to_primary:
+        choice = _to_primary(question, view, policy, now_s=now_s)
+    if choice is None or isinstance(choice, Hold):
+        choice = _one_of(fits, question) or choice
+    return choice or Hold("no replica is within the lag bound")
 
 
 def _nearest(
@@ -322,6 +333,7 @@ def _nearest(
     *,
     now_s: float,
 ) -> Destination | None:
+    """Prefer a replica in this location, then, if locations are distant, a primary in it."""
     site = policy.sites.get(question.here)
     near = [node for node in fits if site and policy.sites.get(node) == site]
     if site and not near and policy.are_sites_distant and policy.ro_to_primary:
@@ -345,6 +357,10 @@ def _here(question: Question, view: RouterView) -> Route:
 
 
 def _is_fit(seen: Seen, view: RouterView, policy: RoutePolicy, *, now_s: float) -> bool:
+    """Whether a replica is healthy and recent enough to get new readers.
+
+    After a long time without a primary, it is compared with the most advanced node instead.
+    """
     status = seen.status
     if now_s - seen.at_s > policy.status_age_max_s or status.is_wrong:
         return False

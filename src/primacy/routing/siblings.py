@@ -2,6 +2,11 @@
 
 Each process runs a whole `Router` with its own view of the store, so none relies on another for
 safety. The first one accepts all connections, and speaks for the node in the store.
+
+The processes communicate in two ways. Each publishes its counters in a `Slot` of shared memory.
+Each also has an *inbox*, a Unix socket on which it receives *parcels*: file descriptors with a
+short message. The first process *deals* accepted connections to the others in this way, and any
+process can send a question together with a socket for the answer.
 """
 
 import asyncio
@@ -31,7 +36,7 @@ _CLOCK = SystemClock()
 
 
 class Parcel(IntEnum):
-    """What a descriptor in a process's inbox is: a client of a port, or the way to an asker."""
+    """The kind of a descriptor in an inbox: a port's client, or a socket for an answer."""
 
     RW = 0
     RO = 1
@@ -100,7 +105,7 @@ class Siblings:
                 return
 
     def end_children(self) -> None:
-        """They are reaped only here, so their IDs cannot have been reused."""
+        """Kill the other processes. Only this reaps them, so their IDs cannot have been reused."""
         for pid in self.children.values():
             os.kill(pid, signal.SIGKILL)
         for pid in self.children.values():
@@ -118,9 +123,10 @@ class Siblings:
         return own if self.count == 1 else lambda: _Accepted(self, port, own, events)
 
     def deal(self, port: Parcel, descriptor: int) -> bool:
-        """Give a connection to the process with the fewest from its port, unless that is this one.
+        """Assign a connection to the process with the fewest from its port.
 
-        A process whose heartbeat is late, or whose inbox is full, is passed over.
+        Return True if it was sent to another process, and False if this one has to serve it. A
+        process whose heartbeat is late, or whose inbox is full, is passed over.
         """
         loads = [(each.dealt[port] - each.closed[port], each.sessions) for each in self.slots]
         index = 0

@@ -1,4 +1,12 @@
-"""Answers the operator's questions about a router's sessions, through the store."""
+"""Answers the operator's questions about a router's sessions, through the store.
+
+A command such as `primacy sessions` writes a `Survey` (see `reports.py`). The first process of each
+router answers with numbered pages: an empty one at once, then its sessions, and finally one marked
+`is_last`. In between, it has the other processes write the pages for their sessions.
+
+The router beside the primary also examines the database. It reports the tables that a change of
+primary would empty, and *blocking code*: stored code that keeps sessions from moving.
+"""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -141,6 +149,7 @@ class Surveyor:
         await self._store.txn(Txn(then=(put,)))
 
     async def _examine_database(self, survey: Survey) -> tuple[Sequence[str], str]:
+        """Return the tables that a change of primary would empty, and the text of any error."""
         if not self._is_at_primary:
             return (), ""
         try:

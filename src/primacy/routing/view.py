@@ -2,6 +2,9 @@
 
 Watch batches must arrive in order. A watch that lags behind a linearizable read cannot bring back
 an older primary.
+
+`router.py` derives each view from the one before: with `listed` after reading all records, with
+`followed` for a watch batch, and with `confirmed` after its periodic read of the primary's key.
 """
 
 from collections.abc import Iterable, Mapping

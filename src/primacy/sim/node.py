@@ -2,6 +2,9 @@
 
 The agent, planner, executor and store member are the real code. The database, guard, deadline page
 and router are models.
+
+Each process can crash or pause by itself. The store member runs in the agent's process. The
+argument `witness` is the checker of the invariants, and has nothing to do with a witness node.
 """
 
 from dataclasses import dataclass, replace

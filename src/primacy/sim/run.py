@@ -2,6 +2,10 @@
 
 In the first phase of a run, faults are injected and no invariant may be violated. In the second,
 all faults are repaired and the cluster must recover within `CONVERGE_WITHIN_S`.
+
+`Run` builds the hosts, the clients and the fault injector from the seed's `Setup`. An `Assembly`
+chooses the classes to use. Tests pass one with a *mutant*, a component with a deliberate bug, to
+show that the checks find it. `Choices` are a run's recorded random decisions, for a replay.
 """
 
 import asyncio
@@ -355,6 +359,7 @@ class Run:
         healing.check_whole()
 
     def _unserved(self, writers: list[Writer], healed_at_s: float) -> str:
+        """Say what keeps a recovered cluster from counting as done, or return an empty string."""
         if self.faults.restores.is_running:
             return "a restore in place has not finished"
         if self.faults.upgrades.is_running:

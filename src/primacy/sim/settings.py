@@ -2,6 +2,14 @@
 
 Each run makes some faults frequent and omits others (swarm testing), so that common faults do not
 hide rare combinations.
+
+`draw` starts with a random mixture (`_mixed`), and the seed's number can then specialize it:
+
+- A seed with `seed % X_EVERY == X_PLACE` concentrates on one subject. A *moment* is a single timed
+  fault together with the policy that it needs.
+- The ranges `X_SEEDS` add features such as restores, upgrades and damaged disks.
+
+Tests record seeds that once found a bug, so a new feature must not change what those seeds draw.
 """
 
 import random
@@ -100,17 +108,17 @@ SHUTDOWN_SEEDS = range(7_000_000, 8_000_000)
 """In these seeds switchovers are frequent, and the MariaDB model shuts down for them."""
 
 DRAIN_SEEDS = range(7_500_000, 8_000_000)
-"""In these of them, a switchover also waits for the routers."""
+"""In this part of `SHUTDOWN_SEEDS`, a switchover also waits for the routers."""
 
 RESTORE_EVERY, RESTORE_PLACE = 72, 39
 RESTORE_SEEDS = range(8_000_000, 9_000_000)
 """These seeds, and one in 72 of the others, add restores in place to their faults."""
 ROLL_FORWARD_SEEDS = range(8_500_000, 9_000_000)
-"""In these of them, the restores roll forward to a newer archive, mostly without a primary."""
+"""In this part of `RESTORE_SEEDS`, restores use a newer archive, mostly without a primary."""
 
 UPGRADE_SEEDS = range(6_000_000, 6_500_000)
 ROLLING_SEEDS = range(6_500_000, 7_000_000)
-"""On the MariaDB model, these seeds add upgrades that convert the data, and those rolling ones."""
+"""On the MariaDB model, `UPGRADE_SEEDS` add conversions, and these add rolling upgrades."""
 
 REGION_SEEDS = range(9_000_000, 10_000_000)
 """These seeds have locations, acknowledgements from another one and, mostly, a reserved replica."""

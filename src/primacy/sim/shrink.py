@@ -5,6 +5,10 @@ It removes faults first, then clients, nodes, rates, time, random draws and sing
 candidate is kept if it violates the same invariant. Removing anything shifts later delays, so
 rejected candidates are finally retried with other salts. Passes repeat until none makes progress or
 time runs out. The result is a run that did fail, and is only locally minimal.
+
+A *strike* is one injected fault, and its *draws* are the random numbers that it has used. A
+*mishap* is a single lost, repeated or delayed message, or a slow fsync. The *salt* changes the
+random streams of a seed, and with them the timing. See `core/choices.py`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -66,6 +66,11 @@ class _AuditedStore:
         return getattr(self._store, name)
 
     async def txn(self, txn: Txn) -> TxnResult:
+        """Run the transaction, adding the caller's entry if this is its first change.
+
+        That needs room for three operations: the entry, and the deletion of up to two old ones
+        beyond `ENTRIES_MAX`. Their results are hidden from the caller.
+        """
         call = _CALL.get()
         is_change = any(op.key.startswith(PREFIX) for op in txn.then if not isinstance(op, Range))
         remaining = TXN_PARTS_MAX - len(txn.compares) - len(txn.then) - len(txn.otherwise)

@@ -41,24 +41,24 @@ def health_problems(
     durability = view.durability
     if primary is None or durability is None or durability.epoch != primary.epoch:
         return ["no primary accepts writes"]
-    found: list[str] = []
+    problems: list[str] = []
     expected = [node for node in expected if not shares_site(ack_sites or {}, primary.node, node)]
     for node in (each for each in data_nodes if each != held_node(view)):
         status = view.nodes.get(node)
         if status is None or not has_reported(view, node):
-            found.append(f"{node} is not reporting")
+            problems.append(f"{node} is not reporting")
         elif node == primary.node:
             if status.state != "running" or status.is_read_only:
-                found.append(f"{node} is primary but writes are disabled: {status.doing}")
+                problems.append(f"{node} is primary but writes are disabled: {status.doing}")
         elif not status.is_healthy_replica or status.following_epoch != primary.epoch:
             cause = status.error or next((f.message for f in status.findings if f.is_problem), "")
-            found.append(f"{node}: {cause or status.doing or status.state}")
+            problems.append(f"{node}: {cause or status.doing or status.state}")
         elif node in expected and not durability.names(node, status.incarnation):
-            found.append(f"{node} is not in the sync set")
+            problems.append(f"{node} is not in the sync set")
         elif node in expected and not status.acknowledges:
             # If the other member stopped now, commits that this one received before it began to
             # acknowledge would wait forever, and the primary would have to step down.
-            found.append(f"{node} does not acknowledge yet")
+            problems.append(f"{node} does not acknowledge yet")
     if durability.is_degraded:
-        found.append(DEGRADED)
-    return found
+        problems.append(DEGRADED)
+    return problems

@@ -1,4 +1,11 @@
-"""Shows in a status what a change of primary would leave behind. No I/O."""
+"""Shows in a status what a change of primary would leave behind. No I/O.
+
+`cluster/left_behind.py` compares two nodes. This module applies it to the primary and each possible
+successor, and words the result as answers and findings.
+
+It also reports a dispute about data that clients have seen on one node, the *origin*. Its *side* is
+that node and the copies that have the same data. See `replication/suspicion.py`.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator

@@ -50,6 +50,7 @@ def left_slot_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
 
 
 def _left_slots(snapshot: ClusterStatus) -> dict[str, _LeftSlot]:
+    """Go through the history, and return the slots that are still left behind, by name."""
     left: dict[str, _LeftSlot] = {}
     former = None
     for change in snapshot.history:
@@ -68,7 +69,11 @@ def _left_slots(snapshot: ClusterStatus) -> dict[str, _LeftSlot]:
 
 
 def _remedy(snapshot: ClusterStatus, name: str, former: NodeId | None) -> str:
-    """A replica drops a synchronised slot that the primary lacks, even if it is the original."""
+    """Advise a switchover back if the former primary still has a usable slot.
+
+    A synchronised slot does not count. A replica drops one that the primary lacks, even if it is
+    the original.
+    """
     status = snapshot.nodes.get(former) if former else None
     kept = slots_of(status).get(name) if status else None
     if kept is None or kept.is_copy:

@@ -32,9 +32,9 @@ def measure(
     objectives: Objectives, store: StoreView, history: Iterable[HistoryRecord]
 ) -> list[ObjectiveAnswer]:
     """Return one entry for each configured objective."""
-    found = []
+    answers = []
     if objectives.rpo_s is not None:
-        found.append(_recovery_point(objectives.rpo_s, objectives, store))
+        answers.append(_recovery_point(objectives.rpo_s, objectives, store))
     if objectives.rto_s is not None:
         measured_s = _outage_s(store, objectives.replicas)
         detail = "writes are unavailable now"
@@ -44,8 +44,8 @@ def measure(
         elif measured_s is None:
             measured_s, detail = _last_failover(history)
         is_met = measured_s is None or measured_s <= objectives.rto_s
-        found.append(ObjectiveAnswer("rto", objectives.rto_s, measured_s, is_met, detail))
-    return found
+        answers.append(ObjectiveAnswer("rto", objectives.rto_s, measured_s, is_met, detail))
+    return answers
 
 
 def describe(objective: ObjectiveAnswer) -> str:
@@ -56,6 +56,10 @@ def describe(objective: ObjectiveAnswer) -> str:
 
 
 def _recovery_point(target_s: float, objectives: Objectives, store: StoreView) -> ObjectiveAnswer:
+    """Measure the lag of the best asynchronous replica and of the best disaster-recovery node.
+
+    The larger one counts. With synchronous replication and no such nodes, the result is 0.
+    """
     record = store.durability
     if record is None:
         return ObjectiveAnswer("rpo", target_s, None, is_met=True, detail="no primary was seen")

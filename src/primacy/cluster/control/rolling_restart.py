@@ -162,6 +162,7 @@ class _RollingRestart:
     """The replicas that were unhealthy at the beginning and have not been restarted yet."""
 
     def excuse(self, nodes: Sequence[NodeId]) -> None:
+        """Add to `excused` those of `nodes` that are unhealthy replicas with a reporting agent."""
         view = self.watch.view()
         sites = self.context.roster.ack_sites
         self.excused.update(
@@ -409,11 +410,11 @@ class RecordWatch:
 
 @asynccontextmanager
 async def watch_records(context: ControlContext) -> AsyncIterator[RecordWatch]:
-    found = RecordWatch(context)
-    revision = await found.load()
+    watch = RecordWatch(context)
+    revision = await watch.load()
     async with asyncio.TaskGroup() as group:
-        watching = group.create_task(found.run(revision), name="rolling-watch")
+        watching = group.create_task(watch.run(revision), name="rolling-watch")
         try:
-            yield found
+            yield watch
         finally:
             watching.cancel()

@@ -121,41 +121,49 @@ class ClusterStatus:
 
 def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
     """Add the decoded records to `base`, ignoring unrelated keys."""
-    at = {item.key: item for item in items}
-    nodes = [_read(NodeStatus, item) for key, item in at.items() if key.startswith(NODES_PREFIX)]
+    by_key = {item.key: item for item in items}
+    nodes = [
+        _read(NodeStatus, item) for key, item in by_key.items() if key.startswith(NODES_PREFIX)
+    ]
     past = sorted(
-        (_read(HistoryRecord, item) for key, item in at.items() if key.startswith(HISTORY_PREFIX)),
+        (
+            _read(HistoryRecord, item)
+            for key, item in by_key.items()
+            if key.startswith(HISTORY_PREFIX)
+        ),
         key=lambda each: each.epoch,
     )
-    reports = (_read(EndReport, item) for key, item in at.items() if key.startswith(CAUSES_PREFIX))
+    reports = (
+        _read(EndReport, item) for key, item in by_key.items() if key.startswith(CAUSES_PREFIX)
+    )
     cause = cause_of(past[-1], past[-2], reports) if len(past) > 1 else Cause()
     marks = [_read(SuspectRecord, each) for each in items if each.key.startswith(SUSPECTS_PREFIX)]
-    primary = at.get(PRIMARY_KEY)
-    epoch = at.get(EPOCH_KEY)
-    upgrade = _read_if(UpgradeRecord, at.get(UPGRADE_KEY))
+    primary = by_key.get(PRIMARY_KEY)
+    epoch = by_key.get(EPOCH_KEY)
+    upgrade = _read_if(UpgradeRecord, by_key.get(UPGRADE_KEY))
     return replace(
         base,
         epoch=Epoch(0) if epoch is None else Epoch(_read(int, epoch)),
         primary=None if primary is None else _read(PrimaryRecord, primary),
         primary_lease=NO_LEASE if primary is None else primary.lease,
-        durability=_read_if(DurabilityRecord, at.get(DURABILITY_KEY)),
-        policy=_read_if(DurabilityPolicy, at.get(POLICY_KEY)),
-        policy_mod=at[POLICY_KEY].mod if POLICY_KEY in at else Revision(0),
+        durability=_read_if(DurabilityRecord, by_key.get(DURABILITY_KEY)),
+        policy=_read_if(DurabilityPolicy, by_key.get(POLICY_KEY)),
+        policy_mod=by_key[POLICY_KEY].mod if POLICY_KEY in by_key else Revision(0),
         diverged=_undismissed(items),
-        router_problems=_router_problems(items, at.get(PRIMARY_KEY)),
+        router_problems=_router_problems(items, by_key.get(PRIMARY_KEY)),
         held=upgrade.held if upgrade is not None and upgrade.holds else None,
-        pause=_read_if(Pause, at.get(PAUSE_KEY)),
-        switchover=_read_if(SwitchoverRequest, at.get(SWITCHOVER_KEY)),
-        proofs=_read_if(Proofs, at.get(PROOF_KEY)),
-        failover=_read_if(FailoverRequest, at.get(FAILOVER_KEY)),
+        pause=_read_if(Pause, by_key.get(PAUSE_KEY)),
+        switchover=_read_if(SwitchoverRequest, by_key.get(SWITCHOVER_KEY)),
+        proofs=_read_if(Proofs, by_key.get(PROOF_KEY)),
+        failover=_read_if(FailoverRequest, by_key.get(FAILOVER_KEY)),
         nodes={each.node: each for each in nodes},
         suspects=current_suspects(
             {each.node: each for each in marks}, {each.node: each.incarnation for each in nodes}
         ),
         unreplicated=tuple(each for each in marks if each.seen_on == each.node and each.is_origin),
         history=tuple(past),
-        comparison=_comparison(base, at.get(SUMMARY_KEY), nodes),
-        migration=_read_if(Migration, at.get(MIGRATION_KEY)),
+        comparison=_comparison(base, by_key.get(SUMMARY_KEY), nodes),
+        migration=_read_if(Migration, by_key.get(MIGRATION_KEY)),
         last=past[-1] if past else None,
         cause=cause.text,
         cause_code=cause.code,

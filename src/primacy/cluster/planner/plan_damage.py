@@ -67,6 +67,11 @@ def plan_discard(view: View) -> Plan | None:
 
 
 def _report_own(view: View, policy: Policy) -> Plan | None:
+    """Plan to mark this node's data as wrong, in the cases that need no vote.
+
+    These are a failed check of its own, an operator's `reinit` of a disputed copy, and a log that
+    ends before a position which the node had reached.
+    """
     if view.store.is_wrong(view.node):
         return None
     if finding := view.damage.finding:
@@ -109,6 +114,10 @@ def has_dropped_records(view: View) -> bool:
 
 
 def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
+    """Plan to overrule a mismatch whose author is known to be wrong, or to report the vote.
+
+    Return None while the other nodes may still reach the record, or if all has been reported.
+    """
     store, engine = view.store, view.engine
     if not is_mismatch_open(view) or store.durability is None:
         return None

@@ -4,6 +4,16 @@ A server that has restarted may have come back with older files, and the store c
 of its last fraction of a second. So the former primary compares its log with the others' before it
 returns, and restarted members compare theirs with the former primary's. They wait only for nodes
 that are up, and only for a limited time, so an election needs no more nodes than it otherwise does.
+
+A *seal* is a node's promise to receive no more of the old epoch, with the position at which its log
+ends. `plan_vacant.py` passes this node's seal as `own` to one of three functions. Each returns None
+if it has nothing to add:
+
+- `plan_yield` makes the former primary wait for a node that has more.
+- `judge_successor` allows that node to be promoted.
+- `plan_deference` makes a replica wait for a former primary that has more.
+
+The rules are numbered as in docs/contributors/protocols/failover.md.
 """
 
 from primacy.cluster.actions import Plan, wait
@@ -23,8 +33,8 @@ def current_seal(view: View, node: NodeId) -> SealNote | None:
     seal, status = view.store.seals.get(node), view.store.nodes.get(node)
     if seal is None or seal.epoch != view.store.epoch + 1:
         return None
-    own = view.incarnation if node == view.node else status and status.incarnation
-    return seal if own == seal.incarnation else None
+    incarnation = view.incarnation if node == view.node else status and status.incarnation
+    return seal if incarnation == seal.incarnation else None
 
 
 def is_doubtful(view: View, record: DurabilityRecord) -> bool:

@@ -3,6 +3,9 @@
 The node starts its server, arms the guard, applies its relay log, writes the epoch row, waits for
 replicas to receive it, and stores its own durability record. Until then it acknowledges nothing,
 and the previous record decides which node may be promoted.
+
+The *epoch row* is the first write of an epoch. A replica that has it also has all that precedes it,
+and so can be a member of the new sync set.
 """
 
 from primacy.cluster.actions import (
@@ -136,6 +139,13 @@ def _without_lease(view: View, policy: Policy, epoch: Epoch) -> Plan:
 
 
 def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
+    """Plan the steps from the epoch row, at position `row`, to this epoch's durability record.
+
+    1. Admit excluded nodes that are known not to acknowledge, so that they can receive the row.
+    2. Exclude any node that might acknowledge from outside the new sync set.
+    3. Once enough replicas have the row, record them as the sync set.
+    4. If the policy is to degrade and its timeout has passed, record those that have it.
+    """
     own = Member(view.node, view.incarnation or Incarnation(""))
     holders = [node for node in ack_nodes(view, policy) if _has_received(view, node, row)]
     for node in sorted(view.engine.sending.excluded):

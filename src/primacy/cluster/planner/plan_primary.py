@@ -2,6 +2,13 @@
 
 A pending change of the durability record is settled first, because both the old and the new record
 apply until the store shows which one is in effect.
+
+A switchover has these steps:
+
+1. Check the target, and wait for idle sessions to leave and for the target to catch up.
+2. `BeginHandover` makes the routers hold new work, and the remaining sessions are drained.
+3. `OfferHandover` disables writes and publishes the end of the log.
+4. The target claims the next epoch (`plan_replica.py`), or the offer expires and is withdrawn.
 """
 
 from primacy.cluster.actions import (
@@ -284,6 +291,11 @@ def _return_to_preferred(
 
 
 def _best_target(view: View, policy: Policy, record: DurabilityRecord) -> NodeId | None:
+    """Choose among the replicas that could take over, or return None if there is none.
+
+    The criteria are, in this order: unsuspected data, the least left behind, the configured weight,
+    this node's location, the applied position, and the first name.
+    """
     candidates = [
         node for node in policy.data_nodes if not _problem_with(view, policy, record, node)
     ]

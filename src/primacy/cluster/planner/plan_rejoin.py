@@ -66,7 +66,12 @@ REQUESTED = Reason(ReasonCode.COPY_REQUESTED, "a new copy was requested")
 
 
 def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
-    """Plan for a stopped server that has data."""
+    """Plan for a stopped server that has data.
+
+    Blank or torn data is replaced. Otherwise the diverged transactions are saved, and then the node
+    is cloned if that was requested or it cannot start. In all other cases its server starts. Here
+    `as_primary` means only that the start does not truncate the log.
+    """
     if view.engine.received == ORIGIN and view.engine.sealed_epoch == 0:
         reason = Reason(ReasonCode.NO_DATA, "this node's data is blank")
         return plan_clone(view, policy, record, reason)
@@ -74,8 +79,8 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
         return plan_clone(view, policy, record, TORN)
     if record.epoch not in view.store.branches:
         return wait(f"{record.node} has not begun epoch {record.epoch} yet")
-    found = view.diverged.get(record.epoch)
-    if found is None:
+    diverged = view.diverged.get(record.epoch)
+    if diverged is None:
         branches = view.store.branches
         return act(
             SaveDiverged(
@@ -91,18 +96,18 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if is_hopeless and not view.engine.is_copy_useless and copy_delay_s(view) <= 0:
         text = f"its server could not start {failed_starts} times"
         return plan_clone(view, policy, record, Reason(ReasonCode.REPLICA_CANNOT_START, text))
-    if found.count == 0 and found.is_certain:
+    if diverged.count == 0 and diverged.is_certain:
         return act(
             Start(
                 as_primary=True,
                 reason="its log agrees with the primary's, so its database may start",
             )
         )
-    if found.is_errant:
+    if diverged.is_errant:
         return act(
             Start(
                 as_primary=True,
-                reason=f"{_counted(found)} are saved; they are committed, so "
+                reason=f"{_counted(diverged)} are saved; they are committed, so "
                 "a restart cannot remove them",
             )
         )
@@ -113,14 +118,14 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.state_for_s
     if is_named and not is_settled(view, record) and left_s > 0:
         return wait(
-            f"{_counted(found)} would be truncated, but epoch {record.epoch} "
+            f"{_counted(diverged)} would be truncated, but epoch {record.epoch} "
             f"has no durability record yet: the server stays down for {left_s:.1f} s more",
             look_again_s=left_s,
         )
     return act(
         Start(
             as_primary=False,
-            reason=f"{_counted(found)} are saved, and will be truncated or rewound",
+            reason=f"{_counted(diverged)} are saved, and will be truncated or rewound",
         )
     )
 
@@ -194,16 +199,16 @@ def is_settled(view: View, record: PrimaryRecord) -> bool:
 
 def plan_diverged(view: View, policy: Policy, record: PrimaryRecord, error: str | None) -> Plan:
     """Plan a rewind or a clone for a running server whose log has diverged."""
-    found = view.diverged[record.epoch]
-    if not found.is_reversible:
-        why = found.obstacle or error
+    diverged = view.diverged[record.epoch]
+    if not diverged.is_reversible:
+        why = diverged.obstacle or error
         return plan_clone(view, policy, record, Reason(ReasonCode.DIVERGED, f"diverged: {why}"))
     return act(
         Rewind(
-            found=found,
+            found=diverged,
             primary=record.node,
             epoch=record.epoch,
-            reason=f"{_counted(found)} are saved and will be undone without a new copy",
+            reason=f"{_counted(diverged)} are saved and will be undone without a new copy",
         )
     )
 
@@ -215,20 +220,20 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     acknowledges but cannot apply. Its log is not rewound while its incarnation is in the sync set,
     because no other replica may have those writes. A clone is safe, as it changes the incarnation.
     """
-    found = view.diverged.get(record.epoch)
+    diverged = view.diverged.get(record.epoch)
     error = view.engine.replication.error
     if view.store.pause is not None:
         return wait(f"paused: no rejoins. {error}")
     if view.lease is not None and view.lease.epoch == 0:
         return act(DropLease(reason=f"it cannot take over: {error}"))
-    if found is None or not found.is_errant:
+    if diverged is None or not diverged.is_errant:
         return kill(ReasonCode.ERRANT_TRANSACTIONS, f"{error}: its logs are read first")
     if is_spare(view, record):
         return plan_diverged(view, policy, record, error)
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.error_for_s
     if left_s > 0:
         return wait(
-            f"{_counted(found)} are saved; they will be undone once "
+            f"{_counted(diverged)} are saved; they will be undone once "
             f"this node has left the sync set, at the latest in {left_s:.1f} s",
             look_again_s=left_s,
         )
@@ -335,6 +340,7 @@ def _clone(donor: NodeId, reason: Reason, choice: str) -> Plan:
 
 
 def plan_clone(view: View, policy: Policy, record: PrimaryRecord, reason: Reason) -> Plan:
+    """Choose a donor and plan the copy, or wait until a donor is ready."""
     why = reason.text
     donor = view.store.nodes.get(record.node)
     is_ready = donor is not None and donor.state == "running"

@@ -65,6 +65,11 @@ ERROR_CONFIRMED_AFTER_S = 1.0
 
 
 def plan_replica(view: View, policy: Policy) -> Plan:
+    """End any epoch that this node has led, and then plan for the state of its server.
+
+    An operator's task runs when there is nothing else to do. While an action keeps failing, only a
+    restart of the agent or the end of a task takes its place.
+    """
     record = view.store.primary
     if record is None:
         return wait("no primary record")
@@ -179,6 +184,7 @@ def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
 
 
 def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
+    """Plan for a running server: repair it, take over if asked to, or attach to its upstream."""
     replication = view.engine.replication
     source = upstream_of(view, policy, record)
     is_elsewhere = replication.is_purged and replication.upstream != source.upstream
@@ -279,7 +285,11 @@ def _should_acknowledge(view: View, record: PrimaryRecord, *, may_be_early: bool
 
 
 def _has_wrong_ack_mode(view: View, *, wanted: bool) -> bool:
-    """A node that began early goes on while it receives the log, however long the opening takes."""
+    """Whether the replica has to attach again, to begin or to stop acknowledging.
+
+    A member of the inherited sync set that began early (see `may_acknowledge_early`) goes on while
+    it receives the log, however long the promotion takes.
+    """
     replication = view.engine.replication
     if wanted:
         return replication.is_receiving and not replication.acknowledges

@@ -3,6 +3,9 @@
 Before the switch, the primary disables writes. After it, a node that holds the discarded history
 only stops its server and replaces its data: one node with the restored data, and the others with a
 clone. That one node alone is elected until the new history has a durability record.
+
+The *switch* is the store transaction that sets `first_epoch`. All earlier epochs then belong to the
+discarded history.
 """
 
 from primacy.cluster.actions import (

@@ -1,4 +1,12 @@
-"""Decides when an elected node steps down because its server has crashed, hangs or is stuck."""
+"""Decides when an elected node steps down because its server has crashed, hangs or is stuck.
+
+The planner asks `why_not_to_start` before the server runs, `why_not_to_open` during the promotion,
+`step_down_reason` afterwards, and `lasting_hang` whenever the server does not answer. Each returns
+the reason, or None to stay.
+
+Stepping down is always safe, but it interrupts clients. Most checks therefore also require that the
+fault has lasted, and that the other nodes could elect a primary without this one.
+"""
 
 import math
 from collections.abc import Collection

@@ -7,6 +7,9 @@ acknowledges only after it has read its name in the record.
 Returning from asynchronous replication takes two changes: members join first, and then the required
 count is raised. In a single change, a commit that a replica had received before it began to
 acknowledge would wait forever.
+
+The *marker* is a write of the primary's own. A replica that has it has every write that was
+acknowledged before it.
 """
 
 from dataclasses import dataclass
@@ -155,7 +158,15 @@ def resend(transition: Transition) -> Plan:
 
 
 def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
-    """Return the next durability record, or None if no change is needed."""
+    """Return the next durability record, or None if no change is needed.
+
+    Unless the policy is asynchronous, the first of these that applies is chosen:
+
+    1. Add the replicas that have caught up.
+    2. Remove the members that should leave, if enough others acknowledge.
+    3. Lower `acks` to the policy's value, or raise it once enough members acknowledge.
+    4. Degrade, if the policy allows it.
+    """
     if policy.acks == 0:
         return _asynchronous_goal(record)
     fit = [node for node in ack_nodes(view, policy) if _may_join(view, policy, record, node)]

@@ -1,7 +1,10 @@
 """Plans an operator's request to one node: reinitialise it, or restart its server or agent.
 
-A task names the instance to replace (`of`), so it takes effect only once. It waits while the sync
-set cannot spare the node.
+A task's field `of` names what is to be replaced: the data's incarnation, the server's count of
+starts, or the agent's process. While the node still has that value, the work remains to be done.
+Once it has another, only the outcome is recorded, so a task takes effect only once.
+
+A task waits while the sync set cannot spare the node.
 """
 
 from primacy.cluster.actions import (
@@ -26,8 +29,10 @@ LOOK_AGAIN_S = 0.2
 SWITCH_WITHIN_S = 20.0
 """How long a change of programs that keeps failing is tried."""
 UNCURED_AFTER_S = 10.0
-"""A new agent then reports its restart although replication fails, which may take a restart of the
-server as well."""
+"""After this time, a restarted agent reports success even if replication still fails.
+
+The cure may need a restart of the server as well, which is a separate task.
+"""
 
 
 def plan_task(view: View, policy: Policy) -> Plan | None:

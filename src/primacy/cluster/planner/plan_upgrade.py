@@ -3,6 +3,9 @@
 The primary shuts down, keeps its lease, and converts its data while the replicas stop at the end of
 its log. It then switches to a new history, which `plan_restore` starts like a restored one. See
 docs/contributors/protocols/upgrade.md.
+
+The record's `awaited` lists the replicas, and the archiver, that have not reached the end of the
+log yet. The *held* replica stays stopped with the old version, so that a rollback is possible.
 """
 
 from primacy.cluster.actions import (
@@ -85,7 +88,10 @@ def _as_primary(view: View, policy: Policy, record: UpgradeRecord) -> Plan:
 
 
 def _why_not_ready(view: View, policy: Policy, name: str, end: Position) -> str:
-    """A replica that has the whole log may take as long as it needs to apply it."""
+    """Return a reason to give up on an awaited replica or the archiver, or "" to go on waiting.
+
+    A replica that has the whole log may take as long as it needs to apply it.
+    """
     is_late = view.store.upgrade_for_s > STRAGGLER_S
     if name == ARCHIVE:
         return "the remaining log could not be archived" if is_late else ""

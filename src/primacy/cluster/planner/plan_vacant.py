@@ -5,6 +5,10 @@
 - The previous primary may return if its log is intact, after letting the others go first and
   comparing its log with theirs (`plan_former`).
 - Any other node seals, publishes its position, and claims if the promotion rule allows it.
+
+To *seal* is to stop receiving the old epoch's log for good, and to publish where it ends. In this
+module, `own` is this node's seal, and `accepted` names the nodes whose loss an operator has
+accepted. The rules are in docs/contributors/protocols/failover.md.
 """
 
 import math
@@ -137,7 +141,10 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
 
 
 def _has_left_for_upgrade(view: View, record: DurabilityRecord) -> bool:
-    """Such a primary is sound, and has what is not replicated, such as unlogged tables."""
+    """Whether the recorded primary stopped only for an upgrade, which then failed.
+
+    It should return, since it is sound and has what is not replicated, such as unlogged tables.
+    """
     upgrade = view.store.upgrade
     if upgrade is None or upgrade.phase not in BEFORE_SWITCH or not upgrade.failure:
         return False
@@ -247,7 +254,10 @@ def _broken(view: View, epoch: Epoch) -> Plan:
 
 
 def _unless_table_is_lost(view: View, verdict: Verdict, accepted: tuple[NodeId, ...]) -> Verdict:
-    """The former primary has the rest of the transaction that has dropped the table."""
+    """Forbid the promotion if a partly received transaction has dropped a table here.
+
+    Only the former primary has the rest of that transaction.
+    """
     table, record = view.engine.lost_table, view.store.durability
     if not table or record is None or record.primary.node in accepted:
         return verdict
@@ -341,6 +351,7 @@ def _judge(view: View, policy: Policy, own: SealNote, accepted: tuple[NodeId, ..
 def _judge_by_seals(
     view: View, policy: Policy, own: SealNote, accepted: tuple[NodeId, ...]
 ) -> Verdict:
+    """Apply the promotion rule for the durability record: missing, synchronous or asynchronous."""
     record = view.store.durability
     notes = list(view.store.seals.values())
     candidates = [note for note in notes if _can_lead(view, policy, note)]
@@ -378,7 +389,11 @@ def _judge_by_seals(
 
 
 def _was_away(view: View, policy: Policy, own: SealNote) -> bool:
-    """If the policy asks for replicas, the lossy record is left over from an override."""
+    """Whether to refuse this node after an asynchronous epoch because it may be far behind.
+
+    That also applies if the policy asks for replicas, since the asynchronous record is then left
+    over from an override.
+    """
     is_refused = policy.absent_failover == "refuse" or policy.acks > 0
     return is_refused and not is_recent(view, policy, own)
 

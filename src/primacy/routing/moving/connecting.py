@@ -1,4 +1,9 @@
-"""How a movable session waits for its client's login, and opens connections to servers."""
+"""How a movable session waits for its client's login, and opens connections to servers.
+
+This is the base of `MovableSession`. `BaseSession` chooses a destination, which the code calls
+`found`. The session then waits for a *turn* in that server's queue (`../pacing.py`), connects, and
+waits for the first byte. The engine's hooks do the login itself.
+"""
 
 import asyncio
 import zlib

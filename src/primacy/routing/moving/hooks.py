@@ -1,4 +1,10 @@
-"""What an engine's session has to supply, and may supply, for `MovableSession` to move it."""
+"""What an engine's session has to supply, and may supply, for `MovableSession` to move it.
+
+A session begins with `_greet`, `_call` and `_log_in`. Before a planned stop, `_save` reads its
+state and `_say_goodbye` ends its server connection. After a crash, `_recall` may supply the state
+instead. On the next server, `_call` and `_log_in` run again, and `_check_writes` follows if the
+session's primary has changed. A hook raises `Unmovable` to end the session with a reason.
+"""
 
 from abc import ABC, abstractmethod
 

@@ -1,4 +1,13 @@
-"""What the movable sessions of one router share: their upkeep and their counts."""
+"""What the movable sessions of one router share: their upkeep and their counts.
+
+`SessionMode` runs three background tasks:
+
+- *Upkeep* has idle sessions read their state, so that they can survive a crash, and reconnects
+  those that have no server.
+- When a switchover is announced, idle sessions are *released*: they leave their server before
+  writes pause.
+- The numbers of moved and ended sessions are written to the store, for `primacy history`.
+"""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -49,18 +58,20 @@ async def local_link(context: SessionContext) -> AsyncIterator[Link]:
 
 
 class Kept(Protocol):
+    """A session, as the background tasks and the surveys see it."""
+
     def is_due(self) -> bool:
         """Whether the session should read its state or reconnect. Called at intervals."""
         ...
 
     async def upkeep(self) -> bool:
-        """Have it do so. Return whether it has read its state."""
+        """Read the state or reconnect. Return whether the session has read its state."""
         ...
 
     def note_idle(self) -> None: ...
 
     async def release(self) -> None:
-        """Have it leave its server if it has sent nothing since `note_idle`."""
+        """Leave the server if the client has sent nothing since `note_idle`."""
         ...
 
     async def describe(self) -> SessionReport: ...

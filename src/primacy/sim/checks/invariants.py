@@ -3,6 +3,9 @@
 This module checks consensus, the store, leases and fencing; `ledger` checks the database log.
 `docs/contributors/simulator.md` lists all invariants. The first violation stops the run. The cost
 of a check is proportional to what the step changed.
+
+The simulated components know this object as their `witness`, and call its `on_...` methods. Since
+it sees every step of the protocols, it also fires the triggers (`moments`) for which faults wait.
 """
 
 import math

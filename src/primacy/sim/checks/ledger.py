@@ -2,6 +2,10 @@
 
 A node's own bookkeeping is not trusted. A commit is checked against the replicas' disks, and an
 acknowledgement against the seal in the store and on the replica's disk.
+
+The modelled servers report their steps to the `on_...` methods, and `invariants.py` passes on the
+store's records. Each write has a unique `uid`. The central check has two halves: `on_commit` adds a
+write to `acknowledged`, and `on_epoch` requires each new primary's log to have all of those.
 """
 
 from collections.abc import Callable
@@ -33,6 +37,7 @@ class Ledger:
         """The writes that must never be lost, by `uid`."""
         self.commits_count = 0
         self.late_count = 0
+        """How often a commit was acknowledged although a newer epoch had already begun."""
         self.lost_count = 0
         """The number of acknowledged writes that were lost while the policy allowed it."""
         self.restores = Restores(fail)
@@ -46,8 +51,10 @@ class Ledger:
         self._opened: set[Epoch] = set()
         self._seals: dict[NodeId, SealNote] = {}
         self._begun: dict[Epoch, frozenset[int]] = {}
+        """The writes that each epoch's primary had when it wrote its epoch row."""
         self._committed: set[int] = set()
         self._unprotected: dict[int, Record] = {}
+        """The writes that were committed under a policy that allows their loss."""
         self._is_loss_in_force = False
         self.is_upgrading = False
         """While the data is being converted, a single disk may be the only way back."""
@@ -286,6 +293,7 @@ class Ledger:
         first: int,
         records: tuple[Record, ...],
     ) -> None:
+        """Check that the replica's log agrees with its source's just before the new records."""
         del records
         theirs = source.files.log
         if first > len(theirs) + 1:

@@ -1,4 +1,9 @@
-"""Sequential models for the linearizability checker: a register, lock, queue and counter."""
+"""Sequential models for the linearizability checker: a register, lock, queue and counter.
+
+Each implements `Model` of `linearizability.py`. `after` returns the states that can follow a
+request with a given answer, and none if that answer is impossible. `after_open` does the same for
+an *open* request, whose answer never arrived.
+"""
 
 from collections.abc import Hashable, Sequence
 

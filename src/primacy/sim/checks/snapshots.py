@@ -28,6 +28,7 @@ class SeenKv(Kv):
     """Called for each lease that expired."""
     _since: list[tuple[LogIndex, Term, bytes, Applied]]
     _copy: Kv | None = None
+    """The state restored from the last snapshot, or None if it is not to be compared."""
 
     def apply(self, index: LogIndex, term: Term, data: bytes) -> Applied:
         applied = super().apply(index, term, data)
@@ -73,6 +74,7 @@ class SeenKv(Kv):
         self._since = []
 
     def _go_on(self, copy: Kv, meta: SnapshotMeta, pieces: tuple[bytes, ...]) -> None:
+        """Replay the recorded entries on the previous snapshot, and compare all results."""
         for index, term, data, applied in self._since:
             if (other := copy.apply(index, term, data)) != applied:
                 raise _broken(f"entry {index}: {applied}, and {other} after a restart")

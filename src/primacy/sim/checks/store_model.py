@@ -74,8 +74,8 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
                     return ()
                 return (_state(answer.revision, items),)
             case Txn(), TxnResult():
-                held = _holds(dict(state.items), request.compares)
-                if held is not None and held != answer.is_success:
+                comparison = _holds(dict(state.items), request.compares)
+                if comparison is not None and comparison != answer.is_success:
                     return ()
                 ops = request.then if answer.is_success else request.otherwise
                 return _answered(state, ops, answer)
@@ -85,9 +85,9 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
     def after_open(self, state: StoreState, request: StoreRequest) -> Sequence[StoreState]:
         if isinstance(request, Range):
             return ()
-        held = _holds(dict(state.items), request.compares)
-        branches = [request.then] if held is not False else []
-        branches += [request.otherwise] if held is not True else []
+        comparison = _holds(dict(state.items), request.compares)
+        branches = [request.then] if comparison is not False else []
+        branches += [request.otherwise] if comparison is not True else []
         return [after for ops in branches if (after := _unheard(state, ops)) != state]
 
     def is_read(self, request: StoreRequest) -> bool:
@@ -140,6 +140,7 @@ def _touched(request: StoreRequest) -> list[tuple[str, bool]]:
 
 
 def _answered(state: StoreState, ops: Sequence[Op], answer: TxnResult) -> Sequence[StoreState]:
+    """Return the state after a transaction's branch, or nothing if `answer` contradicts it."""
     items = dict(state.items)
     revision = answer.revision
     is_changing = _changes(items, ops)

@@ -36,7 +36,9 @@ class Group:
     opens: list[StoreOperation] = field(default_factory=list)
     """All writes so far whose responses were lost."""
     window: list[StoreOperation] = field(default_factory=list)
+    """The answered operations that have not been checked yet."""
     configs: set[Config[StoreState]] = field(default_factory=lambda: {(StoreState(), 0)})
+    """The possible states so far, each with a bit mask of the `opens` that it has applied."""
 
 
 @dataclass(slots=True, eq=False)
@@ -145,6 +147,7 @@ class Histories:
         return window, spared
 
     def _story(self, group: Group) -> str:
+        """Explain a window that cannot be linearized, for the failure's message."""
         smallest, spared = self._smallest(group)
         states = sorted({str(state) for state, _ in group.configs})
         used = [used for _, used in group.configs]

@@ -1,6 +1,11 @@
 """The engine interface for a modelled server, with the behaviour and errors of `engines.mariadb`.
 
 One agent calls one method at a time. A call fails if the server exits.
+
+`server_model.py` has the server's state and its handling of writes. This class adds the methods
+that the real agent calls. `_pass` lets virtual time go by, during which a fault can strike, so the
+methods check again afterwards that the server is running. `trace.sometimes` counts a situation for
+the report on coverage.
 """
 
 import asyncio

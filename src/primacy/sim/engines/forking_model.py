@@ -27,6 +27,7 @@ class ForkingFiles(Files):
         self.torn_after: Position | None = None
         """The record after which the log has, or is about to receive, a part of another."""
         self.hole_after: int | None = None
+        """The last record before a hole. What follows cannot be replayed, and a crash loses it."""
         self.removed_until = 0
         """The last record that is no longer available to a rewound node."""
         self.is_rewinding = False

@@ -3,6 +3,10 @@
 A stream is an ordered connection that breaks on a partition or when either end dies. A receiver
 logs in, unless it is locked out, and asks on the same connection for the records after its last
 one. If the source does not have that record, the logs have diverged and the receiver stops.
+
+A message is a call of a method at the other end, which the simulated network delays. Each carries
+the number of its connection, so that those of an abandoned one are ignored. `witnesses` are the
+checks of the invariants.
 """
 
 from collections.abc import Callable, Mapping

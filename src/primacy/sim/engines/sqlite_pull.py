@@ -92,6 +92,7 @@ class PullSource(Sender):
         self._part(node)
 
     def _part(self, node: NodeId) -> None:
+        """Disconnect a node, but keep what it has acknowledged."""
         connection = self._logins.get(node)
         super().detach(node)
         if connection is not None:
@@ -111,6 +112,7 @@ class PullSource(Sender):
         self._deliver(self._engine.fleet[node], self._receiver(node).on_let_in, connection)
 
     def prove(self, node: NodeId, connection: int, greeting: Greeting) -> None:
+        """Answer a greeting: refuse it, report a purged or diverged log, or begin to stream."""
         engine = self._engine
         receiver = self._receiver(node)
         if self._logins.get(node) != connection:

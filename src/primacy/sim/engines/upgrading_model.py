@@ -27,7 +27,9 @@ class UpgradingModel(StoppingModel):
     _stopped: tuple[str, Files] | None = None
     """The attempt for which the server last stopped, and its data at that time."""
     _converted = ""
+    """The attempt whose converted data waits to be installed, if any."""
     _replaced: tuple[str, Epoch, Files] | None = None
+    """The attempt, epoch and result of the last replacement, so that a repeat is harmless."""
     _end = 0
 
     @property
@@ -105,6 +107,7 @@ class UpgradingModel(StoppingModel):
         return self._replaced == (attempt, epoch, self.files)
 
     async def _replace(self, attempt: str, epoch: Epoch) -> None:
+        """Start a new history from the data with which the server stopped for this attempt."""
         await self.kill()
         if not self._has(attempt, epoch):
             if self._stopped is None or self._stopped[0] != attempt:

@@ -2,6 +2,10 @@
 
 Each fault has its own random stream, which its delayed steps (`after`, `later`, `at_next`) also
 use. Adding or removing a fault therefore does not change the draws of the others.
+
+A fault is a function of the node that was drawn for it. It can wait for a *trigger*, which is a
+step of the protocol such as a claim. The basic failures of hosts, agents and links schedule their
+own repair, after a random time between `low_s` and `longest_s` or `high_s`.
 """
 
 import random
@@ -68,6 +72,7 @@ class FaultContext:
     # ---- scheduling
 
     def within(self, lot: random.Random, action: Action, *arguments: object) -> None:
+        """Run `action` with `lot`, a fault's own random stream, as `rng`."""
         outer, self.rng = self.rng, lot
         try:
             action(*arguments)
@@ -232,6 +237,7 @@ class FaultContext:
         self.later(low_s, high_s or 4 * self.ttl_s, undo, cut)
 
     def both_ways(self, name: NodeId) -> list[tuple[str, str]]:
+        """Return all links from and to a node, as (source, target)."""
         others = [each for each in self.names if each != name]
         links: list[tuple[str, str]] = [(name, each) for each in others]
         return links + [(each, name) for each in others]

@@ -53,6 +53,8 @@ class DamageFaults:
         self.kinds = {kind: self._alone(fault) for kind, fault in faults.items()}
 
     def _alone(self, fault: Callable[[NodeId], None]) -> Callable[[NodeId], None]:
+        """Wrap a fault so that it is skipped unless all copies are known to be sound and equal."""
+
         def strike(name: NodeId) -> None:
             context = self._context
             if not self._is_started:

@@ -48,6 +48,7 @@ class ForkFaults:
         }
 
     def _strike(self, begin: Callable[[ForkingModel], None], _: NodeId) -> None:
+        """Begin a fault on the primary, but only if the cluster has been healthy for a while."""
         context = self._context
         primary, now_s = context.primary(), context.world.now_s
         is_whole = all(each.process.is_up for each in self._engines.values())
@@ -62,10 +63,12 @@ class ForkFaults:
         expect_writes(self._context, for_s, f"the crash of {primary.node}")
 
     def _tear(self, primary: ForkingModel) -> None:
+        """Leave a partial record after the primary's last durable one, in every node's log."""
         for each in self._engines.values():
             each.files.torn_after = primary.files.position(primary.files.synced)
 
     def _torn_record(self, primary: ForkingModel) -> None:
+        """Crash the primary within a record, and check later that no node has been cloned."""
         before = {node: each.files for node, each in self._engines.items()}
 
         def check() -> None:

@@ -1,6 +1,8 @@
 """Faults that change the members of the store and the nodes eligible for the sync set.
 
-They write the same target as `primacy node`, but do not wait for one change before the next.
+The *target* is the record that lists the wanted voters and learners, towards which the store's
+leader moves. These faults write it as `primacy node` does, but do not wait for one change before
+the next. A *passive* node is one that the policy keeps out of the sync set.
 """
 
 from collections.abc import Callable, Collection
@@ -56,7 +58,10 @@ class MembershipFaults:
             self._context.after(OPERATOR_LOOKS_AFTER_S, self._empty_unwilling_disks)
 
     def _empty_unwilling_disks(self) -> None:
-        """A founder that was removed before it saw any change joins only with an empty disk."""
+        """Wipe the members that cannot join again, as an operator would.
+
+        A founding member that was removed before it saw any change joins only with an empty disk.
+        """
         context = self._context
         leader = context.leader()
         member = None if leader is None else context.nodes[leader].member.member
@@ -132,8 +137,11 @@ class MembershipFaults:
         self._context.write(Put(TARGET_KEY, self._value))
 
     def _change_to(self, voters: list[NodeId], then: Callable[[], None]) -> None:
-        """The leader may have begun another change just before it applied this target. That
-        configuration is in effect at once, and the loss of a disk could take its majority."""
+        """Ask for these voters, and call `then` once no other configuration is in effect.
+
+        The leader may have begun another change just before it applied this target. That takes
+        effect at once, and the loss of a disk could then cost it its majority.
+        """
 
         def is_reached(member: StoreMember) -> bool:
             now = member.kv.membership

@@ -76,6 +76,7 @@ class PartialFaults:
     def _strike(
         self, kind: str, begin: Callable[[ModelEngine], None], name: NodeId, *, is_load: bool
     ) -> None:
+        """Begin a fault if the cluster has been quiet, and schedule its checks and its repair."""
         context = self._context
         primary, now_s = context.primary(), context.world.now_s
         if primary is None or not context.ledger.is_settled(primary):

@@ -1,8 +1,12 @@
 """Restores in place, amid other faults and with nodes that miss the switch.
 
-The job is modelled with its real transactions. Archiving reads the primary's log, and the restored
-data is an empty log that names its history. Rolling forward archives nothing, so the checks take
-the writes that exist when its first step ends for those that the operator has given up.
+A client plays the job, with the real transactions of `cluster/restore.py`: it stops writes,
+archives the log, stages the restored data on one node, and switches to the new history. If that
+node fails, it begins again on any suitable one. Archiving only tells the checks which writes are
+safe, and the restored data is an empty log that names its history.
+
+To *roll forward* is to restore from an archive that is newer than the nodes. That archives nothing,
+so the checks treat all writes that exist after its first step as given up by the operator.
 """
 
 from collections.abc import Callable, Mapping
@@ -80,6 +84,7 @@ class RestoreFaults:
             context.revive(name)
 
     def _restore(self, name: NodeId) -> None:
+        """Start the job, and perhaps crash a replica, the primary or the restoring node."""
         context, rng = self._context, self._context.rng
         if self.is_running or not context.ledger.durability:
             return

@@ -1,4 +1,14 @@
-"""Upgrades of both kinds, amid other faults. The jobs are modelled with their real transactions."""
+"""Upgrades of the database, amid other faults.
+
+A client plays the upgrade job, with its real transactions. It reads the records every `POLL_S` and
+takes the next step:
+
+- A *rolling* upgrade restarts the replicas one at a time, and asks for a switchover when only the
+  primary is left.
+- A *conversion* is requested of the primary, and the agents carry it out
+  (`cluster/planner/plan_upgrade.py`). The job goes back to the old data if the new history does not
+  start. Otherwise it releases the replica that holds the old version, or sometimes rolls back.
+"""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -95,6 +105,7 @@ class UpgradeFaults:
         await store.txn(Txn((absent(key),), (Put(key, value, lease),)))
 
     async def _convert(self, clock: Clock, view: StoreView, record: UpgradeRecord) -> Txn | None:
+        """Return the next transaction of a conversion, or None if there is nothing to write now."""
         context, trace = self._context, self._context.world.trace
         if record.phase == "ended":
             self.is_running = context.ledger.is_upgrading = False
@@ -118,6 +129,7 @@ class UpgradeFaults:
         return upgrade.put_txn(view, replace(record, phase="ended"))
 
     def _start(self, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord) -> Txn | None:
+        """Watch a new history start, and go back to the old data if its node fails."""
         context = self._context
         if context.nodes[attempt.node].agent_process.is_running:
             self._seen_s = context.world.now_s
@@ -137,6 +149,7 @@ class UpgradeFaults:
     def _roll_back(
         self, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
     ) -> Txn | None:
+        """Switch to the old data once the primary has stopped writes and its log is archived."""
         end = attempt.stopped_at
         if end is None or view.primary is None:
             return None

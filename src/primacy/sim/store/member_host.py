@@ -1,6 +1,10 @@
 """Runs a real store member with a simulated disk, timer and network.
 
 Only `MemberFiles` survives a crash.
+
+`StoreMember` does no I/O: each step takes an event and returns effects. `MemberHost` turns those
+into simulated messages and disk writes, and feeds their results back as events. The `Seen...`
+classes are the real ones with added reports to the `witness`, which checks the invariants.
 """
 
 from collections.abc import Callable, Iterable

@@ -97,6 +97,7 @@ class SimStore:
         self._opening: asyncio.Future[SessionId] | None = None
         self._sequence = 0
         self._open: set[int] = set()
+        """The sequence numbers of the writes that are still in progress."""
 
     # ---- the `Store` interface
 
@@ -182,6 +183,7 @@ class SimStore:
     async def _looked_at(
         self, batches: AsyncIterator[WatchBatch], key: str, after: int
     ) -> AsyncIterator[WatchBatch]:
+        """Pass the batches on, and have each checked for a gap since the one before."""
         async for batch in batches:
             self._on_watched(self._node, key, after, batch)
             after = batch.revision
@@ -204,6 +206,7 @@ class SimStore:
     def _hand_over(
         self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", batch: WatchBatch | None
     ) -> None:
+        """Deliver a batch to a watch. None means that a snapshot has replaced the history."""
         if host.node == self._node:
             queue.put_nowait(batch)
         else:

@@ -36,7 +36,10 @@ HOLDING: Mapping[bytes, tuple[Ended, str]] = {
     b"binlog": (Ended.OTHER_STATE, "BINLOG"),
     b"set_resource_group": (Ended.OTHER_STATE, "SET RESOURCE GROUP"),
 }
-"""No server shows what these hold. The router must have seen each of them, and its release."""
+"""Statements that acquire something which no server lists, such as a table lock.
+
+The router must have seen each of them, and its release.
+"""
 
 STATEMENTS: Mapping[bytes, Effect] = {
     **_all(Effect.NONE, server_lists.STATELESS_STATEMENTS),
@@ -69,7 +72,10 @@ NEUTRAL_VALUES: Mapping[bytes, bytes | None] = {
     b"character_set_database": None,
     b"collation_database": None,
 }
-"""Variables that end a session unless they have this value. With None, any assignment does."""
+"""Variables that keep a session from moving unless they have the value given here.
+
+None means that any assignment prevents a move.
+"""
 
 READ_APART = frozenset(
     b"timestamp insert_id identity last_insert_id character_set_connection".split()
@@ -97,7 +103,10 @@ READ_AT_EXECUTION = frozenset(
     b" sql_log_bin sql_notes sql_warnings sql_select_limit lc_messages profiling identity"
     b" long_query_time character_set_results".split()
 )
-"""Any other variable, such as `div_precision_increment`, may be read at PREPARE."""
+"""Variables that do not affect how a statement is prepared.
+
+Any other, such as `div_precision_increment`, may be read at PREPARE.
+"""
 
 # ---- functions
 

@@ -10,6 +10,7 @@ from primacy.routing.moving.mysql.packets import EOF, ERROR, HEADER_BYTES, OK, C
 RESULT_BYTES_MAX = 16 * 1024 * 1024 - 2
 """The limit for the answer to one of the router's own statements."""
 TIMED_OUT = (1969, 3024)
+"""The errors of MariaDB and MySQL for a statement that exceeds the session's time limit."""
 TIMEOUTS_MAX = 100
 
 
@@ -35,13 +36,20 @@ def query(text: bytes) -> bytes:
 
 
 def _is_counted_as_set(payload: bytes) -> bool:
-    """Too high a count would hide an assignment by stored code, so this errs the other way."""
+    """Whether a command of the router certainly raises the server's `Com_set_option`.
+
+    The router detects assignments by stored code from the part of that counter which it cannot
+    explain. Counting too many of its own would hide one, so doubtful commands are left out.
+    """
     is_assignment = payload[1:7] in (b"SET @@", b"SET @`", b"SET NA", b"SET TR")
     return payload[0] == Command.SET_OPTION or (payload[0] == Command.QUERY and is_assignment)
 
 
 class Channel:
-    """The caller sets the deadlines. Raises `Corrupt` or `ConnectionError`."""
+    """Numbered packets on a `Link`.
+
+    The caller sets the deadlines. The methods raise `Corrupt` or `ConnectionError`.
+    """
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -116,10 +124,13 @@ class Channel:
         return number(first, 1, 4), number(first, 5, 2)
 
     async def _read_part(self) -> tuple[list[bytes], bytes]:
-        """Return the packets up to the next EOF, and that."""
-        found = []
+        """Return the packets before the next EOF packet, and the EOF packet itself.
+
+        A packet of nine or more bytes with the same first byte is a row.
+        """
+        payloads = []
         left_bytes = RESULT_BYTES_MAX
         while (payload := await self.read_answer(left_bytes))[0] != EOF or len(payload) >= 9:
-            found.append(payload)
+            payloads.append(payload)
             left_bytes -= len(payload)
-        return found, payload
+        return payloads, payload

@@ -1,6 +1,14 @@
 """Separates the code of a MySQL statement from its strings, numbers and comments. No I/O.
 
 The patterns are built from the lexer's fragments, and work on the bytes that a client sends.
+
+A `Reader` is used in four steps:
+
+1. `normalised` exposes the contents of executable comments, such as `/*!50000 ... */`.
+2. `code` replaces literals and comments with spaces.
+3. `pieces` splits the result into statements.
+4. `terms` lists the words of one. For `SET @a = f('x')`, those are `SET`, `a` with the prefix `@`
+   and the follower `=`, and `f` with the follower `(`.
 """
 
 import re
@@ -75,7 +83,11 @@ class Reader:
         return self._pieces.findall(normalised) if b";" in normalised else [normalised]
 
     def cut(self, part: bytes) -> tuple[bytes, bytes]:
-        """Return the complete tokens of a part of a text, and what to put before the next part."""
+        """Split a part of a long statement before its last token, which may be incomplete.
+
+        Return the complete tokens, and the text to put before the next part. A long unfinished
+        string or comment is shortened to what is needed to find its end.
+        """
         if self.charset in _MULTIBYTE:
             part = _MULTIBYTE[self.charset].sub(REPLACEMENT, part)
         closed = self._closed.match(part)
@@ -102,7 +114,11 @@ def reader_for(
     has_escapes: bool = True,
     has_ansi_quotes: bool = False,
 ) -> Reader:
-    """`version` is that of executable comments, such as 80402."""
+    """Build the reader for one combination of server and settings.
+
+    `version` is written as in executable comments, such as 80402. The four patterns are those of
+    `code`, `terms`, `pieces` and `cut`, in this order.
+    """
     options = {"backslash_escapes": has_escapes, "ansi_quotes": has_ansi_quotes}
     # Only a routine in another language can have MySQL's dollar quotes, which would add a group.
     rules = lexer.syntax("mariadb", **options)

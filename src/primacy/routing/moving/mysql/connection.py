@@ -1,7 +1,12 @@
 """The part of a MySQL session that logs in, and that puts questions to other routers.
 
-A session gets a new ID on each server. Before a `KILL` with a literal ID, the router therefore asks
-the routers of all nodes what that ID means now.
+`Connection` is the base of the class in `session.py`. It passes the first server's greeting to the
+client, relays the login through `login.py`, and repeats it on later servers. `ConnectionMode` has
+what the sessions of a router share, and answers the questions of `questions.py`.
+
+The client is greeted with a connection ID that the router has chosen, because a session gets a new
+ID on each server. Before a `KILL` with a literal ID, the router therefore asks the routers of all
+nodes what that ID means now.
 """
 
 import asyncio
@@ -52,7 +57,10 @@ FIRST_ID = 1 << 30
 """The router's connection IDs are random numbers from here to twice as much."""
 USERS_KEPT = 10_000
 READINGS_AT_ONCE = 32
-"""Otherwise a crowd of sessions would finish together, and could all miss the end of a drain."""
+"""How many sessions may read their state at one time.
+
+Without a limit, a crowd would finish together, and could all miss the end of a drain.
+"""
 
 _SHUTTING_DOWN, _ACCESS_DENIED, _TOO_MANY = 1053, 1045, (1040, 1203, 1226)
 _BAD_HANDSHAKE = b"\xff\x13\x04#08S01"
@@ -245,7 +253,11 @@ class Connection(MovableSession):
         return None
 
     async def _translate_kill(self, wanted: int) -> int | None:
-        """An ID that is not translated means what it does without a router."""
+        """Return the ID that the server should get in a KILL for `wanted`.
+
+        The router's ID of a session on the same server is translated. The result is None for an ID
+        that a session had on a former server. Any other stays as it is.
+        """
         question = FindConnection(wanted, self._login.user)
         place = await self._mode.find(question, self._context)
         place = place or await self._find_elsewhere(question)
@@ -301,6 +313,10 @@ class Connection(MovableSession):
         return await self._restore(found)
 
     def _on_refusal(self, client: Channel, error: ServerError) -> None:
+        """Raise `Unmovable` if a moving session is refused for good, and otherwise the error.
+
+        A new client is sent the error and disconnected, unless another server can still be tried.
+        """
         if self._is_started and error.code not in (_SHUTTING_DOWN, *_TOO_MANY):
             raise Unmovable(Ended.LOGIN, f"that server refuses its login: {error}")
         if self._phase is Phase.BOUND or (not self._is_started and error.code != _SHUTTING_DOWN):
@@ -343,7 +359,10 @@ class Connection(MovableSession):
         return accepted
 
     async def _explained(self, error: ServerError, found: Destination) -> ServerError:
-        """The hint is the same for every user name, so that it does not show which exist."""
+        """Add a hint to "access denied" over TLS if any account requires a client certificate.
+
+        The hint is the same for every user name, so that it does not show which exist.
+        """
         if error.code == _ACCESS_DENIED and self._client.tls is not None:
             question = questions.CountCertifiedAccounts()
             count = await self._try_asking(found.node, question, questions.Count)
@@ -352,7 +371,10 @@ class Connection(MovableSession):
         return error
 
     async def _vouched(self, accepted: bytes) -> bytes:
-        """The server vouches for its own certificate, but the client has seen the router's."""
+        """Return MariaDB's OK packet with a proof for the router's certificate.
+
+        The server's proof is for its own certificate, which the client has not seen.
+        """
         if self._client.tls is None or not packets.has_certificate_proof(accepted):
             return accepted
         with suppress(ServerError):

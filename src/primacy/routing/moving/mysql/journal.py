@@ -101,7 +101,11 @@ class Journal:
         return self._add(entry)
 
     def _add(self, entry: _Entry) -> None:
-        """Drop the entry that this one overrides, unless anything may have depended on it."""
+        """Append an entry, and drop an earlier one that assigns the same variables.
+
+        The earlier one stays if the new value is computed from it, or if it changed how a later
+        entry's value was parsed.
+        """
         if not self.is_complete:
             return
         entries = self._entries

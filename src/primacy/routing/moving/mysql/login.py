@@ -3,6 +3,8 @@
 The server decides every login. A proof of `mysql_native_password` and the stored hash reveal a key
 that logs in again. `caching_sha2_password` needs the password itself on a server that has not seen
 it, so the router asks for it. Other methods are relayed, and cannot be repeated.
+
+The *scramble* is the server's random challenge, and the *proof* is the client's answer to it.
 """
 
 import base64
@@ -57,7 +59,7 @@ class Login:
         return self._secret is None and self._plugin == NATIVE
 
     def learn(self, hashes: Iterable[bytes]) -> None:
-        """Take what may be the account's stored hash for the native method."""
+        """Recover the native method's key from the proof, if one of `hashes` is the account's."""
         for stored in hashes:
             key = _xor(self._proof, _sha1(self._scramble + stored))
             if hmac.compare_digest(_sha1(key), stored):
@@ -112,7 +114,12 @@ class Login:
         raise packets.violation("the login does not end")
 
     async def _get_password(self, server: Channel, known: bytes | None, *, is_needed: bool) -> None:
-        """Like the server, do not ask a client whose proof fits a known password."""
+        """Obtain the password for `caching_sha2_password`, and send it on if `is_needed`.
+
+        The client is not asked if its proof fits `known`, the password of an earlier login. Without
+        TLS, it encrypts the password with the router's public key. If it uses the server's key
+        instead, the router learns nothing, and the session cannot move.
+        """
         password = known
         if password is not None and self._is_proved(password):
             self._client.write(_CACHED)
@@ -134,7 +141,7 @@ class Login:
         return hmac.compare_digest(_sha2_proof(password, self._scramble), self._proof)
 
     async def repeat(self, server: Channel, greeting: Greeting, database: bytes) -> None:
-        """Raises `ServerError` or `Unmovable`."""
+        """Log in to another server without the client. Raises `ServerError` or `Unmovable`."""
         secret, scramble = self._secret or b"", greeting.scramble
         prove: Callable[[bytes, bytes], bytes] = (
             _native_proof if self._plugin == NATIVE else _sha2_proof

@@ -29,7 +29,11 @@ class Capability(IntFlag):
 
 
 OFFERED = (1 << 24) - 1 - Capability.COMPRESS
-"""Compression and the later additions change the framing of requests or results."""
+"""The capabilities that the router offers to clients.
+
+Compression and the flags from bit 24 on are left out, because they change the framing of requests
+or results.
+"""
 OFFERED_BY_MARIADB = 0b1100
 """Of its own capabilities: bulk execution and extended type information."""
 
@@ -143,6 +147,7 @@ class Greeting:
 
     @property
     def is_mariadb(self) -> bool:
+        """MariaDB identifies itself by clearing the lowest capability bit."""
         return not self.capabilities & 1
 
     @property
@@ -166,6 +171,11 @@ class Greeting:
 
 
 def decode_greeting(payload: bytes) -> Greeting:
+    """Decode a server's first packet.
+
+    After the version string come the connection ID (at offset 0), the scramble (4 and 31), the two
+    halves of the capabilities (13 and 18), and the name of the login method (44).
+    """
     at = payload.find(0, 1) + 1
     if payload[:1] != b"\x0a" or not at or len(payload) < at + 44:
         raise violation("the server's greeting is invalid")
@@ -192,6 +202,7 @@ class Response:
         return number(self.head, 0, 4)
 
     def limited_to(self, capabilities: int) -> "Response":
+        """Return the response without the capabilities that the client was not offered."""
         kept = (self.capabilities & (capabilities | 1)).to_bytes(4, "little")
         own = bytes([self.head[28] & OFFERED_BY_MARIADB, 0, 0, 0])
         attributes = self.attributes

@@ -2,6 +2,10 @@
 
 Some of them cannot be restored. A drain waits for a client that is about to ask for one, and a
 session ends if it asks for one that has stayed on its former server.
+
+Such a value is *lost* from the move until a statement on the new server replaces it. A *follow-up*
+is a request that asks about the previous statement, as `SELECT FOUND_ROWS()` does. *Conditions* are
+the warnings and errors that SHOW WARNINGS lists. To *draw* from a sequence is to call NEXTVAL.
 """
 
 import re
@@ -28,6 +32,7 @@ class Expected(Enum):
     NO = auto()
     POSSIBLY = auto()
     ANNOUNCED = auto()
+    """The statement has used SQL_CALC_FOUND_ROWS, or may have drawn from a sequence."""
 
 
 class Previous:
@@ -72,7 +77,11 @@ class Previous:
         return self.follow_ups < FOLLOW_UPS_MAX and _is_question(request)
 
     def on_departure(self, lost: Iterable[Value], unused: Set[Name] = frozenset()) -> None:
-        """A sequence that is `unused` on this server may have been used on an earlier one."""
+        """Note the values that stay behind as the session leaves its server.
+
+        `unused` are the sequences without a previous value there. Only those that were unused on
+        all earlier servers too can be read correctly on the next.
+        """
         self.lost.update(lost)
         self.sequences = set(unused) if self.sequences is None else self.sequences & unused
         self.last, self.has_new_warnings = None, False
@@ -110,6 +119,7 @@ class Previous:
                 self._renew(step)
 
     def _renew(self, step: Step) -> None:
+        """Raise `Unmovable` if the step reads a lost value, and else note which it replaces."""
         readers = self._value_readers
         asks = step.asks.union(*(readers[name] for name in readers.keys() & step.effects.names))
         for value in self.lost & asks:
@@ -131,7 +141,11 @@ class Previous:
         self.lost.discard(Value.CONDITIONS)
 
     def on_insert_id(self, request: Request, payload: bytes, insert_id: int) -> None:
-        """An insert that supplies its own key reports it too, but leaves LAST_INSERT_ID() alone."""
+        """Note that LAST_INSERT_ID() is right again, if the server has generated `insert_id`.
+
+        The server also reports a key that the insert has supplied, but then leaves the function's
+        value alone. A key that may have come from the request therefore does not count.
+        """
         binary = insert_id.to_bytes(8, "little").rstrip(b"\0")
         is_parameter = payload[0] != Command.QUERY and binary in payload[EXECUTE_HEAD_BYTES:]
         is_spelled = re.search(rb"(?<!\d)%d(?!\d)|[(,=]\s*+@" % insert_id, payload)

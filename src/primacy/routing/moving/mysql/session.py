@@ -2,6 +2,15 @@
 
 Reading a session's state changes it and releases its locks, so that is done only before a planned
 stop. After a crash, a session continues if its journal is complete.
+
+This class implements the hooks of `../hooks.py` with these parts:
+
+- The *facts* (`facts.py`) are what the router has learnt from the session's requests.
+- The *inventory* is a server's stored code, and the *reach* is what the session may have done,
+  directly or through that code (`stored_code.py`).
+- A *reading* (`reading.py`) asks the server for the state, and `restoring.py` recreates it.
+- A session is *recalled* if its state comes from `journal.py` instead of a reading.
+- An *errand* is work that the router does before it lets a held request pass.
 """
 
 import asyncio
@@ -121,7 +130,7 @@ class MySqlMovableSession(Connection):
         return await self._inventory(self._destination, age_s=RECENT_S)
 
     async def _may_leave_early(self) -> bool:
-        """Only a session in which the reading can find no obstacle, since it would have to end."""
+        """Allow it only if a reading cannot find an obstacle, which would end the session."""
         facts, previous = self._commands.facts, self._commands.previous
         if previous.asks_follow_ups or facts.lock_names or await self._follow_up_wait_s() > 0:
             return False
@@ -208,6 +217,7 @@ class MySqlMovableSession(Connection):
         return True
 
     def _adopt(self, read: state.State, reading: Reading, unused: set[Name]) -> None:
+        """Save the state that was read, and note the values that cannot be restored."""
         facts, previous, reach = self._commands.facts, self._commands.previous, reading.reach
         unseen = reach.possible.settings if reading.has_unseen_assignments else set()
         is_unlogged = read.settings.get(b"sql_log_bin") in (b"0", b"OFF")
@@ -363,7 +373,11 @@ class MySqlMovableSession(Connection):
                 assert_never(errand)
 
     async def _review(self, review: unreplicated.Review) -> None:
-        """The agent records a volatile default, since it finds that in the binary log."""
+        """Refuse a request that may not replicate, or mark it as reviewed so that it passes.
+
+        A permitted unlogged write is recorded here. A volatile default is recorded by the agent,
+        which finds it in the binary log.
+        """
         guard, refuses = self._guard, self._context.policy.refuses_unreplicated
         if guard.is_logged is None:
             with suppress(ServerError):

@@ -1,6 +1,9 @@
 """A MySQL or MariaDB session's state, and the queries that read its values.
 
 The queries give the same answer whatever the session's character sets, SQL mode and limits are.
+
+Values are kept as SQL expressions that recreate them on another server. Text is written in
+hexadecimal, so `UTC` becomes `_utf8mb4 X'555443'`.
 """
 
 import re
@@ -90,6 +93,10 @@ def decode_variables(names: Sequence[bytes], result: Result) -> dict[bytes, byte
 
 
 def _variable(column: bytes, value: bytes | None, collation: bytes) -> bytes:
+    """Return an expression with a user variable's value, type and collation.
+
+    `column` is a column definition packet, whose last six bytes begin with the type and the flags.
+    """
     kind = column[-6]
     if value is None:
         return b"NULL"
@@ -106,7 +113,10 @@ def _variable(column: bytes, value: bytes | None, collation: bytes) -> bytes:
 
 
 def differences(wanted: Mapping[bytes, bytes], actual: Mapping[bytes, bytes]) -> list[bytes]:
-    """A newer server may have further switches in a list such as `optimizer_switch`."""
+    """Name the variables that do not have the wanted value.
+
+    Further switches that a newer server has in a list such as `optimizer_switch` do not count.
+    """
     return [
         name
         for name, value in wanted.items()
@@ -142,11 +152,11 @@ def position_of(engine: str) -> bytes:
 
 
 async def has_reached(server: Channel, position: bytes, engine: str) -> bool:
-    own = position_of(engine)
+    variable = position_of(engine)
     if engine == "mysql":
-        return await values(server, [b"GTID_SUBSET(%b, %b)" % (text_literal(position), own)]) == [
-            b"1"
-        ]
+        return await values(
+            server, [b"GTID_SUBSET(%b, %b)" % (text_literal(position), variable)]
+        ) == [b"1"]
     gtid = re.compile(rb"(\d+)-\d+-(\d+)")
-    reached = dict(gtid.findall((await values(server, [own]))[0] or b""))
+    reached = dict(gtid.findall((await values(server, [variable]))[0] or b""))
     return all(int(reached.get(domain, 0)) >= int(n) for domain, n in gtid.findall(position))

@@ -107,7 +107,11 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
         return {key: values for key, values in readers.items() if values}
 
     def reach(self, own: Possible) -> "Reach":
-        """The server's own routines in `sys` count only if they are named."""
+        """Return what a session may have done, given `own`, the effects of its own statements.
+
+        If the names that it has used are not all known, any code counts, except that the server's
+        routines in `sys` must be named.
+        """
         reached = tuple(self._reached(own.names))
         is_dynamic = any(Trait.DYNAMIC in each.effects.traits for each in reached)
         if is_dynamic or own.may_run_any_code or self.has_ansi_quotes:
@@ -117,6 +121,7 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
         return Reach(own, reached, self.unknown_functions, has_all_names=has_all_names)
 
     def _reached(self, own_names: set[bytes]) -> Iterator[Code]:
+        """Yield the code whose key and database are named, directly or by other such code."""
         names = own_names | {b""}
         seen: set[int] = set()
         while fresh := [

@@ -1,4 +1,14 @@
-"""Keeps account of what a session's statements, and the code they reach, may have done. No I/O."""
+"""Keeps account of what a session's statements, and the code they reach, may have done. No I/O.
+
+Each statement has a `Usage`, which consists of *traits* and *nodes* (see `traits.py`). The work is
+divided so that a passing request costs little:
+
+1. While requests pass, their usages are collected in `used`.
+2. Once the session is idle, `account` looks their nodes up in a snapshot of the stored code, and
+   applies all traits to the attributes of `Activity`.
+3. `check` then rejects state that cannot move, and `is_changed` says whether the server has to be
+   asked for the rest.
+"""
 
 from collections.abc import Iterable
 
@@ -33,12 +43,12 @@ class Activity:
         self._recent = Findings({LOGIN})
         """What has been run since the last `account`, apart from `used`."""
         self._discarded: set[bytes] = set()
-        """The nodes of that time which came before a DISCARD ALL."""
+        """The nodes used since the last `account`, but before a DISCARD ALL."""
         self._touched: set[bytes] = set()
-        """The nodes of all earlier times."""
+        """The nodes used before the last `account`."""
         self._functions: dict[bytes, Findings] = {}
         self.graph = CodeGraph()
-        """The code as it was then, since a session may have run some that is now gone."""
+        """The code at the last `account`, since the session may have run some that is now gone."""
         self.is_changed = False
         """Whether the server may list another state than when it was last asked."""
         self.settings: set[bytes] = set()
@@ -85,6 +95,7 @@ class Activity:
             self.chosen = set() if name == b"all" else self.chosen - {name}
 
     def on_special(self, usage: Usage) -> None:
+        """Note the functions that a statement defines, and calls that undo an earlier one."""
         for function, findings in usage.functions:
             if len(self._functions) < FUNCTIONS_MAX:
                 self._functions[function] = findings
@@ -105,6 +116,7 @@ class Activity:
         self._computed, self.has_used_sequences = None, False
 
     def fold(self) -> None:
+        """Merge the collected usages into `_recent`, whose size is bounded."""
         recent = self._recent
         for usage in self.used:
             recent.nodes |= usage.nodes
@@ -117,13 +129,16 @@ class Activity:
     # ---- once the session is idle
 
     def nodes(self) -> set[bytes]:
-        """Return all through which the session may have run stored code."""
+        """Return all nodes through which the session may have run stored code."""
         self.fold()
         defined = (each.nodes for each in self._functions.values())
         return self._recent.nodes.union(self._discarded, self._touched, *defined)
 
     def account(self, snapshot: Snapshot) -> None:
-        """`snapshot` has to be newer than the last statement, and complete for `nodes`."""
+        """Apply the traits of the recent statements, and of the stored code that they reach.
+
+        `snapshot` has to be newer than the last statement, and complete for `nodes`.
+        """
         self.fold()
         recent, graphs = self._recent, {self.graph, snapshot.graph}
         for function, findings in self._functions.items():
@@ -131,14 +146,14 @@ class Activity:
             if function in recent.nodes:
                 recent.nodes |= findings.nodes
                 recent.traits |= findings.traits
-        found = recent.traits.union(*(graph.traits_of(recent.nodes) for graph in graphs))
+        all_traits = recent.traits.union(*(graph.traits_of(recent.nodes) for graph in graphs))
         for graph in graphs:
             earlier = graph.traits_of(self._discarded)
-            found |= {each for each in earlier if each.kind not in _CLEARED_BY_DISCARD}
-        self._absorb(found)
-        self.mention(each for each in found if each.kind is Kind.MENTIONS)
-        self._has_written = traits.WRITES in found
-        if Trait(Kind.WEAK_COMMIT) in found or not self.commits_wait:
+            all_traits |= {each for each in earlier if each.kind not in _CLEARED_BY_DISCARD}
+        self._absorb(all_traits)
+        self.mention(each for each in all_traits if each.kind is Kind.MENTIONS)
+        self._has_written = traits.WRITES in all_traits
+        if Trait(Kind.WEAK_COMMIT) in all_traits or not self.commits_wait:
             self.has_weak_commits |= self._has_written
         self._touched = _bounded(self._touched | recent.nodes | self._discarded)
         self.unlogged = self._unlogged_in(snapshot)
@@ -205,6 +220,7 @@ class Activity:
 
 
 def _bounded(nodes: set[bytes]) -> set[bytes]:
+    """Replace a set that is too large with nodes that stand for any name."""
     if len(nodes) <= NODES_MAX:
         return nodes
     others = sorted(

@@ -3,6 +3,16 @@
 The queries lock only catalogs and unlogged tables, and work for any role. Definitions are read
 again only when they have changed. If there is much code, a function's body is read only once a
 session can reach it.
+
+The result is a `Snapshot`. Its graph (`code_graph.py`) says what a session may have done through
+the tables and functions that it has named. A refresh has three steps:
+
+1. `_FACTS` reads the defaults of roles, the WAL position, and a checksum of the catalogs.
+2. If the checksum has changed, `_FUNCTIONS` and `_OWNERS` read the objects and their dependencies.
+3. `_BODIES` reads the bodies that are needed and not known yet.
+
+In the queries, OIDs from 16384 on belong to objects that users have created, and the single letters
+are those of the nodes in `traits.py`.
 """
 
 import asyncio
@@ -302,6 +312,7 @@ def _read_functions(rows: Rows) -> Iterator[tuple[bytes, Findings]]:
 def other_objects(
     rows: Rows, built_in: Mapping[bytes, bytes]
 ) -> Iterator[tuple[bytes, bytes, Findings]]:
+    """Yield the input of `build_graph` for built-in functions and the rows of `_OWNERS`."""
     for name in {*built_in.values()} - {b"current_setting"}:
         findings = Findings()
         if name not in known.FUNCTIONS:

@@ -2,6 +2,10 @@
 
 The server decides every login: with a wrong password, the router sends a wrong proof. The keys stay
 in this object, and are never logged.
+
+`Backend.log_in` calls the method for whichever login the server asks for. With SCRAM or MD5, the
+client's answer is valid only once. The router therefore reads the role's stored password, or
+*verifier* (`verifiers.py`), checks the answer against it, and derives keys that work on any server.
 """
 
 import secrets

@@ -2,6 +2,10 @@
 
 A statement is read under the settings that applied to its constants the first time, and under the
 search path and role of the request, as the server itself would do after a change to those.
+
+The tracker holds the request, and the session calls `prepare` with the statements that it needs.
+Within a client's unfinished batch, they are prepared as a part of that batch. Otherwise the router
+uses a transaction or savepoint of its own, and rolls it back.
 """
 
 from primacy.routing.moving.postgresql import probe, sql_text
@@ -29,6 +33,7 @@ _UNDO = query(b'ROLLBACK TO "primacy router"') + query(b'RELEASE "primacy router
 _ENCODING = b"client_encoding"
 _CHANGED_TYPE = "0A000"
 _NO_RESULT_IS_EQUAL = b"\0\1?\0" + bytes(18)
+"""A RowDescription that matches no real one, for a statement whose result type has changed."""
 
 
 async def prepare(server: Probe, tracker: Tracker, wanted: Wanted) -> bytes:
@@ -81,7 +86,10 @@ async def _offer(server: Probe, tracker: Tracker, needs: list[Need]) -> None:
 
 
 async def _run_apart(server: Probe, status: bytes, batch: bytes) -> Result:
-    """A prepared statement outlasts the rollback, and an error leaves the transaction as it was."""
+    """Run a batch and roll it back, which keeps the statements that it has prepared.
+
+    `status` is that of ReadyForQuery: I when idle, T in a transaction, and E in a failed one.
+    """
     if status == b"I":
         return await server.run(batch)
     if status == b"T":
@@ -90,6 +98,7 @@ async def _run_apart(server: Probe, status: bytes, batch: bytes) -> Result:
 
 
 def _problem_with(statement: Prepared) -> str:
+    """Say why the statement cannot be prepared with its old meaning, or return an empty string."""
     if not statement.is_complete:
         return "is too long to be prepared again"
     if not statement.usage.has_strings:
@@ -115,7 +124,11 @@ def _has_same_result(statement: Prepared, result: Result) -> bool:
 
 
 def _batch(need: Need, now: LiteralSettings, *, is_kept: bool) -> bytes:
-    """`is_kept` means that the transaction goes on, so that its settings have to be put back."""
+    """Return the messages that apply a statement's original settings and prepare it.
+
+    `is_kept` means that the transaction is not rolled back afterwards. The present settings are
+    then saved in custom ones, and put back at the end.
+    """
     statement = need.statement
     settings = [each for each in need.settings if each[1] != ANY]
     settings += _differing(statement, now, is_run=need.is_run)

@@ -2,6 +2,15 @@
 
 It calls functions by their OIDs. That needs no parser or planner, which cost a new server process
 more than its login does, and cannot depend on the search path.
+
+The order matters:
+
+1. Undo what the login has done: its triggers, its default role and its client encoding.
+2. Set the ordinary settings. Those that are denied are tried under the session's other roles.
+3. Set the authorization and the role, and check that the role is still the same one.
+4. Set the timeouts and the encoding, which would have disturbed the earlier calls.
+
+The parameter `first` always has the assignments that must precede a function's own calls.
 """
 
 from collections.abc import Collection, Set
@@ -81,7 +90,11 @@ async def restore_state(
 async def _wanted_values(
     backend: Backend, state: State, login: Login, configured: Set[bytes], first: Values
 ) -> Values:
-    """A default stays as it was at the session's login, and the configuration is followed."""
+    """Return the settings to assign on the new server.
+
+    They are those that the session has set, and the defaults of its role or database that have
+    changed since its login. Values from the configuration follow the new server.
+    """
     wanted: Values = {
         name: value for name, value, origin in state.settings if origin is Origin.SESSION
     }
@@ -124,7 +137,7 @@ def _assignments(values: Values) -> list[bytes]:
 
 
 async def _set_permitted(backend: Backend, values: Values, first: Values) -> Values:
-    """Return the settings that the role may not set."""
+    """Assign the values, and return those that the current role may not set."""
     if not values and not first:
         return {}
     answers = (await backend.call(_assignments(first) + _assignments(values)))[len(first) :]
@@ -160,7 +173,7 @@ async def _finish(backend: Backend, state: State, identity: Values, after: Value
 
 
 async def _compare_all(backend: Backend, state: State) -> None:
-    """The code that a login has run may have done anything."""
+    """Read the whole state again and compare it, since a login trigger may have done anything."""
     requests = Requests()
     requests.activity.chosen = {
         name for name, _, origin in state.settings if origin is Origin.SESSION

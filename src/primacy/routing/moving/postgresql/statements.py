@@ -35,11 +35,12 @@ class Prepared:
     overrides: Settings = ()
     """The settings for reading its text that the server had not reported."""
     context: Settings = ()
-    """Those that it had."""
+    """The settings for reading its text that the server had reported."""
     description: bytes | None = None
     """The RowDescription that the client has seen, by which it may decode rows."""
     is_complete: bool = True
     is_missing: bool = False
+    """Whether the current server lacks it, because the session has moved."""
     tried_in: int = -1
     """The request that has to go ahead although the statement is missing."""
     offered_in: int = -1
@@ -99,7 +100,10 @@ class LiteralSettings:
 
 
 class StatementBook:
-    """Names are in UTF-8. The unnamed statement is kept apart, since it changes all the time."""
+    """All prepared statements of a session, by their names in UTF-8.
+
+    The unnamed statement is kept apart, since it changes all the time.
+    """
 
     def __init__(self) -> None:
         self.unnamed: Prepared | None = None

@@ -1,5 +1,9 @@
 """What SQL text or stored code may do to the session that runs it. No I/O.
 
+A *trait* is a direct effect, such as changing a setting. A *node* is a use of an object that may
+run further code: `b"iorders"` is an insert into `orders`, which may fire triggers. `code_graph.py`
+finds the traits to which a node leads.
+
 All names are in lower case and in UTF-8, and have no schema. Objects that share a name therefore
 count as one, which can end a session needlessly but never hides anything.
 """

@@ -31,7 +31,7 @@ class HazardWatch:
         return bool(is_xa_open) or any(self.open_hazards(request))
 
     def open_hazards(self, request: Request) -> Iterator[Hazard]:
-        """Yield those that the session's history does not rule out."""
+        """Yield the request's hazards that the session's history does not rule out."""
         for hazard in _hazards_of(request):
             is_ordered = hazard.kind is Kind.ROW_ORDER and hazard.table in self._ordered
             is_usual = hazard.kind is Kind.SETTINGS and not self.settings_for(hazard)
@@ -40,7 +40,7 @@ class HazardWatch:
 
     def settings_for(self, hazard: Hazard) -> list[bytes]:
         assigned = sorted(self._assigned.union(each.name for each in hazard.assignments))
-        return [it for it in assigned if UNLOGGED_SETTINGS[it].concerns(hazard)]
+        return [name for name in assigned if UNLOGGED_SETTINGS[name].concerns(hazard)]
 
     def on_sent(self, request: Request) -> None:
         self._assigned |= request.effects.settings & UNLOGGED_SETTINGS.keys()
@@ -63,6 +63,7 @@ class HazardWatch:
     # ---- XA transactions
 
     def _xa_tables_after(self, step: Step, tables: set[Name] | None) -> set[Name] | None:
+        """Return the value of `xa_tables` after a step, which is None outside a transaction."""
         if step.kind == b"xa" and step.word(1) in (b"start", b"begin"):
             is_resumed = any(term.keyword in (b"resume", b"join") for term in step.terms)
             return tables if is_resumed else set()
@@ -73,12 +74,13 @@ class HazardWatch:
         return tables | {step.target} if len(tables) < ITEMS_MAX else tables
 
     def _xa_tables_at(self, request: Request, verb: bytes) -> set[Name]:
-        found, tables = set[Name](), self.xa_tables
+        """Return the tables written so far where the request runs XA with this verb."""
+        written, tables = set[Name](), self.xa_tables
         for step in request.steps:
             if step.kind == b"xa" and step.word(1) == verb:
-                found |= tables or set()
+                written |= tables or set()
             tables = self._xa_tables_after(step, tables)
-        return found
+        return written
 
     def unexamined_tables(self, request: Request) -> list[Name]:
         """Return the tables of an XA transaction that the request ends."""
@@ -93,6 +95,7 @@ class HazardWatch:
             self._keyed.add(table)
 
     def keyless_in_prepared(self, request: Request) -> Name | None:
+        """Return a table without a key for which the request's XA PREPARE is refused, if any."""
         return min(self._xa_tables_at(request, b"prepare") & self._keyless, default=None)
 
 
