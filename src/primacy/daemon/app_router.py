@@ -1,4 +1,9 @@
-"""The router on an application's host: its file, and the process that runs it."""
+"""The router on an application's host: its file, and the process that runs it.
+
+Such a router lets applications connect to a loopback address, and moves their sessions when the
+primary changes. Its host has no cluster configuration and no access to the store. The file gives
+only a name, a key and some nodes, from whose routers it learns the cluster's settings and state.
+"""
 
 import tomllib
 from dataclasses import replace
@@ -57,30 +62,30 @@ class RouterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 def load_file(path: Path) -> RouterFile:
     hint = "Correct it, or write it again with `primacy app-router add`."
     try:
-        found = msgspec.convert(tomllib.loads(read_text(path)), RouterFile)
+        file = msgspec.convert(tomllib.loads(read_text(path)), RouterFile)
         is_private = not path.stat().st_mode & 0o007
     except (OSError, ValueError, RecursionError, msgspec.ValidationError) as error:
         raise Rejected(f"cannot use {path}: {error}", hint=hint) from None
     if not is_private:
         raise Rejected(f"every user can read the key in {path}", hint=f"Run: chmod 600 {path}")
-    if not is_loopback(found.host):
+    if not is_loopback(file.host):
         raise Rejected(
-            f"host {found.host!r} is not a loopback address, and this router's clients have no TLS",
+            f"host {file.host!r} is not a loopback address, and this router's clients have no TLS",
             hint="Run one router on each application host.",
         )
-    return found
+    return file
 
 
 def run_app_router(path: Path, *, is_json: bool) -> None:
     """Runs until SIGTERM or SIGINT."""
-    found = load_file(path)
+    router_file = load_file(path)
     network = PLAIN
-    if found.ca_file:
-        tls = Tls(str(path.parent / found.ca_file), cluster=found.cluster)
+    if router_file.ca_file:
+        tls = Tls(str(path.parent / router_file.ca_file), cluster=router_file.cluster)
         tls.context(is_server=False)
         network = Network(mode="require", tls=tls)
-    events = event_sink(SystemClock(), router_id(found.name), is_json=is_json)
-    loops.run(until_signal(lambda: _run(found, network, events)))
+    events = event_sink(SystemClock(), router_id(router_file.name), is_json=is_json)
+    loops.run(until_signal(lambda: _run(router_file, network, events)))
 
 
 async def _run(own: RouterFile, network: Network, events: Sink) -> None:

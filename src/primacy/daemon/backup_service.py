@@ -122,6 +122,11 @@ class _Node:
             await answer()
 
     async def hold_log(self) -> None:
+        """Have the server keep the log that has not been archived.
+
+        If the archive is behind and the disk is nearly full, that log is released, so that a
+        failing archive does not stop the database.
+        """
         state = await read_state(self._store)
         settings = self._config.backup
         asked_s = self._clock.now_s()
@@ -141,7 +146,10 @@ class _Node:
         await in_thread(self._source.hold_log, position)
 
     def _note_primary_clock(self, statuses: Mapping[NodeId, NodeStatus]) -> None:
-        """A node that has failed leaves its last status behind, so only a changed one counts."""
+        """Note the primary's time, with which this node compares its clock if it takes over.
+
+        A node that has failed leaves its last status behind, so only a changed one counts.
+        """
         for name, status in statuses.items():
             has_changed = self._reported_s.get(name, status.wall_s) != status.wall_s
             if has_changed and not status.is_read_only and name != self._name:
@@ -158,6 +166,7 @@ class _Node:
             marker.unlink()
 
     async def take_backup(self) -> None:
+        """Run the active backup job if it has no runner, is due, and falls to this node."""
         if (job := await base_job.next_job(self._jobs)) is None:
             return
         if job.state == "failed":
@@ -204,6 +213,7 @@ class _Node:
             await change_within(self._store, awaited, found.revision, within_s)
 
     async def _end_of(self, election: KeyValue) -> None:
+        """Return when the primary record has changed."""
         while True:
             try:
                 found = await self._store.range(PRIMARY_KEY)

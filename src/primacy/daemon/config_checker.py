@@ -2,6 +2,8 @@
 
 It reads a request from its first line of input and prints the answer. It then keeps its marker in
 the archive until the input ends. A process of its own can be killed if a mount hangs.
+
+`operations/config_check/` has the exchange with the command, and explains the markers.
 """
 
 import hashlib
@@ -80,9 +82,11 @@ def _engine_problems(before: Config, after: Config, keys: Set[str]) -> Iterator[
     def problems_of(config: Config) -> list[Problem]:
         return [*adapter_for(config).program_problems(config), *server_setting_problems(config)]
 
-    if found := problems_of(after):
-        known = problems_of(before)  # A plugin's variables work although they are refused here.
-        yield from (each for each in found if each not in known)
+    if new_problems := problems_of(after):
+        old_problems = problems_of(
+            before
+        )  # A plugin's variables work although they are refused here.
+        yield from (each for each in new_problems if each not in old_problems)
     engine = after.cluster.engine
     for name, value in getattr(getattr(after, engine), "settings", {}).items():
         key = f"{engine}.settings.{name}"

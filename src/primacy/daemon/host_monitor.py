@@ -1,4 +1,9 @@
-"""Measures a data node's disk and its links to the replicas, and reports a fatal disk error."""
+"""Measures a data node's disk and its links to the replicas, and reports a fatal disk error.
+
+The planner reads the measurements as a `HostView`. The disk is tested by probes that write and sync
+in the background. The links are judged, on the primary only, by the kernel's TCP statistics for the
+connections from each replica's host.
+"""
 
 import asyncio
 import errno

@@ -2,6 +2,10 @@
 
 It keeps running while the agent restarts. It avoids the agent's imports in order to start quickly,
 because clients wait for it after a crash.
+
+This module builds the `Router` of the package `routing` from the configuration. To use several
+cores, the first process forks *siblings* that serve the same ports. It alone writes the pid file
+and watches the others, and all of them end when one does.
 """
 
 import asyncio
@@ -119,7 +123,11 @@ def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
 
 
 def process_count(config: Config, node: NodeId) -> int:
-    """A new node has not recorded a feature level yet, and gets the default at once."""
+    """Return the configured number of processes, or by default one for every two cores.
+
+    The default is a single process until the cluster reaches feature level 8. A new node has not
+    recorded a level yet, and gets the usual default at once.
+    """
     is_upgrading = FIRST_LEVEL < FeatureGate(config.state_dir(node)).level < Level.V8
     usual = max(1, min(usable_cores() // 2, DEFAULT_PROCESSES_MAX))
     return config.router.processes or (1 if is_upgrading else usual)
@@ -133,11 +141,12 @@ def _load_code(config: Config) -> None:
 
 
 def _own(events: Sink) -> Sink:
+    """Return a sink that drops the events which only the first process logs."""
     return lambda event: None if event.name in _ABOUT_THE_ROUTER else events(event)
 
 
 def _run_child(work: Callable[[], Awaitable[None]]) -> NoReturn:
-    """It must not return to the command, which would end as if it were the first process."""
+    """Run a forked process, and exit without returning to the command that started the first."""
     try:
         loops.run(until_signal(work))
     except BaseException:  # noqa: BLE001 - it is printed.
@@ -300,6 +309,7 @@ def _reply_gate(config: Config, node: NodeId) -> ReplyGate | None:
 
 
 def _shared_settings(config: Config) -> ClusterSettings:
+    """Return the settings that the routers on applications' hosts ask for."""
     policy = route_policy(config)
     return ClusterSettings(
         engine=config.cluster.engine,

@@ -47,6 +47,10 @@ async def run_member(server: StoreServer, parts: Components, store: Store) -> No
 
 
 async def _start_over(damage: Corrupt, parts: Components, store: Store) -> None:
+    """Set the damaged store aside, once the other members answer without it.
+
+    Raises `Halt` if they have no majority of their own, or use an algorithm with fixed members.
+    """
     config = parts.config
     others = set(config.voters) - {parts.node}
     if 2 * len(others) <= len(config.voters) or config.cluster.consensus != "raft":
@@ -91,6 +95,7 @@ async def report_older_disk(server: StoreServer, parts: Components, store: Store
 
 
 async def _report(parts: Components, store: Store, ident: str, why: str, *, path: str = "") -> None:
+    """Log that the member's files were replaced, and record it as replaced data of this node."""
     parts.events(Event("data-suspected", {"nodes": parts.node, "reason": why}))
     record = DivergedRecord(
         ident=ident,

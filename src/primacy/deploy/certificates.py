@@ -41,19 +41,26 @@ Chain = Sequence[x509.Certificate]
 
 
 def is_due(chain: Chain, trusted: Chain, authority: Authority) -> bool:
-    """Whether to replace a certificate. One that the user has issued is left alone."""
+    """Whether to replace a certificate. One that the user has issued is left alone.
+
+    A certificate is due if it is missing, or its CA is no longer trusted. It is also due if it
+    expires soon or has the short lifetime of earlier releases, provided that a new one would last
+    longer.
+    """
     if not chain:
         return True
-    own, ca = chain[0], authority.certificate
-    if not is_generated(own.issuer):
+    leaf, ca = chain[0], authority.certificate
+    if not is_generated(leaf.issuer):
         return False
-    if own.issuer not in {each.subject for each in trusted}:
+    if leaf.issuer not in {each.subject for each in trusted}:
         return True
     end = datetime.fromtimestamp(valid_until_s(chain, trusted), UTC)
-    is_earlier = own.not_valid_after_utc - own.not_valid_before_utc == EARLIER_LIFETIME
+    is_earlier = leaf.not_valid_after_utc - leaf.not_valid_before_utc == EARLIER_LIFETIME
     is_ending = end < datetime.now(UTC) + RENEW_BEFORE
     # Clients may not trust a new CA yet, so only an expiry justifies the change to it.
-    return end < ca.not_valid_after_utc and (is_ending or (is_earlier and own.issuer == ca.subject))
+    return end < ca.not_valid_after_utc and (
+        is_ending or (is_earlier and leaf.issuer == ca.subject)
+    )
 
 
 class Renewal:
@@ -92,7 +99,10 @@ class Renewal:
 
     @property
     def is_outdated(self) -> bool:
-        """An outdated directory must not bring back a CA that has been retired."""
+        """Whether a host trusts a CA that is newer than all those in this directory.
+
+        Nothing is renewed from such a directory, since that could bring back a retired CA.
+        """
         theirs = {each for chain in self._trusted_by.values() for each in chain}
         return any(
             all(unknown.not_valid_before_utc >= each.not_valid_before_utc for each in self._trusted)
@@ -145,6 +155,7 @@ class Renewal:
         return sorted(node for host in self._chains for node in self._due_on(host))
 
     def _lacks_authority(self, host: str) -> bool:
+        """Whether the host has yet to trust this directory's CA, and knows no newer one."""
         if self._authority is None or self.is_outdated or host not in self._chains:
             return False
         ca, theirs = self._authority.certificate, self._trusted_by[host]
@@ -152,6 +163,7 @@ class Renewal:
         return is_newest and ca not in theirs
 
     def _due_on(self, host: str) -> list[str]:
+        """Return the host's nodes whose certificates are due and can be renewed from here."""
         authority = self._authority
         if authority is None or self.is_outdated or host not in self._chains:
             return []

@@ -2,6 +2,9 @@
 
 The primary still runs the earlier release, which would let two wrong replicas outvote it. This
 process therefore leads the comparison itself, under step names that the nodes refuse to run.
+
+This concerns MariaDB clusters that leave release 0.5.0 or an earlier one, in which a restarted
+replica could skip rows.
 """
 
 from collections.abc import Callable

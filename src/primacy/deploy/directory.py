@@ -1,4 +1,10 @@
-"""The files of the administrator's directory, and their way to and from the cluster's hosts."""
+"""The files of the administrator's directory, and their way to and from the cluster's hosts.
+
+That directory is the one in which `primacy init` wrote the configuration and the keys. `fetch`
+rebuilds it from a host for `primacy config fetch`, and `send_files` copies the other way. *Ours* is
+a file on this machine, and *theirs* one on a host. `config/named_files.py` says which files may be
+copied, so that a host's configuration cannot have a key here read or overwritten.
+"""
 
 import base64
 import os
@@ -119,7 +125,10 @@ class _Fetch:
         return Fetched(config, login.destination, self._written, self._replaced)
 
     async def _copy_spare_files(self, *, with_logins: bool) -> None:
-        """A password here that is newer than the host's has not been deployed yet, and stays."""
+        """Copy the passwords, and if asked the SSH logins, from the host's `SPARE` directory.
+
+        A password here that is newer than the host's has not been deployed yet, and stays.
+        """
         spare = str(self._theirs.with_name(SPARE))
         for name in await self._session.call(remote_files.names_in, directory=spare):
             is_wanted = with_logins if name == LOGINS_NAME else PASSWORD_FILE.fullmatch(name)
@@ -131,6 +140,7 @@ class _Fetch:
                 self._write(name, content, mode, modified_s)
 
     async def _check_cluster(self, config: Config) -> None:
+        """Refuse a host of another cluster, or one with an older list of nodes."""
         path = self._theirs.parent / config.cluster.secret_file
         theirs = await self._session.call(remote_files.secret_digest, path=str(path))
         if remote_files.secret_digest(path=str(config.secret_path)) not in ("", theirs):
@@ -195,7 +205,10 @@ class _Fetch:
 
 
 def _check_key_paths(theirs: Config, ours: Config | None) -> None:
-    """Later commands write keys to these paths, and send each node the files that are its own."""
+    """Refuse a host's configuration that puts the keys in unexpected places.
+
+    Later commands write keys to these paths, and send each node the files that are its own.
+    """
 
     def paths(config: Config) -> tuple[str, ...]:
         return config.tls.cert_file, config.tls.key_file, config.tls.admin_file

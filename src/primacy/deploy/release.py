@@ -70,28 +70,32 @@ class Release:
 def running_release(config: Config) -> Release:
     """Describe this program, with the extras that `config` needs. Raises `Rejected`."""
     try:
-        own = metadata.distribution("primacy")
+        distribution = metadata.distribution("primacy")
     except metadata.PackageNotFoundError:
         raise Rejected("this primacy is not an installed package", hint=install_hint("")) from None
     wanted = {config.cluster.engine, config.store.service, "etcd" if config.etcd.enabled else ""}
-    extras = tuple(sorted(wanted.intersection(own.metadata.get_all("Provides-Extra") or ())))
+    extras = tuple(
+        sorted(wanted.intersection(distribution.metadata.get_all("Provides-Extra") or ()))
+    )
     pins: dict[str, str] = {}
-    _pin(own, extras, pins, seen=set())
+    _pin(distribution, extras, pins, seen=set())
     package = Path(primacy.__file__).parent
     contents = {
         f"primacy/{path.relative_to(package)}": path.read_bytes()
         for path in sorted(package.rglob("*"))
         if path.is_file() and "__pycache__" not in path.parts and not path.name.startswith(".")
     }
-    identity: list[object] = [own.version, extras, sorted(pins.items())]
+    identity: list[object] = [distribution.version, extras, sorted(pins.items())]
     identity += [(name, hashlib.sha256(content).digest()) for name, content in contents.items()]
-    name = f"{own.version}-{hashlib.sha256(repr(identity).encode()).hexdigest()[:8]}"
-    info = f"primacy-{own.version}.dist-info"
+    name = f"{distribution.version}-{hashlib.sha256(repr(identity).encode()).hexdigest()[:8]}"
+    info = f"primacy-{distribution.version}.dist-info"
     contents[f"{info}/WHEEL"] = WHEEL_FILE
     for each in ("METADATA", "entry_points.txt", "licenses/LICENSE"):
-        if text := own.read_text(each):
+        if text := distribution.read_text(each):
             contents[f"{info}/{each}"] = text.encode()
-    return Release(version=own.version, name=name, extras=extras, pins=pins, contents=contents)
+    return Release(
+        version=distribution.version, name=name, extras=extras, pins=pins, contents=contents
+    )
 
 
 def _pin(
@@ -148,14 +152,14 @@ def untested_note(pins: Mapping[str, str]) -> str:
 def wheels_in(directory: Path, release: Release) -> dict[str, Path]:
     """Return the wheels of a wheelhouse, or raise `Rejected` if it lacks a dependency."""
     wheels: dict[str, Path] = {}
-    held = set()
+    available = set()
     for path in sorted(directory.glob("*-*-*.whl")):
         name, version, *_ = path.name.split("-")
         name = _normalized(name)
         if name != "primacy" and release.pins.get(name, version) == version:
             wheels[path.name] = path
-            held.add(f"{name}=={version}")
-    if lacking := [each for each in release.constraints if each not in held]:
+            available.add(f"{name}=={version}")
+    if lacking := [each for each in release.constraints if each not in available]:
         download = ["pip", "download", "--no-deps", "--dest", str(directory), *lacking]
         raise Rejected(
             f"{directory} lacks {len(lacking)} of the wheels that this primacy runs with",

@@ -3,6 +3,10 @@
 Its source is sent over SSH before primacy is installed, so it uses only the standard library. It
 reads one JSON request per line, and answers with lines that begin with `MARK`. Each operation can
 be repeated, and one that has begun continues if the connection is lost.
+
+Each release is installed as a virtual environment under `RELEASES`, and a node's systemd units name
+the one that it runs. `READS` and `LOCKED`, at the end, list the operations that a request may name.
+`ssh.py` is the other end.
 """
 
 import csv
@@ -169,11 +173,16 @@ def _services() -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _shown(name: str, service: str) -> list[str]:
+    """Return the systemd property `name` of the agent's unit and of the guard's."""
     return run("systemctl", "show", f"-p{name}", "--value", *_units(service)).split()
 
 
 def _keeps_restarting(service: str) -> bool:
-    """A unit counts as active until its program has failed again."""
+    """Whether the node's units get new processes within a few seconds.
+
+    Their state does not show that, since a unit counts as active until its program has failed
+    again.
+    """
     before = _shown("MainPID", service)
     threading.Event().wait(CRASHES_WITHIN_S)
     return _shown("MainPID", service) != before

@@ -2,6 +2,17 @@
 
 No progress is recorded on the administrator's machine. Each run starts from what the hosts report,
 which is how it continues one that was interrupted.
+
+`check` collects each host's facts and makes its plan; `plan.py` explains the terms. For an ordinary
+deployment, `carry_out` then takes these steps, each on all hosts before the next:
+
+1. Install missing packages, and renew certificates.
+2. Install primacy, copy the keys and files, and check that the nodes can run.
+3. Give new nodes their configuration, and start the nodes that are down.
+4. Switch the nodes of another release one at a time, the primary last.
+5. Apply changed sections, wait for a healthy cluster, and try the users' logins.
+
+With `goal.only`, which names the nodes that are being added or replaced, it ends after step 3.
 """
 
 import shutil
@@ -102,10 +113,10 @@ class Deployment:
         ]
         files = local_files(self._goal, self._config.directory, self._options.file_name)
         self._goal = replace(self._goal, files=files)
-        self._plans, found = plan.plan_hosts(self._goal, self._facts)
+        self._plans, plan_obstacles = plan.plan_hosts(self._goal, self._facts)
         if self._goal.mode == "deploy":
-            found += await check_network(self._goal, self._hosts, self._facts)
-        if obstacles := obstacles + found:
+            plan_obstacles += await check_network(self._goal, self._hosts, self._facts)
+        if obstacles := obstacles + plan_obstacles:
             raise Obstructed(obstacles, outcome)
         if self._goal.mode == "deploy" and not self._goal.only:
             await self._check_files()
@@ -142,8 +153,8 @@ class Deployment:
 
     def _text_on(self, host: str) -> str:
         """Return the configuration file that a host has once the deployment is complete."""
-        held = self._facts[host].config_text
-        return held if held and not self._plans[host].sections else self._goal.text
+        present = self._facts[host].config_text
+        return present if present and not self._plans[host].sections else self._goal.text
 
     def _config_on(self, host: str) -> Config:
         return parsed(self._text_on(host), self._config.directory)[0] or self._config
@@ -214,6 +225,10 @@ class Deployment:
         return Outcome(status, config, list(self._users), refused, self._renewal.is_outdated)
 
     async def _try_archive(self, stage: tasks.Stage, outcome: str) -> None:
+        """Raise `Obstructed` if a data host cannot use the archive.
+
+        `outcome` tells the user what has been done so far.
+        """
         obstacles = []
 
         async def attempt(host: str) -> None:
@@ -377,6 +392,7 @@ class Deployment:
             )
 
     async def _task(self, host: str, task: Callable[..., object], **arguments: object) -> Any:
+        """Run a function of `tasks.py` in the host's new installation."""
         return await self._hosts[host].call(
             remote.task,
             python=self._goal.installation_on(self._facts[host]).python,
@@ -387,13 +403,15 @@ class Deployment:
 
     async def _preflight(self, host: str) -> list[Obstacle]:
         """Ask the new installation whether it can run the nodes."""
-        facts, own = self._facts[host], self._plans[host]
-        new = [node for node in own.starts if self._goal.service_name(node) not in facts.services]
-        text = self._goal.text if own.bundles and self._goal.only else facts.config_text
+        facts, host_plan = self._facts[host], self._plans[host]
+        new = [
+            node for node in host_plan.starts if self._goal.service_name(node) not in facts.services
+        ]
+        text = self._goal.text if host_plan.bundles and self._goal.only else facts.config_text
         remedy = "Correct this on the host, or in the configuration file."
         return [
             Obstacle(host, f"{node} cannot run: {problem}", remedy)
-            for node in (*new, *own.switches)
+            for node in (*new, *host_plan.switches)
             for problem in await self._task(
                 host, tasks.check, text=text or self._goal.text, node=node, is_new=node in new
             )

@@ -1,4 +1,8 @@
-"""What a deployment needs to know about each engine. `config/engines.py` names these classes."""
+"""What a deployment needs to know about each engine. `config/engines.py` names these classes.
+
+A `Server` says which programs and packages a host needs, builds the URLs that are printed for
+applications, and creates the application's user. The base class is that of SQLite.
+"""
 
 import glob
 import re

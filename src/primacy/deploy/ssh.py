@@ -2,6 +2,12 @@
 
 The only remote command is `sh`. Everything else, including all names, paths and secrets, travels
 on its standard input, so that no shell interprets it and no process list shows it.
+
+1. `_SCRIPT` becomes root, with `sudo` if necessary.
+2. `_AS_ROOT` looks for a suitable Python, and otherwise reports whether apt could install one.
+3. `_LOADER` receives the source of `_MODULES`, and runs `remote.main`.
+4. Each call is then one line of JSON, followed by the contents of any files. Answers begin with
+   `MARK`, which sets them apart from other output.
 """
 
 import asyncio
@@ -184,6 +190,7 @@ class Session:
                 self.show(message["progress"])
 
     async def _last_words(self) -> str:
+        """Wait for `ssh` to exit, and return its last lines of output as the reason."""
         await self._process.wait()
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").strip().splitlines()

@@ -2,6 +2,10 @@
 
 TLS still runs from the command to the node. Each `ssh` ends when its standard input is closed, so
 it does not outlive the command even if that is killed.
+
+There is one `ssh -L` for each host. The local end of a forwarding is its *entrance*. It is
+registered in `ENTRANCES` under the node's address, so the command's connections use it without
+knowing of the tunnel.
 """
 
 import os
@@ -96,7 +100,10 @@ def _targets(config: Config, host: str) -> dict[Address, Address]:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Ports that were given to another tunnel count as free until its `ssh` has logged in."""
+    """Return unused loopback ports.
+
+    Those of other tunnels are left out, since they look free until their `ssh` has logged in.
+    """
     taken = {entrance().port for entrance in ENTRANCES.values()}
     with ExitStack() as stack:
         listeners = [

@@ -285,11 +285,13 @@ class Cluster:
         return [name for name in running if name not in self._frozen | self._partitioned]
 
     def _changed(self) -> None:
+        """Ignore the nodes' earlier reports, and tell the forwarder which nodes to avoid."""
         self._changed_s = self._clock.wall_s()
         unreachable = " ".join(self._frozen | self._partitioned)
         replace_file(self.directory / UNREACHABLE_FILE, [unreachable.encode()])
 
     def _wait(self, problems: Callable[[StoreView], list[str]]) -> str:
+        """Wait until `problems` finds none. Return the primary, or an empty string without one."""
         return run_blocking(self._poll(problems))
 
     async def _poll(self, problems: Callable[[StoreView], list[str]]) -> str:
@@ -297,21 +299,21 @@ class Cluster:
         async with store_of(self.config) as store:
             while True:
                 self.processes.check_agents()
-                found = ["a majority of the nodes has not answered yet"]
+                unmet = ["a majority of the nodes has not answered yet"]
                 try:
                     view = await read_view(store, self._clock)
-                    found = []
-                    found = await asyncio.to_thread(problems, view)
-                    if not found:
+                    unmet = []
+                    unmet = await asyncio.to_thread(problems, view)
+                    if not unmet:
                         return view.primary.node if view.primary else ""
                 except (Unavailable, OutcomeUnknown, Conflict) as error:
-                    found = found or [error.what]
+                    unmet = unmet or [error.what]
                 if self._clock.now_s() > deadline_s:
                     raise Unavailable(
-                        f"the cluster is not ready after {self.timeout_s:g} s: {'; '.join(found)}",
+                        f"the cluster is not ready after {self.timeout_s:g} s: {'; '.join(unmet)}",
                         hint=f"See {self.directory}/*/agent.log.",
                     )
-                self._progress("; ".join(found))
+                self._progress("; ".join(unmet))
                 await self._clock.sleep(POLL_S)
 
 

@@ -152,6 +152,7 @@ class Group:
                 self._save()
 
     def _restored_names(self, options: ClusterOptions, count: int) -> list[str]:
+        """Return the members that start from a restored database in `options.source`, if any."""
         record = self.record
         if options.source is None or not hasattr(self.kind, "restored_names"):
             if missing := [each for each in record.restored if each not in record.members]:
@@ -203,6 +204,7 @@ class Group:
                 stack.callback(member.close)
 
     def _new_options(self, name: str, options: ClusterOptions) -> ClusterOptions:
+        """Return a new member's options: the group's, with its own name, archive and data."""
         settings = merged(self.record.settings, options.settings)
         store = settings.get("store", {}).get("url")
         prefix = settings.get("cluster", {}).get("name") or (store and options.unique_name)

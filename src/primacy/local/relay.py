@@ -218,6 +218,11 @@ class Pair:
         self._relay.pairs.discard(self)
 
     def _forward(self, side: Side, other: Side) -> None:
+        """Pass what `side` has sent, and then its end of input, on to `other`.
+
+        Nothing passes while that direction is cut. If only the reverse one is, TCP would get no
+        acknowledgements, so data stops after `WINDOW_PIECES`.
+        """
         blocks = self._relay.cuts.blocks
         port = self._relay_port.port
         if not blocks(other.name, side.name, port):

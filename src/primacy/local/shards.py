@@ -1,4 +1,8 @@
-"""A sharded database on this machine: several clusters, with the map in the first one's store."""
+"""A sharded database on this machine: several clusters, with the map in the first one's store.
+
+This module implements `GroupKind` for `primacy up --shards`. `local/group.py` describes its
+functions and calls them.
+"""
 
 import asyncio
 from contextlib import AbstractContextManager
@@ -55,7 +59,7 @@ def member_options(_name: str, options: ClusterOptions) -> ClusterOptions:
 
 
 def created(group: Group, name: str) -> None:
-    """A client that logs in itself needs one password for all shards."""
+    """Give a new shard the first one's password, so that one login works on all shards."""
     if not group.first.config.engine.is_builtin:
         share_password(group.first.config, group.members[name].config)
 
@@ -89,7 +93,10 @@ async def _is_shard(store: Store, name: str) -> bool:
 
 
 def _copy_roles(group: Group, name: str) -> None:
-    """The user of a local cluster may not create roles, so do it as the administrator."""
+    """Copy the first PostgreSQL shard's roles to a new one.
+
+    This uses the superuser, since the user of a local cluster may not create roles.
+    """
     first, new = group.first, group.members[name]
     if first.config.cluster.engine != gateway.ENGINE or name == member_name(0):
         return

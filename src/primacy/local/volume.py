@@ -2,6 +2,9 @@
 
 The agent rewrites its configuration and certificates, so it works on a copy of the bundle. Once
 the node has joined, that copy is newer than the bundle, which is then no longer read.
+
+This is for containers. A *bundle* has the configuration and the keys of one node; see
+`security/bundles.py`.
 """
 
 import os
@@ -107,7 +110,10 @@ def _in_archive(path: Path) -> Iterator[_Entry]:
 
 
 def _close_to_group(top: Path) -> None:
-    """Undo Kubernetes' `fsGroup`, since primacy and PostgreSQL refuse keys and data so opened."""
+    """Take away the rights that Kubernetes' `fsGroup` has given to the files' group.
+
+    primacy and PostgreSQL refuse keys and data that their group can write.
+    """
     uid = os.geteuid()
     for folder, _, names in os.walk(top):
         for path in (Path(folder, name) for name in (".", *names)):

@@ -121,7 +121,11 @@ def router_digest(config: Config) -> str:
 
 
 def router_hang_limits(config: Config) -> HangLimits:
-    """A router whose loop stalls for a whole lease closes its sessions anyway."""
+    """Return the limits beyond which a router is killed as hung.
+
+    They need not be longer, since a router that stalls for a whole lease closes its sessions
+    anyway.
+    """
     return HangLimits(blocked_checks=5, cpu_s=max(8.0, 2 * config.lease_ttl_s))
 
 

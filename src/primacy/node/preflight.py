@@ -59,14 +59,17 @@ def check_router(config: Config, node: str) -> None:
 
 
 def check_bundle(config: Config, node: str) -> None:
-    """Refuse a `--node` of another host, whose many consequences would hide the cause."""
+    """Refuse to run a node from the bundle of another host.
+
+    This is checked first, because the many problems that follow from it would hide the cause.
+    """
     host = config.node(node).host
-    held = [name for name in config.members if os.access(config.node_tls(name).cert_file, os.F_OK)]
-    hosts = {config.node(name).host for name in held}
+    nodes = [name for name in config.members if os.access(config.node_tls(name).cert_file, os.F_OK)]
+    hosts = {config.node(name).host for name in nodes}
     if config.tls.mode != "off" and len(hosts) == 1 and host not in hosts:
         rule = (
-            f"{config.directory} holds the bundle of {', '.join(held)}. Use --node {held[0]} here,"
-            f" and start {node} from its own bundle on {host}"
+            f"{config.directory} holds the bundle of {', '.join(nodes)}. Use --node {nodes[0]}"
+            f" here, and start {node} from its own bundle on {host}"
         )
         raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
 

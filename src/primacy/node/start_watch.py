@@ -106,6 +106,7 @@ class StartWatch:
             await clock.sleep(LOOK_FAILED_EVERY_S if self.problems else LOOK_EVERY_S)
             before_ns = seen_ns
             seen_ns = max(started_ns, await asyncio.to_thread(self._last_change_ns))
+            # An installation takes a while, so wait until two looks see the same change.
             is_change_complete = checked_ns != seen_ns and seen_ns == before_ns
             every_s = CHECK_FAILED_EVERY_S if self.problems else CHECK_EVERY_S
             if is_change_complete or clock.now_s() - checked_at_s >= every_s:
@@ -114,6 +115,7 @@ class StartWatch:
                 checked_ns, checked_at_s = seen_ns, clock.now_s()
 
     def _last_change_ns(self) -> int:
+        """Return the time of the latest change to a file or directory that a start needs."""
         interpreter = Path(sys.executable)
         real = Path(os.path.realpath(interpreter))
         paths = [self._parts.path, self._parts.config.secret_path, real, real.parent]

@@ -117,8 +117,10 @@ def plan_change(before: Config, path: Path, text: str, source: str) -> Plan:
     changed = changes(before, after)
     problems = refusals(before, after)
     if not problems and (needs_server_restart(changed) or is_reload(changed)):
-        known = server_setting_problems(before)  # A plugin's variables work although refused here.
-        problems += [each for each in server_setting_problems(after) if each not in known]
+        old_problems = server_setting_problems(
+            before
+        )  # A plugin's variables work although refused here.
+        problems += [each for each in server_setting_problems(after) if each not in old_problems]
     rule = "it looks like a secret, which must not pass through the store. Copy the file by hand"
     problems += [Problem(line, "", rule) for line in secret_lines(text)]
     if problems:
@@ -139,6 +141,9 @@ async def apply_plan(
 
     `progress` records the restarted nodes, even after an error. `timeout_s` limits each step of
     each node's restart.
+
+    The outcome is "in force", "nothing is different", or "written" if the file has been distributed
+    but some node does not run with it yet.
     """
     for line in plan.differences:
         report(line)
@@ -289,13 +294,17 @@ async def distribute(  # noqa: PLR0913 - the last three are options.
     does not respond.
     """
     seen = await _seen(store)
-    known, mod = await read(store, CONFIG_KEY, ConfigRecord)
+    published, mod = await read(store, CONFIG_KEY, ConfigRecord)
     # After an incomplete earlier attempt, some hosts already have the new file.
-    applied = () if known is None or known.digest != change.base else (known.base, *known.earlier)
+    applied = (
+        ()
+        if published is None or published.digest != change.base
+        else (published.base, *published.earlier)
+    )
     unfit = [each.file for each in seen.values() if each.problem.startswith(UNFIT)]
     _check_same(seen, members, (change.base, digest(change.text), *set(unfit) & set(applied)))
     record = ConfigRecord(
-        version=1 if known is None else known.version + 1,
+        version=1 if published is None else published.version + 1,
         text=change.text,
         base=change.base,
         digest=digest(change.text),
@@ -324,6 +333,7 @@ def _update_own_file(path: Path, record: ConfigRecord, warn: Report) -> None:
 def _check_same(
     seen: Mapping[NodeId, ConfigSeen], members: Sequence[NodeId], files: Sequence[str]
 ) -> None:
+    """Raise `Conflict` unless every member reports a file whose digest is among `files`."""
     others = [name for name in members if name not in seen or seen[name].file not in files]
     for name in others:
         if name in seen and seen[name].problem.startswith(UNFIT):

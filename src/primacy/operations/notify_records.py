@@ -4,6 +4,8 @@ key under cluster/notify/   value          written by
 ledger                      Ledger         the sending node, in each round
 nodes/NODE                  Readiness      that node, when it changes
 trials/ID                   Trial          `primacy notify test`, and the node that answers
+
+`health/notify/decisions.py` explains how the ledger is used.
 """
 
 from typing import Literal
@@ -49,6 +51,7 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def rank(self) -> int:
+        """The urgency, from 0 to 2: one point for a problem, and one for critical severity."""
         return self.is_problem + (self.severity == "critical")
 
 

@@ -1,4 +1,10 @@
-"""The cluster's certificate authority (CA). All keys are ECDSA P-256."""
+"""The cluster's certificate authority (CA). All keys are ECDSA P-256.
+
+A certificate's subject names the cluster, the kind of holder and the holder. A server's certificate
+may not last as long as the CA, so its key is certified several times in advance, for overlapping
+periods. The later certificates are its *successors*. They wait in the same file, and let a node
+renew its certificate without the CA's key.
+"""
 
 import ipaddress
 import secrets

@@ -1,4 +1,8 @@
-"""The agent's part in `router.allow`: it writes the file that `primacy.net.allowed` describes."""
+"""The agent's part in `router.allow`: it writes the file that `primacy.net.allowed` describes.
+
+The file lists the configured networks and the addresses of all nodes. It contains `null` if every
+client is allowed.
+"""
 
 import asyncio
 import socket
@@ -54,8 +58,10 @@ class AllowedClientsFile:
         if (allowed := self._config.router.allow) is None:
             return None
         hosts = (each.host for each in self._config.nodes.values())
-        own = {address for host in hosts for address in self._addresses.get(host) or _literal(host)}
-        return [*allowed, *sorted(own)]
+        node_ips = {
+            address for host in hosts for address in self._addresses.get(host) or _literal(host)
+        }
+        return [*allowed, *sorted(node_ips)]
 
     def _replace(self, content: bytes) -> None:
         with suppress(FileNotFoundError):
@@ -77,6 +83,7 @@ class AllowedClientsFile:
 
 
 def _literal(host: object) -> list[str]:
+    """Return a list with `host` if it is an IP address, and an empty list if it is a name."""
     try:
         return [str(ip_address(str(host).partition("%")[0]))]
     except ValueError:

@@ -89,16 +89,16 @@ class RouterSupervisor:
         ports.
         """
         parts = self._parts
-        own = {"router", parts.node}
-        found = read_pid_file(self._pid_file, own.issubset)
-        found = found or find_by_arguments({*own, str(parts.path)}.issubset)
-        watched = None if found is None else watch(found.pid, started=found.started)
-        if found is None or watched is None:
+        arguments = {"router", parts.node}
+        router = read_pid_file(self._pid_file, arguments.issubset)
+        router = router or find_by_arguments({*arguments, str(parts.path)}.issubset)
+        watched = None if router is None else watch(router.pid, started=router.started)
+        if router is None or watched is None:
             return None
-        is_old = declared_level(self._pid_file, found.pid) < Level.V5
+        is_old = declared_level(self._pid_file, router.pid) < Level.V5
         ignores_allow = is_old and parts.config.router.allow is not None
-        if found.note != router_digest(parts.config) or ignores_allow:
-            parts.events(Event("router-outdated", {"pid": found.pid}))
+        if router.note != router_digest(parts.config) or ignores_allow:
+            parts.events(Event("router-outdated", {"pid": router.pid}))
             watched.kill(signal.SIGTERM)
         return watched
 

@@ -4,6 +4,9 @@ Like the router, they keep running while the agent restarts. The next agent find
 command lines, and replaces those that have old settings or run another release. A service with a
 port is replaced while it serves (`node/service_port.py`). A service that cannot start, for
 example because its port is taken, is logged and retried; it never stops the agent.
+
+A command line ends with the service's name and a digest of its settings and release. A process is
+*current* if it has the digest that this agent would give it, and *outdated* otherwise.
 """
 
 import asyncio
@@ -65,11 +68,11 @@ async def supervise_services(
         names = list(SERVICES)
         while True:
             backup, notify = parts.config.backup, parts.config.notify
-            found = await asyncio.to_thread(
+            processes = await asyncio.to_thread(
                 find_processes, lambda arguments: arguments[1:-2] == prefix
             )
             for name in names:
-                running = [each for each in found if arguments_of(each.pid)[-2:-1] == [name]]
+                running = [each for each in processes if arguments_of(each.pid)[-2:-1] == [name]]
                 supervisor = _Supervisor(parts, name, SERVICES[name], kept)
                 supervisors[name] = tasks.create_task(supervisor.run(running, store), name=name)
             # These change without a restart of the agent.
@@ -111,12 +114,20 @@ class _Supervisor:
         """Outdated processes with a port, which may still be serving."""
 
     async def run(self, running: list[ProcessName], store: Store | None) -> None:
+        """Take over the service's `running` processes, and keep a current one running.
+
+        - A current process is watched until it exits.
+        - A process of a release up to 0.3.0 cannot hand over its port, so it stays if its settings
+          are unchanged.
+        - Other outdated processes are stopped at once if the service has no port or is disabled.
+          Otherwise `_start` replaces them.
+        """
         running = sorted(running, key=lambda process: process.started)
-        newest = arguments_of(running[-1].pid)[-1:] if running and self._is_enabled else []
-        current = running.pop() if newest == [self._digest] else None
+        newest_digest = arguments_of(running[-1].pid)[-1:] if running and self._is_enabled else []
+        current = running.pop() if newest_digest == [self._digest] else None
         if self._address is None or current is not None:
             kept_listeners.release(self._name)
-        if self._address is not None and newest == [self._settings]:
+        if self._address is not None and newest_digest == [self._settings]:
             self._kept[self._name] = running[-1].pid
             await self._wait(running.pop())
             del self._kept[self._name]
@@ -171,6 +182,10 @@ class _Supervisor:
                 await self._parts.clock.sleep(RESTART_MIN_S)
 
     async def _start(self) -> ProcessName:
+        """Start a process, on the listening socket of an outdated one if possible.
+
+        Otherwise the outdated ones are stopped first, and a service on demand waits for a client.
+        """
         if self._address is None:
             return self._launch(None)
         if (borrowed := await self._borrow(self._address)) is not None:
@@ -242,6 +257,7 @@ class _Supervisor:
         return ProcessName(pid, process_start_time(pid) or 0)
 
     async def _wait(self, name: ProcessName, *, stop: bool = False) -> None:
+        """Wait for a process to exit, and kill it if it hangs. With `stop`, terminate it first."""
         if (process := watch(name.pid, started=name.started)) is None:
             reap(name.pid)
             return

@@ -27,13 +27,17 @@ NEW_FOR_S = 4.0
 """An agent gives way only to one that publishes this soon after its own start."""
 CONFIRMED_WITHIN_S = 15.0
 STATUSES_MIN = 3
-"""One or two statuses of another agent may be the last words of this one's predecessor."""
+"""One or two statuses of another agent may be late writes of this one's predecessor."""
 COMMITS_MIN = 3
 """A member that reports this many commit indexes in one term, seconds apart, has a live leader."""
 
 
 async def refuse_if_answered(parts: Components) -> None:
-    """Call before the node's ports are open. An address that it binds cannot lead elsewhere."""
+    """Raise `Halt` if another agent answers at this node's address. Call it before any port opens.
+
+    This applies only to a node with a separate `listen` address, since an address that the node
+    binds itself cannot lead to another machine.
+    """
     config, node = parts.config, parts.config.node(parts.node)
     if config.store.url or node.listen in (None, "", node.host):
         return
@@ -94,6 +98,7 @@ def _server_starts(parts: Components) -> int:
 
 
 async def _is_contested(store: Store, key: str, agent: str) -> bool:
+    """Whether an agent other than `agent` keeps writing the status at `key`."""
     count, after = 0, Revision((await store.range(key)).revision + 1)
     with suppress(TimeoutError):
         async with (

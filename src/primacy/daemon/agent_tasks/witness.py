@@ -55,6 +55,11 @@ class WitnessTasks:
         return False
 
     async def _is_restart(self, item: KeyValue, check: Callable[[], object]) -> bool:
+        """Return True if this agent should restart now. Otherwise answer the task.
+
+        A request to restart stays in the store until the next agent finds it. That agent sees that
+        it names another process, and reports it as done.
+        """
         task = decoded(NodeTask, item.value)
         is_done = task.kind == "restart-agent"
         reason = "the agent has started again" if is_done else f"{self._node} is a witness"

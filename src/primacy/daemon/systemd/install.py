@@ -2,6 +2,9 @@
 
 Removal reverses exactly what the installation did. Neither changes unit files written by others,
 and neither starts or stops a service.
+
+The installation also *masks* the units of the database's own package, so that they cannot start a
+second server. A comment in the node's units lists the masks that it has created.
 """
 
 import shutil
@@ -159,18 +162,18 @@ def installed_files(paths: UnitPaths, unit_dir: Path) -> list[Path]:
 
     Raises `Conflict` if primacy did not write one of the units.
     """
-    found: list[Path] = []
+    files: list[Path] = []
     masked: set[str] = set()
     for name in (paths.agent_unit, paths.guard_unit):
         text = _read_own(unit_dir / name)
         if text is not None:
-            found.append(unit_dir / name)
+            files.append(unit_dir / name)
             masked |= set(masked_by(text))
     for name in sorted(masked):
         mask = unit_dir / name
         if mask.is_symlink() and mask.readlink() == DEV_NULL:
-            found.insert(0, mask)
-    return found
+            files.insert(0, mask)
+    return files
 
 
 def refuse_while_running(paths: UnitPaths, systemctl: Run) -> None:

@@ -134,7 +134,10 @@ async def cluster_entries(config: Config) -> list[Entry]:
 
 
 def _json_entry(name: str, answer: Answer, engine: str) -> Entry:
-    """Findings and decisions can quote a statement, such as one that a replica cannot apply."""
+    """Encode an answer without the literals of any SQL in it.
+
+    Findings and decisions can quote a statement, such as one that a replica cannot apply.
+    """
 
     def clean(value: object) -> object:
         if isinstance(value, dict):

@@ -1,4 +1,10 @@
-"""The agent task that publishes its host's measurements and, on the primary, the findings."""
+"""The agent task that publishes its host's measurements and, on the primary, the findings.
+
+The measurements are the node's `Vitals`. Some are taken in each round, such as the free space, the
+round trip to the store and the clock's offset. Others are collected from the agent's events, such
+as stalls, elections and restarts. The primary then runs the checks of `checks.py` on the evidence
+of all nodes, and stores the results.
+"""
 
 import asyncio
 import shutil
@@ -105,23 +111,31 @@ class Monitor:
                 pause_s = PAUSE_S
 
     async def _pause(self, pause_s: float) -> None:
-        """End early when there is news of the node's processes, so that a remedy shows soon."""
+        """Wait for the next round, but only while the published faults of this node are current.
+
+        When a process or a certificate has been repaired, the finding then disappears within
+        seconds.
+        """
         while pause_s > PROCESSES_EVERY_S:
             await self._parts.clock.sleep(PROCESSES_EVERY_S)
             pause_s -= PROCESSES_EVERY_S
-            shown = self._snapshots.vitals
+            vitals = self._snapshots.vitals
             current = (await self._outdated(), self._failures.described(), await self._impaired())
-            if shown and current != (shown.outdated, shown.failed_tasks, shown.impaired):
+            if vitals and current != (vitals.outdated, vitals.failed_tasks, vitals.impaired):
                 return
-            if shown and shown.start_problems != self.start_watch.problems:
+            if vitals and vitals.start_problems != self.start_watch.problems:
                 return
             tls = self._parts.config.network(self._parts.node).tls
-            if shown and shown.certificates != await asyncio.to_thread(expiry_times, tls):
+            if vitals and vitals.certificates != await asyncio.to_thread(expiry_times, tls):
                 return
             config, node = self._parts.config, self._parts.node
-            if shown and shown.shares_key and not await asyncio.to_thread(shares_key, config, node):
+            if (
+                vitals
+                and vitals.shares_key
+                and not await asyncio.to_thread(shares_key, config, node)
+            ):
                 return
-            if shown and shown.restarts != self._restarts.findings(self._parts.clock.now_s()):
+            if vitals and vitals.restarts != self._restarts.findings(self._parts.clock.now_s()):
                 return
         await self._parts.clock.sleep(pause_s)
 

@@ -79,7 +79,10 @@ def _of_untested(versions: set[str], newest_tested: str) -> Iterator[Finding]:
 
 
 def _is_replaced(status: NodeStatus) -> bool:
-    """Programs that do not run are left to the check `processes`."""
+    """Whether other programs are installed than those that run.
+
+    If the installed ones report no version, they are broken, which the check `processes` reports.
+    """
     has_changed = status.replacement is not None or status.installed_version != status.version
     return has_changed and bool(status.installed_version)
 
@@ -122,7 +125,7 @@ def _of_replaced(evidence: Evidence, status: NodeStatus) -> Finding:
 
 
 def _summary(versions: set[str], evidence: Evidence) -> str:
-    """The built-in engine has no version in its status, since it is upgraded with primacy."""
+    """Name the running versions. That of SQLite is in the vitals, and not in the node's status."""
     if versions:
         return f"the servers run version {', '.join(sorted(versions))}"
     usages = (each.usage for each in evidence.vitals)

@@ -1,4 +1,10 @@
-"""Runs a drill: checks the cluster, has the primary fail, measures, and records the result."""
+"""Runs a drill: checks the cluster, has the primary fail, measures, and records the result.
+
+The fault is a `switchover`, a `crash` of the database, or the loss of the `host`. For the last two,
+the command leaves a request in the store, and the primary's agent causes the failure (`fault.py`).
+Meanwhile a *probe* writes numbered rows, which show how long writes paused and whether any was lost
+(`probe.py`). The drill ends when the old primary has rejoined.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -103,7 +109,10 @@ def check_policy(
 
 
 def _check_slots(snapshot: ClusterStatus) -> None:
-    """After a crash, the former primary may be rewound, which removes its slots."""
+    """Refuse the drill if it could destroy something that only the primary has.
+
+    After a crash, the former primary may be rewound, which removes its replication slots.
+    """
     if at_risk := [each for each in left_behind_answers(snapshot) if each.harm in SERIOUS]:
         raise Conflict(
             f"this drill could destroy the last copy of {named(each.what for each in at_risk)}",

@@ -1,6 +1,8 @@
-"""Delivers to the webhook, the command and the heartbeat URL.
+"""Delivers notifications to the webhook, the command and the heartbeat URL.
 
-The URLs are read for each use. An error is described without its own text, which can quote them.
+A URL is often a credential. It is read from its file for each use, and errors are described in this
+module's own words, since an exception's text can quote it. The functions that send return such a
+description, or an empty string on success.
 """
 
 import asyncio
@@ -108,7 +110,10 @@ def send_heartbeat(url: str) -> str:
 
 
 def _request(url: str, body: bytes | None) -> str:
-    """The opener has no handler for redirects, which could pass the message to another host."""
+    """POST `body`, or without one send a GET.
+
+    Redirects are not followed, since they could pass the message to another host.
+    """
     parts = urlsplit(url)
     login, _, address = parts.netloc.rpartition("@")
     headers = {"User-Agent": "primacy", **(HEADERS if body else {})}
@@ -133,7 +138,11 @@ def _request(url: str, body: bytes | None) -> str:
 
 
 def _run(command: Sequence[str], text: str, directory: Path) -> str:
-    """A command that exits may leave processes behind, as `mail` does to finish its delivery."""
+    """Run the command with `text` as its input.
+
+    Its error output is read without waiting for the end, because a command that exits may leave
+    processes behind, as `mail` does to finish its delivery.
+    """
     reader, writer = os.pipe()
     os.set_blocking(reader, False)
     with os.fdopen(reader, "rb", buffering=0) as errors, os.fdopen(writer, "wb") as stderr:

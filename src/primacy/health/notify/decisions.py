@@ -118,6 +118,7 @@ def _has_gained_code(incident: Incident, subject: Subject) -> bool:
 
 
 def _note_presence(ledger: Ledger, incident: Incident, fault: Fault, elapsed_s: float) -> None:
+    """Update an incident whose fault was seen in this round, and announce it if that is due."""
     had_news = incident.is_present and _news(incident) is not None
     incident.subject = fault.subject
     incident.absent_s = 0.0
@@ -142,6 +143,7 @@ def _news(incident: Incident) -> Kind | None:
         return "worsened"
     subject, topics = incident.subject, incident.announced_topics
     identities = incident.announced_identities
+    # Announcements by releases up to 0.5.0 have a topic, but no identity.
     earlier = topics[: len(topics) - len(identities)]
     is_known = subject.identity in identities or subject.topic in (*earlier, *identities)
     return None if is_known or len(topics) >= TOPICS_MAX else "changed"
@@ -174,7 +176,10 @@ def _note_absence(ledger: Ledger, incident: Incident, elapsed_s: float) -> None:
 def _follow_occurrences(
     ledger: Ledger, occurrences: Sequence[Occurrence], *, is_first: bool
 ) -> None:
-    """What happened before the first round is not news."""
+    """Announce new occurrences, with one message for all that have the same subject.
+
+    Those that the very first round sees are in the past, and are only remembered.
+    """
     now_s = ledger.now_s
     waiting, ledger.waiting = ledger.waiting, {}
     groups: dict[str, list[Occurrence]] = defaultdict(list)

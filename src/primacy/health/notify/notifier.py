@@ -4,6 +4,8 @@ One node is the sender. It rewrites the ledger in each round, on condition that 
 and another node takes over when the ledger stops changing. A message is stored before it is sent
 and removed afterwards, so it is delivered at least once. A node that cannot use the store keeps a
 ledger of its own in memory.
+
+`observation.py` selects what the owner should hear, and `decisions.py` explains the ledger.
 """
 
 import asyncio
@@ -90,6 +92,10 @@ class Notifier:
             self._readiness = readiness
 
     async def _shared_round(self) -> float:
+        """Run a round on the stored ledger if this node is the sender, or can take over.
+
+        Return the seconds until the next round.
+        """
         ledger = await self._load()
         is_abandoned = self._clock.now_s() - self._changed_s >= TAKE_OVER_S
         if ledger.sender != self._parts.node and not is_abandoned:
@@ -114,7 +120,11 @@ class Notifier:
         return IDLE_ROUND_S if is_idle else ROUND_S
 
     async def _own_round(self, *, is_alone: bool) -> None:
-        """Once the store is back, only follow what this node has announced to its end."""
+        """Run a round on the ledger in memory.
+
+        `is_alone` means that the stored ledger cannot be used. Otherwise this node opens no new
+        incidents here, and only follows those that it has announced until they end.
+        """
         evidence = await read_evidence(self._parts.config, self._store, self._clock)
         observation = replace(observe(evidence, Activity()), occurrences=())
         if not is_alone:

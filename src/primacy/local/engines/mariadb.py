@@ -32,7 +32,11 @@ def url(config: Config, *, is_read: bool) -> str:
 
 
 def credentials(config: Config, cursor: "Cursor", secret: str) -> str:
-    """MariaDB would log a password on every node, so it gets the hash unless it refuses hashes."""
+    """Return the `IDENTIFIED BY` clause for a password.
+
+    MariaDB would log the password on every node, so it gets the hash. That is not possible with a
+    plugin that validates passwords.
+    """
     from primacy.engines.mariadb.password_hashes import native_hash
 
     validators = (

@@ -1,4 +1,11 @@
-"""Connects the MariaDB engine to the configuration and to the checks before a start."""
+"""Connects the MariaDB engine to the configuration and to the checks before a start.
+
+`node/adapter.py` describes the methods, and `node/seeding.py` those for a start from existing data.
+The MySQL adapter is a subclass.
+
+`programs` are those that the configuration names. After `primacy upgrade`, a host may have others
+for each *series*, or major version, and `installed` returns the ones in use.
+"""
 
 import ipaddress
 import os
@@ -124,13 +131,13 @@ class MariaDbAdapter:
         )
 
     def _missing_programs(self, config: Config) -> Iterator[Problem]:
-        found = self.installed(config)
-        names = [getattr(found, each.name) for each in fields(Programs)]
-        programs = dict.fromkeys(names, "mariadb-server")
-        programs |= dict.fromkeys((found.backup, found.unpack), "mariadb-backup")
-        missing = sorted(each for each in programs if not is_installed(each))
+        programs = self.installed(config)
+        names = [getattr(programs, each.name) for each in fields(Programs)]
+        package_of = dict.fromkeys(names, "mariadb-server")
+        package_of |= dict.fromkeys((programs.backup, programs.unpack), "mariadb-backup")
+        missing = sorted(each for each in package_of if not is_installed(each))
         if missing:
-            packages = " ".join(sorted({programs[each] for each in missing}))
+            packages = " ".join(sorted({package_of[each] for each in missing}))
             rule = (
                 f"not found. On Debian: apt-get install --no-install-recommends {packages}."
                 f" On RHEL: dnf install {packages}"

@@ -1,4 +1,7 @@
-"""The adapter of the PostgreSQL engine: its settings, programs and host checks."""
+"""The adapter of the PostgreSQL engine: its settings, programs and host checks.
+
+`node/adapter.py` describes the methods, and `node/seeding.py` those for a start from existing data.
+"""
 
 import os
 import re
@@ -207,7 +210,10 @@ def postgres_settings(config: Config, node: NodeId) -> PostgresSettings:
 
 
 def _copy_control_files(settings: PostgresSettings, folder: Path) -> bool:
-    """Return whether this host has data. The server's user gets no file that is not its own."""
+    """Copy the files that `postgres -C` needs to load libraries. Return whether that worked.
+
+    The copies are handed to the server's user, so a file of another owner is not copied.
+    """
     (folder / "global").mkdir()
     with suppress(OSError):
         for name in ("PG_VERSION", "global/pg_control"):
@@ -224,6 +230,7 @@ def _of_this_host(config: Config) -> PostgresSettings:
 
 
 def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
+    """Return a node's settings without reading the cluster's secret or its TLS settings."""
     section = config.postgresql
     return PostgresSettings(
         cluster=config.cluster.name,

@@ -1,4 +1,8 @@
-"""The adapter of the SQLite engine: its settings, users file and host checks."""
+"""The adapter of the SQLite engine: its settings, users file and host checks.
+
+`node/adapter.py` describes the methods. The server is a part of primacy, so it has no unit, program
+version or AppArmor profile of its own to check.
+"""
 
 import asyncio
 import os

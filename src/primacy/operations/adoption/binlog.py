@@ -1,4 +1,12 @@
-"""The parts of adoption that MariaDB and MySQL share."""
+"""The parts of adoption that MariaDB and MySQL share.
+
+Each node runs a server on its copy of the source, and follows the source's binary log. At the
+cutover, the source is made read-only and its clients are disconnected. Once a copy has reached the
+source's last GTID, it stops replicating and can be installed as the node's data.
+
+`api.py` describes the methods. `mariadb.py` and `mysql.py` make the copy, and supply the statements
+in which the two servers differ.
+"""
 
 import threading
 import zlib
@@ -91,7 +99,10 @@ def binlog_adapter(config: Config) -> MariaDbAdapter:
 
 
 def _server_id(cluster_secret: bytes, node: NodeId) -> int:
-    """The source disconnects a replica when another one arrives with the same id."""
+    """Return a server id of this node's own, for following the source.
+
+    The source disconnects a replica when another one arrives with the same id.
+    """
     return zlib.crc32(cluster_secret + node.encode()) | 1 << 31
 
 
@@ -130,14 +141,14 @@ class BinlogSource(Source):
     def replicas(self) -> list[str]:
         config = self.config
         nodes = config.data_nodes if config.secret_path.exists() else ()  # Not in a dry run.
-        own = {_server_id(config.secret(), node) for node in nodes}
+        cluster_server_ids = {_server_id(config.secret(), node) for node in nodes}
         with connected(self.url) as connection:
             query = "SHOW SLAVE HOSTS" if is_mariadb(connection) else "SHOW REPLICAS"
             registered = [tuple(row.values())[:2] for row in rows(connection, query)]
         return sorted(
             f"server id {server_id}" + (f" at {host}" if host else "")
             for server_id, host in registered
-            if server_id not in own
+            if server_id not in cluster_server_ids
         )
 
     def position(self) -> str:
@@ -162,6 +173,7 @@ class BinlogSource(Source):
             return str(value(connection, self.position_query))
 
     def _try_read_only(self, connection: Connection) -> bool:
+        """Make the source read-only. Return False if a client's lock prevents that."""
         try:
             rows(connection, self.read_only_statement, 1)
         except pymysql.MySQLError as error:
@@ -296,6 +308,7 @@ class BinlogReplica(Replica):
             raise
 
     async def _keep_following(self) -> None:
+        """Return if replication runs. Otherwise start it, and raise `Unavailable`."""
         upstream = await self._server.session.run(self._upstream, within_s=QUERY_S)
         if upstream is None:
             await self._attach()

@@ -2,6 +2,12 @@
 
 The source is made writable again only if the commit is certain not to have happened. After the
 commit, the agents finish without this process.
+
+1. `catch-up`: the nodes get close to the source, which still accepts writes.
+2. `finish`: the source is fenced against writes, and every node stops at its last position.
+3. `commit`: the nodes install their copies.
+
+Each phase is a request in the store, which `follower.py` answers on every node.
 """
 
 import secrets
@@ -86,7 +92,11 @@ class Coordinator:
             ) from error
 
     async def _undo(self) -> str:
-        """Withdrawing the request proves that no other command has taken over and committed."""
+        """Abandon the cutover, and return a sentence about the source's state.
+
+        The request is withdrawn first, which proves that no other command has taken over and
+        committed.
+        """
         try:
             await self._send("catch-up", "")
             return await to_its_end(self._source.unfence)
@@ -120,6 +130,10 @@ class Coordinator:
         position: str,
         copies: tuple[str, ...] = (),
     ) -> str:
+        """Replace this command's previous request, and return the id of the new one.
+
+        Only a commit outlives the command's lease.
+        """
         request = Request(
             id=secrets.token_hex(8),
             phase=phase,

@@ -45,8 +45,8 @@ async def follow_source(parts: Components, store: Store) -> None:
         return
     replica = replica_class(copy.url.engine)(copy.url, config, node, clock, parts.launcher)
     parts.events(Event("adoption-following", {"node": node, "source": str(copy.url)}))
-    last = NodeReport()
-    last_s = -math.inf
+    published = NodeReport()
+    published_s = -math.inf
     while not (layout.data / MARK_NAME).exists():
         pause_s = IDLE_POLL_S
         try:
@@ -60,15 +60,17 @@ async def follow_source(parts: Components, store: Store) -> None:
             report = await _advance(replica, copy, request)
         except (PrimacyError, OSError) as error:
             reason = error.what if isinstance(error, PrimacyError) else str(error)
-            report = NodeReport(copy=copy.id, position=last.position, error=reason)
-        is_due = report.fulfilled != last.fulfilled or clock.now_s() - last_s >= IDLE_POLL_S
-        if report != last and is_due:
+            report = NodeReport(copy=copy.id, position=published.position, error=reason)
+        is_due = (
+            report.fulfilled != published.fulfilled or clock.now_s() - published_s >= IDLE_POLL_S
+        )
+        if report != published and is_due:
             with suppress(PrimacyError):
                 await store.txn(Txn((), (Put(REPORTS_PREFIX + node, msgspec.json.encode(report)),)))
                 if report.error:
                     parts.events(Event("adoption-waiting", {"node": node, "reason": report.error}))
-                last = report
-                last_s = clock.now_s()
+                published = report
+                published_s = clock.now_s()
         await clock.sleep(pause_s)
     state_file(config, node).unlink()
     sync_directory(layout.root)
@@ -76,7 +78,10 @@ async def follow_source(parts: Components, store: Store) -> None:
 
 
 async def _advance(replica: Replica, copy: Copy, request: Request | None) -> NodeReport:
-    """A finished copy must not move, even after a restart, or the nodes could end up different."""
+    """Follow the source or stop following it, as `request` asks, and report the position.
+
+    A finished copy must not move, even after a restart, or the nodes could end up different.
+    """
     if request and (request.phase == "commit" or request.source_identity != copy.source_identity):
         raise Conflict("its copy belongs to another source or adoption", hint="Copy it again.")
     fulfilled = ""
@@ -90,7 +95,10 @@ async def _advance(replica: Replica, copy: Copy, request: Request | None) -> Nod
 
 
 async def _install(replica: Replica, layout: Layout) -> None:
-    """The seal tells the planner that the data is not blank, so it is not replaced by a clone."""
+    """Make the copy the node's data, and seal it with the first epoch.
+
+    The seal tells the planner that the data is not blank, so it is not replaced by a clone.
+    """
     incarnation = await replica.install()
     seals = Seals(NodeStateFile(layout.notes))
     seals.bind(incarnation, current_position=ORIGIN)

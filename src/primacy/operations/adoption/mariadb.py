@@ -109,10 +109,12 @@ class MariaDbReplica(BinlogReplica):
         return read_upstream(connection)
 
     def _start_position(self, stored: str) -> str:
-        """A backup of a replica with parallel appliers can report less than its data contains.
+        """Return the GTID position from which the copy follows the source.
 
-        The position that is `stored` with the data is exact, unless a loaded dump has replaced it.
-        The source's log then confirms the reported one.
+        A backup of a replica with parallel appliers can report less than its data contains. The
+        position that is `stored` with the data is exact, unless a loaded dump has replaced it. So
+        the reported position is used if the source's log confirms it, and is otherwise advanced to
+        the stored one.
         """
         incoming = self._server.settings.layout.incoming
         reported, place = backup_position(incoming), backup_place(incoming)

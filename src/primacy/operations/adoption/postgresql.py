@@ -55,7 +55,7 @@ from primacy.runtime.threads import to_its_end
 
 POLL_S = 0.02
 _CONFIGURED_PATH = "FROM pg_file_settings WHERE lower(name) = 'search_path' AND applied"
-"""The session itself shows only the path that it has pinned."""
+"""The server's `search_path` is read from its files, because this session sets its own."""
 _CHANGED_SETTINGS = (
     "SELECT name || '=' || current_setting(name) FROM pg_settings WHERE setting <> boot_val"
     " AND source IN ('configuration file', 'command line') AND name !~ '^(log_|ssl_)'"
@@ -75,7 +75,7 @@ WHERE slot_type = 'physical' AND NOT active AND slot_name !~ '^primacy_adopt_'
 UNION SELECT 'any other member of its Patroni cluster'
 WHERE (pg_stat_file('patroni.dynamic.json', true)).size IS NOT NULL
 ORDER BY 1"""
-"""A standby that is down may come back, and only a slot or its manager gives it away."""
+"""Lists the source's standbys. One that is down is known only from its slot, or from Patroni."""
 _AT_SHUTDOWN = (  # Only a shutdown checkpoint has no active transaction id.
     "SELECT oldest_active_xid::text = '0' AND redo_lsn = checkpoint_lsn AND redo_lsn >= %s::pg_lsn"
     " AND pg_last_wal_replay_lsn() - checkpoint_lsn < 200 FROM pg_control_checkpoint()"
@@ -258,7 +258,10 @@ class PostgresSource(Source):
         self._column(f"SELECT pg_drop_replication_slot(slot_name) {slots}", self._slots(nodes))
 
     def prepare_cutover(self, stop_command: str | None) -> None:
-        """The copies must stay identical, so primacy's roles and table reach them as WAL."""
+        """Check that the source can be stopped, and create primacy's roles and table on it.
+
+        The copies must stay identical, so these objects have to reach them as WAL.
+        """
         try:
             self._stop_command = tuple(shlex.split(stop_command or ""))
         except ValueError as error:
@@ -409,7 +412,7 @@ class PostgresReplica(Replica):
         return str(await self._sql.value("SELECT pg_last_wal_replay_lsn()::text"))
 
     async def has_reached(self, position: str) -> bool:
-        await self._sql.value("CHECKPOINT", within_s=None)  # It shortens the one in the pause.
+        await self._sql.value("CHECKPOINT", within_s=None)  # Shortens the one in `finish`.
         query = "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn"
         return bool(await self._sql.value(query, position or "0/0"))
 
@@ -425,7 +428,14 @@ class PostgresReplica(Replica):
         remove_epoch_comments(self._pgdata, self._settings.owner)  # It may have left a cluster.
         os.chown(self._layout.incoming, os.geteuid(), os.getegid())
         self._layout.incoming.chmod(0o711)
-        own = self._settings.data_directory()
+        directory = self._settings.data_directory()
         new = new_incarnation()
-        own.adopt(Mark(engine=own.engine, cluster=own.cluster, node=own.node, incarnation=new))
+        directory.adopt(
+            Mark(
+                engine=directory.engine,
+                cluster=directory.cluster,
+                node=directory.node,
+                incarnation=new,
+            )
+        )
         return new

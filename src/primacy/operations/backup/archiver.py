@@ -1,6 +1,14 @@
 """The primary's part in backups: the log, the store's keys, the schedule and retention.
 
 Each duty is a loop of its own, so that a slow or failing one does not hold up the log.
+
+- `log` uploads the acknowledged log in chunks. If the primary no longer has some of it, a replica
+  is asked (`missing_log.py`), and failing that the archive gets a gap.
+- `keys` uploads a copy of the store's keys after they have changed.
+- `schedule` and `retention` are in `upkeep.py`. They begin after the first copy of the keys.
+
+The *head* is the object in the archive that records how far the log reaches. Progress and errors
+are written to the store by `publisher.py`.
 """
 
 import asyncio
@@ -74,7 +82,7 @@ class Archiver:
         self._progress_s = self._head_saved_s = self._clock.now_s()
         self._is_awaited = asyncio.Event()
         self._busy_count = 0
-        """That of the log when its head was last saved."""
+        """`log.busy_count` when the head was last saved. While they are equal, the log is idle."""
 
     async def run(self) -> None:
         await self._publisher.load()
@@ -92,7 +100,7 @@ class Archiver:
             await self._clock.sleep(RETRY_S)
 
     def _on_retry(self, reason: str) -> None:
-        """Called in any thread."""
+        """Report that a request is being retried, if the log has stalled. Called in any thread."""
 
         def report() -> None:
             is_stalled = (
@@ -105,6 +113,7 @@ class Archiver:
             self._loop.call_soon_threadsafe(report)
 
     async def _session(self) -> None:
+        """Open the archive and run all duties. If the log's duty fails, all of them start again."""
         config = self._parts.config
         archive = await own_archive(config, self._store, self._on_retry)
         try:
@@ -140,6 +149,11 @@ class Archiver:
             raise
 
     async def _acknowledged(self, source: BackupSource) -> Position:
+        """Return the position up to which the log may be archived.
+
+        If an upgrade or a restore in place has stopped writes, this is the position at which they
+        stopped. Raises `Unavailable` if no position of this epoch is known.
+        """
         try:
             position = await in_thread(source.acknowledged)
         except Unavailable:  # A restore in place disables writes, and then waits for the archive.
@@ -161,6 +175,7 @@ class Archiver:
         return record if record and is_own and record.is_pausing(self._epoch) else None
 
     async def _report_to_upgrade(self, log: LogArchiver, until: Position) -> None:
+        """Tell an upgrade that waits for the archive that its last write has been archived."""
         upgrade = await self._upgrade()
         if upgrade is None or upgrade.last_write is None or ARCHIVE not in upgrade.awaited:
             return
@@ -226,7 +241,10 @@ class Archiver:
         return False
 
     async def _watch_for_backups(self) -> None:
-        """Without the store, a base backup only waits for the next round."""
+        """End the pause between two rounds whenever a base backup is waiting for the log.
+
+        Errors of the store are ignored, since the backup then only waits for the next round.
+        """
         while True:
             with suppress(PrimacyError):
                 following = Revision((await self._store.range(AWAITED_KEY)).revision + 1)
@@ -262,13 +280,13 @@ class Archiver:
 
     async def _copy_keys(self, archive: Archive, log: LogArchiver, has_keys: asyncio.Event) -> None:
         while True:
-            found = await read_snapshot(self._store, "")
+            snapshot = await read_snapshot(self._store, "")
             name = f"{KEYS}{self._epoch:012d}_{round(self._clock.wall_s() * 1e6)}"
-            items = sorted(filter(is_backed_up, found.items), key=lambda item: item.create)
+            items = sorted(filter(is_backed_up, snapshot.items), key=lambda item: item.create)
             copy = StoreCopy(
                 engine=archive.label.engine,
                 epoch=self._epoch,
-                revision=max(found.revision, (await self._store.status()).commit_index),
+                revision=max(snapshot.revision, (await self._store.status()).commit_index),
                 keys=[(item.key, item.value) for item in items],
                 sql_users=await self._sql_users(),
             )
@@ -283,7 +301,7 @@ class Archiver:
             with suppress(TimeoutError, Compacted):
                 async with asyncio.timeout(KEYS_EVERY_MAX_S):
                     copied = {USERS_KEY, *(item.key for item in items)}
-                    await self._keys_changed(copied, found.revision)
+                    await self._keys_changed(copied, snapshot.revision)
 
     async def _sql_users(self) -> tuple[str, ...]:
         config = self._parts.config

@@ -82,17 +82,20 @@ async def next_job(jobs: Jobs) -> Job | None:
 
 
 def lasting_failure(job: Job) -> str:
-    """The job's error, also while it is being retried. One failure can be due to a switchover."""
+    """Return the job's last error if it has failed more than once, or else an empty string.
+
+    A single failure is not reported, since it can be due to a switchover.
+    """
     return str(job.data["failure"]) if job.data.get("failures", 0) > 1 else ""
 
 
 async def abandoned_uploads(jobs: Jobs) -> set[str]:
     """The ids of the uploads that recent jobs began, and that will never be finished."""
-    found: set[str] = set()
+    abandoned: set[str] = set()
     for job in await jobs.all():
         uploads = job.data.get("uploads", []) if job.kind == KIND else []
-        found.update(uploads if job.state in ("failed", "cancelled") else uploads[:-1])
-    return found
+        abandoned.update(uploads if job.state in ("failed", "cancelled") else uploads[:-1])
+    return abandoned
 
 
 async def node_statuses(store: Store) -> dict[NodeId, NodeStatus]:
@@ -116,7 +119,10 @@ def candidates(config: Config, statuses: Mapping[NodeId, NodeStatus]) -> list[No
 
 
 async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
-    """Each attempt goes to the next candidate, in case the last failure was that node's own."""
+    """Return the node for the next attempt, or None if no node can take a backup now.
+
+    Each attempt goes to the next candidate, in case the last failure was that node's own.
+    """
     suspects = await read_suspects(store)
     usable = candidates(config, await node_statuses(store))
     nodes = [each for each in usable if each not in suspects or suspects[each].is_origin]
@@ -244,6 +250,7 @@ class _Attempt:
             return upload_base(archive, source, upload, _CLOCK)
 
     def _parent(self, archive: Archive) -> Base | None:
+        """Return the earlier backup with which this one shares data, or None for a full one."""
         settings, catalog, now_s = self._config.backup, archive.catalog(), _CLOCK.wall_s()
         if settings.keeps_two_copies and is_second_copy_due(catalog, now_s, settings.every_s):
             return None

@@ -3,6 +3,14 @@
 A run extends the newest dated copy, and begins another once a day. It takes no lock, because it
 deletes only what has expired, or what has lain unfinished for a day. If the destination forbids
 replacing objects, no copy can be extended, so every run with new log begins another.
+
+A *copy* is an archive of its own at the destination: one base backup and the log after it. It is
+named after the time at which it began, unless the user names it. To *extend* it is to add the newer
+log. A copy that the archive no longer continues is marked as *kept*, and never expires.
+
+A copy of a sharded database has one *folder* for each shard, and ends at a restore point of all
+shards. The *holder* is the cluster with the shard map. Without shards, the only folder and the
+holder are both the empty string.
 """
 
 import math
@@ -59,7 +67,10 @@ class Source:
         self.point = self._newest_point() if holder else None
 
     def _newest_point(self) -> RestorePoint:
-        """A shard's archive can be a moment behind the last one."""
+        """Return the newest restore point that all shards' archives reach, and open those archives.
+
+        It need not be the last one recorded, since an archive can be a moment behind.
+        """
         for name in list(reversed(self.points))[:POINTS_TRIED_MAX]:
             point = load_point(self.archives[self.holder], name)
             check_names(list(point.positions), name)
@@ -155,9 +166,13 @@ class CopyRun:
         }
 
     def _extend(self, name: str, record: Copy, policy: Policy) -> bool:
-        """Return whether a new copy would have nothing more than this one."""
+        """Add the archive's newer log to a copy, if possible.
+
+        Return True if a new copy would have nothing more than this one. Return False if it is kept,
+        damaged, no longer continued by the archive, or unable to catch up.
+        """
         source, outcome = self._source, self._outcome
-        copiers = {k: v for k, v in self._copiers(name).items() if k in record.backups}
+        copiers = {shard: v for shard, v in self._copiers(name).items() if shard in record.backups}
         if record.is_kept:
             return False
         if not copiers or not all(each.is_continued() for each in copiers.values()):
@@ -170,19 +185,25 @@ class CopyRun:
         if self._is_locked(name, policy):
             outcome.warnings.append(f"the copy {name} is locked, so new log needs a whole new copy")
             return record.to_s >= source.end_s
-        held = {folder: each.with_parts(each.extend()) for folder, each in copiers.items()}
-        if any(each.problems or not each.ranges for each in held.values()):
+        copied = {folder: each.with_parts(each.extend()) for folder, each in copiers.items()}
+        if any(each.problems or not each.ranges for each in copied.values()):
             url = self._destination.url_of(name)
             outcome.problems.append(f"the copy {name} is damaged; see `primacy backup list {url}`")
             return False
-        is_reached = source.is_reached_by(held)
+        is_reached = source.is_reached_by(copied)
         if is_reached or not source.point:
-            record = self._complete(name, record, copiers, held)
-        newest = [(k, it) for k in source.archives for it in source.bases(k, source.point)[-1:]]
-        if any(k in held and held[k].end.sequence < base.sequence for k, base in newest):
+            record = self._complete(name, record, copiers, copied)
+        newest = [
+            (shard, it)
+            for shard in source.archives
+            for it in source.bases(shard, source.point)[-1:]
+        ]
+        if any(
+            shard in copied and copied[shard].end.sequence < base.sequence for shard, base in newest
+        ):
             cause = f"The log after {format_time(record.to_s)} was gone before it could be copied"
             self._keep(name, record, policy, cause)
-        return is_reached or all(base.id == record.backups.get(k) for k, base in newest)
+        return is_reached or all(base.id == record.backups.get(shard) for shard, base in newest)
 
     def _is_locked(self, name: str, policy: Policy) -> bool:
         return not policy.is_dry_run and self._destination.is_locked(name, self._source.holder)
@@ -230,23 +251,24 @@ class CopyRun:
         if policy.is_dry_run:
             return
         copiers = self._copiers(name)
-        held = {folder: each.begin(bases[folder]) for folder, each in copiers.items()}
-        if not all(each.ranges for each in held.values()):
+        copied = {folder: each.begin(bases[folder]) for folder, each in copiers.items()}
+        if not all(each.ranges for each in copied.values()):
             raise Corrupt("the archive's backup is not part of its history", hint="Take another.")
         record = Copy(
             cluster=label.cluster,
             engine=label.engine,
             owner=label.owner,
-            backups={folder: each.ranges[-1].base.id for folder, each in held.items()},
+            backups={folder: each.ranges[-1].base.id for folder, each in copied.items()},
             made_s=now_s,
-            from_s=min(max(it.ranges[-1].base.time_s for it in held.values()), source.end_s),
+            from_s=min(max(it.ranges[-1].base.time_s for it in copied.values()), source.end_s),
             to_s=0.0,
         )
-        self._complete(name, record, copiers, held)
+        self._complete(name, record, copiers, copied)
 
     def _complete(
         self, name: str, record: Copy, copiers: Mapping[str, Copier], held: Mapping[str, Catalog]
     ) -> Copy:
+        """Save the record that makes a copy count. `held` is what each folder now contains."""
         source = self._source
         if source.point:
             new = (it for it, at_s in source.points.items() if record.to_s < at_s <= source.end_s)
@@ -259,6 +281,7 @@ class CopyRun:
         return record
 
     def _expire(self, found: Mapping[str, Copy | None], policy: Policy, now_s: float) -> None:
+        """Delete expired and abandoned copies. In `found`, an unfinished copy is None."""
         outcome = self._outcome
         complete = {name for name, each in found.items() if each} | {outcome.name}
         old = expired(complete, policy.days, policy.months) if policy.days else []

@@ -44,13 +44,18 @@ _PR_SET_PDEATHSIG = 1
 
 
 def prove(config: Config, node: NodeId, backup: str) -> Proof:
+    """Restore a backup up to this node's position, and compare it with a sample of its data.
+
+    The result has a `failure` if the backup is at fault, and an `obstacle` if it could not be
+    tested.
+    """
     proof = Proof(backup=backup, node=node)
     try:
         archive = open_archive(config.backup, config.directory)
         base = _base_with_room(config, node, archive, backup)
         adapter = backup_adapter(config.cluster.engine)
-        own = reader_for(config, node)
-        sample = take_sample(own)
+        node_reader = reader_for(config, node)
+        sample = take_sample(node_reader)
         source = adapter.backup_source(config, node)
         position, is_exact = source.position_of(sample.position)
         _wait_until_archived(archive, position)
@@ -58,9 +63,9 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
         return replace(proof, obstacle=reason_of(error)[:REASON_MAX])
     taken = ArchivedSample(node=node, position=position, sample=sample if is_exact else None)
     engine = cast(ComparableRestorer, adapter.restorer(config))
-    reader = cast(Callable[[Any], Reader], type(own))
+    reader_class = cast(Callable[[Any], Reader], type(node_reader))
     level = FeatureGate(config.state_dir(node)).level
-    prover = Prover(archive, engine, reader, source.look_up, level, lambda _: None)
+    prover = Prover(archive, engine, reader_class, source.look_up, level, lambda _: None)
     try:
         summary = prover.prove(base, taken, config.state_dir(node) / SCRATCH)
     except (PrimacyError, OSError) as error:

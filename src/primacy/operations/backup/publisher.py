@@ -39,6 +39,7 @@ class Publisher:
         return bool(self._errors[duty])
 
     def report(self, duty: str, error: str = "") -> None:
+        """Record the error of a duty, or without `error` that the duty works again."""
         if error and error != self._errors[duty]:
             self._parts.events(Event("backup-failed", {"task": duty, "reason": error}))
         self._errors[duty] = error

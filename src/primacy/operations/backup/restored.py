@@ -1,4 +1,9 @@
-"""Starts a cluster from restored data: a new id, gaps in its counters, and the store's keys."""
+"""Starts a cluster from restored data: a new id, gaps in its counters, and the store's keys.
+
+`primacy restore` writes a *companion* file beside the data, with the old store's keys, epoch and
+revision. The new cluster counts on from well above both, so that it does not issue a number that
+the old cluster may have used.
+"""
 
 import asyncio
 import shutil

@@ -131,7 +131,10 @@ class Upkeep:
                 await change_within(self._store, CHANGED_KEY, changes.revision, POLL_S)
 
     async def _mark_damaged_donors(self) -> bool:
-        """Nobody knows since when a node has been damaged, unless a backup of it was verified."""
+        """Mark the backups of damaged nodes as doubtful, and return whether there were any.
+
+        It is unknown when the damage began, so all that follow the last verified one are marked.
+        """
         catalog = self._catalog
         marks = await read_prefix(self._store, SUSPECTS_PREFIX, SuspectRecord, is_serializable=True)
         damaged_members = {
@@ -148,7 +151,10 @@ class Upkeep:
         return bool(names)
 
     async def _mark_unreplayable(self, statuses: Mapping[NodeId, NodeStatus]) -> bool:
-        """A stretch waits until it is archived, so that the next base backup comes after it."""
+        """Mark the log that replicas could not apply, and return whether there was any.
+
+        A stretch is marked only once it is archived, so that the next base backup comes after it.
+        """
         if self._catalog is None or not any(each.unapplied for each in statuses.values()):
             return False
         branches = await read_prefix(self._store, BRANCHES_PREFIX, BranchRecord)
@@ -231,7 +237,10 @@ class Upkeep:
         self._listings.put_nowait(catalog)
 
     async def maintain(self) -> None:
-        """Work on each new listing. A step that fails does not hold up the others."""
+        """Work on each new listing. A step that fails does not hold up the others.
+
+        Each step returns whether the archive has to be listed again.
+        """
         while True:
             catalog = await self._listings.get()
             errors = []

@@ -1,4 +1,11 @@
-"""Both sides of a check: the command that asks, and the agent that answers."""
+"""Has every node check a new configuration file on its own host, before the file is applied.
+
+1. `config apply` calls `ask`, which puts the file's text into the store under a lease.
+2. Each agent's `Checker` answers at once if no changed key can name a file or an address. Otherwise
+   it reports that it has begun, and runs `daemon/config_checker.py` in a process of its own.
+3. That process stays until the request is gone, because it removes its marker from the archive when
+   it exits. `records.py` explains the markers.
+"""
 
 import asyncio
 import secrets

@@ -1,4 +1,8 @@
-"""The request that `config apply` puts into the store, the nodes' answers, and their verdict."""
+"""The request that `config apply` puts into the store, the nodes' answers, and their verdict.
+
+The nodes check a new configuration file on their own hosts; see `exchange.py`. To show that they
+share one archive, each writes a small object there, its *marker*, and lists those of the others.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import combinations

@@ -1,4 +1,9 @@
-"""The operations of `primacy link` on one site, for any engine."""
+"""The operations of `primacy link` on one site, for any engine.
+
+A *site* is a cluster that exchanges writes with other clusters, and a *link* receives the changes
+of one other site, its *peer*. A command edits the `SiteRecord` in the store. The side process in
+`service.py` then starts or stops the links, and publishes a `Report` on them.
+"""
 
 import asyncio
 import re
@@ -251,8 +256,12 @@ class SiteControl:
         while self.site is not None:
             report, _ = await read(self.store, REPORT_KEY, Report)
             if report is not None and report.revision >= self._revision:
-                found = {each.state for each in report.links}
-                if found <= set(states) if states else "connecting" not in found:
+                reported_states = {each.state for each in report.links}
+                if (
+                    reported_states <= set(states)
+                    if states
+                    else "connecting" not in reported_states
+                ):
                     return
             if self._clock.now_s() > deadline_s:
                 raise OutcomeUnknown(
@@ -284,6 +293,7 @@ class SiteControl:
     async def _change(
         self, change: Callable[[SiteRecord], SiteRecord], also: Sequence[Op] = ()
     ) -> None:
+        """Apply `change` to the stored record, together with `also`. Retries after a race."""
         while True:
             stored, revision = await read(self.store, SITE_KEY, SiteRecord)
             site = change(stored or self.record)

@@ -1,4 +1,11 @@
-"""Links between MariaDB sites. The site's own server is reached through its Unix socket."""
+"""Links between MariaDB sites. The site's own server is reached through its Unix socket.
+
+A link is a named replication channel from the other site's server. Each site writes in a GTID
+domain of its own, and an `Origin` is a site as the others know it. A peer reads the binary log
+through an account of its own, which is dropped to block that peer.
+
+`SiteEngine` describes the methods, and `engines/mariadb/sites/` has the SQL.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
@@ -52,16 +59,16 @@ class MariaDbSite:
 
     def join(self, name: str, lineage: str, number: int | None, peer_url: str) -> bool:
         del lineage  # The only copy of the log is never cut.
-        known: set[catalog.Origin] = set()
+        origins: set[catalog.Origin] = set()
         if peer_url:
             _target(peer_url, PEER_TIMEOUT_S)
             with suppress(PrimacyError), _remote(peer_url) as peer:  # It may not be a site yet.
-                known = catalog.origins(peer)
+                origins = catalog.origins(peer)
         with self._local() as sql, channels.exclusive(sql):
             before = read_identity(self._data)
             identity = before or Identity(number=number or 1)
-            known |= catalog.origins(sql) if before else set()
-            others = [each for each in known if each.domain != identity.domain]
+            origins |= catalog.origins(sql) if before else set()
+            others = [each for each in origins if each.domain != identity.domain]
             identity = replace(identity, number=catalog.free_number(others, name, identity.number))
             if is_new := before is None or catalog.local_origin(sql) is None:
                 catalog.create_tables(sql)
@@ -123,6 +130,7 @@ class MariaDbSite:
 
     @contextmanager
     def _peer(self, own: Connection, name: str, url: str) -> Iterator[resolution.Peer]:
+        """Connect to another site. The result's `start` begins to replicate from it."""
         address, target = _target(url, PEER_TIMEOUT_S)
         ca = None
         if target.tls is not None:  # The server's Unix user must be able to read it.

@@ -1,4 +1,9 @@
-"""Links between SQLite sites."""
+"""Links between SQLite sites.
+
+A link is a `Receiver` with two ordinary client connections, one to the peer's primary and one to
+this site's. The links of a site take turns to apply their changes. `SiteEngine` describes the
+methods.
+"""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping

@@ -1,4 +1,7 @@
-"""A requested change of nodes, and the configuration files that it leads to."""
+"""A requested change of nodes, and the configuration files that it leads to.
+
+A *passive* node is in the file, but is neither promoted nor counted on for acknowledgements.
+"""
 
 import contextlib
 import tomllib

@@ -3,6 +3,9 @@
 While the store works, the site's nodes become ordinary nodes through a change of the configuration,
 and a switchover or a failover with accepted loss follows. Without the store, one of them is
 recovered as a cluster of its own (see `recover`).
+
+`primacy promote` calls `plan_promotion` and shows the loss. Unless the method is `recover`, it then
+calls `publish` and `move_primary`.
 """
 
 from typing import Any, Literal
@@ -134,16 +137,17 @@ def _recoverable_nodes(config: Config, snapshot: ClusterStatus) -> list[NodeId]:
 
 
 def _with_loss(plan: Promotion, config: Config, snapshot: ClusterStatus) -> Promotion:
-    own = snapshot.nodes[plan.node]
-    others = [each for each in snapshot.nodes.values() if each is not own]
-    newest = max(others, key=lambda each: (each.received, not each.is_read_only), default=own)
-    behind = max(0, newest.received.sequence - own.received.sequence)
+    """Turn the plan into a failover or a recovery, and estimate what that loses."""
+    chosen = snapshot.nodes[plan.node]
+    others = [each for each in snapshot.nodes.values() if each is not chosen]
+    newest = max(others, key=lambda each: (each.received, not each.is_read_only), default=chosen)
+    behind = max(0, newest.received.sequence - chosen.received.sequence)
     record = snapshot.durability
     until_s = (snapshot.nodes.get(record.primary.node, newest) if record else newest).wall_s
     loss = [
         f"{behind} {plan.unit} by the last reports: {newest.node} was at {newest.received},"
-        f" {own.node} at {own.received}.",
-        f"Any write that did not reach {own.node} after the primary's last report, at"
+        f" {chosen.node} at {chosen.received}.",
+        f"Any write that did not reach {chosen.node} after the primary's last report, at"
         f" {when(until_s)} UTC ({max(0, snapshot.read_at_s - until_s):.0f} s ago).",
     ]
     if not snapshot.has_majority:
@@ -151,7 +155,7 @@ def _with_loss(plan: Promotion, config: Config, snapshot: ClusterStatus) -> Prom
         loss += [
             f"Less if you run this on the host of {each.node}, which is at {each.received}."
             for each in others
-            if each.node in config.dr_nodes and each.received > own.received
+            if each.node in config.dr_nodes and each.received > chosen.received
         ]
     return msgspec.structs.replace(
         plan,
@@ -189,11 +193,11 @@ async def publish(config: Config, text: str, context: ControlContext, plan: Prom
     """Distribute the promoted configuration, which agents adopt without a restart."""
     new_text = promoted_text(text, config, plan)
     after = checked(new_text, config.directory)
-    known, mod = await read(context.store, CONFIG_KEY, ConfigRecord)
-    if known is not None and is_node_change(config, known):
+    published, mod = await read(context.store, CONFIG_KEY, ConfigRecord)
+    if published is not None and is_node_change(config, published):
         raise Conflict("this configuration file is outdated", hint="Use that of a running node.")
     record = ConfigRecord(
-        version=known.version + 1 if known else 1,
+        version=published.version + 1 if published else 1,
         text=new_text,
         base=digest(text),
         digest=digest(new_text),

@@ -3,6 +3,11 @@
 A step writes what it wants into the store and waits for the result. The Raft leader changes the
 store's members, every agent takes over the new configuration file, and the primary's planner
 changes the sync set. All of them do so by their usual safe transitions.
+
+`NodeJob.steps` lists the steps of each action. Most of them poll an *obstacle*: a function that
+returns what the step is still waiting for, or an empty string once it is done. The `Target` in the
+store names the voters and learners that the Raft leader should establish. A *disk* is the
+incarnation of a member's store directory, which is banned once its node is removed or replaced.
 """
 
 import asyncio
@@ -131,6 +136,7 @@ class NodeJob:
     # ---- the configuration file
 
     async def _current_text(self) -> str:
+        """Return the file as this job has changed it so far, and adopt its list of nodes."""
         record, _ = await read(self._store, keys.CONFIG_KEY, ConfigRecord)
         if record is not None:
             stored = checked(record.text, self._config.directory)
@@ -143,14 +149,16 @@ class NodeJob:
         """Distribute the edited file. Nodes that are down take it over when they return."""
 
         async def obstacle() -> str:
-            known, mod = await read(self._store, keys.CONFIG_KEY, ConfigRecord)
+            published, mod = await read(self._store, keys.CONFIG_KEY, ConfigRecord)
             old = await self._current_text()
             text = edit(old)
             if text == old:
-                return await self._missing_files(digest(text), known.version if known else 0)
+                return await self._missing_files(
+                    digest(text), published.version if published else 0
+                )
             checked(text, self._config.directory)
             record = ConfigRecord(
-                version=known.version + 1 if known else 1,
+                version=published.version + 1 if published else 1,
                 text=text,
                 base=digest(old),
                 digest=digest(text),
@@ -196,6 +204,11 @@ class NodeJob:
         await self._until(run, obstacle)
 
     async def _set_role(self, role: Role, run: JobRun) -> None:
+        """Give the job's nodes a role in the store, and wait until they have it.
+
+        With `none` they leave it, with `learner` they follow it without a vote, and with
+        `configured` they vote if the configuration says so.
+        """
         if self._config.store.url:
             return  # The nodes are not members of an external store.
 
@@ -212,12 +225,15 @@ class NodeJob:
             if target != stored:
                 put = Put(TARGET_KEY, encoded(target))
                 await self._write(run, [unchanged(TARGET_KEY, mod)], put)
-            now = (await self._store.status()).membership
-            if now is None or now.outgoing:
+            membership = (await self._store.status()).membership
+            if membership is None or membership.outgoing:
                 return "waiting for the store's leader"
-            if absent := sorted((voters | learners).difference(now.members)):
+            if absent := sorted((voters | learners).difference(membership.members)):
                 return f"waiting for {', '.join(absent)} to start with an empty state directory"
-            is_done = (names & set(now.voters), names & set(now.learners)) == (voters, learners)
+            is_done = (names & set(membership.voters), names & set(membership.learners)) == (
+                voters,
+                learners,
+            )
             return "" if is_done else "waiting for a majority of the new voters to catch up"
 
         await self._until(run, obstacle)

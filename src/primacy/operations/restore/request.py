@@ -37,7 +37,10 @@ BACKUP_STARTS_WITHIN_S = 60.0
 
 
 async def directed(jobs: Jobs, goal: Goal) -> Goal:
-    """Say whether a restore rolls forward. Only then does it need no target."""
+    """Return the goal, marked as forward if the archive is newer than the nodes.
+
+    An unfinished restore keeps its direction. Only a forward restore needs no target.
+    """
     store = jobs.store
     archive_end = newer_archive(
         await read_access(store), await read_state(store), jobs.clock.wall_s()

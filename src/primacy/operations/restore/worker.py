@@ -1,4 +1,10 @@
-"""Carries out the orders for one data node, in its backup side process."""
+"""Carries out one data node's orders for a restore in place, in its backup side process.
+
+An order (`orders.py`) asks for a preview, or for the data to be restored beside the running server.
+`staging.py` does both in a thread, which stops at its next report of progress if the order is
+withdrawn. The restored data waits in a directory named after the order until the *switch*, when it
+replaces the node's own data.
+"""
 
 import shutil
 import threading
@@ -37,10 +43,10 @@ class RestoreWorker:
     async def answer(self) -> None:
         """Answer this node's open orders, and delete the data of those that are gone."""
         orders = (await read_prefix(self._store, ORDERS_PREFIX, Order)).values()
-        own = [each for each in orders if each.node == self._parts.node]
+        own_orders = [each for each in orders if each.node == self._parts.node]
         if self._directory.exists():
-            await in_thread(self._remove_all_but, {each.id for each in own})
-        for order in own:
+            await in_thread(self._remove_all_but, {each.id for each in own_orders})
+        for order in own_orders:
             if not order.is_answered:
                 await self._serve(order)
             elif order.staged and not order.failure:

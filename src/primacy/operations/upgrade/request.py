@@ -1,4 +1,10 @@
-"""Works out what an upgrade would do and what blocks it, and creates its jobs."""
+"""Works out what an upgrade would do and what blocks it, and creates its jobs.
+
+`propose` serves `primacy upgrade`. The method is `rolling` (`rolling.py`), unless the engine cannot
+replicate between the two major versions. It is then `convert` (`converting.py`), and one replica is
+*held* at the old version for a rollback. Each `_of_...` function lists the blockers that it finds
+in one subject.
+"""
 
 from collections.abc import Iterator, Mapping
 

@@ -36,12 +36,14 @@ class Rolling(Steps):
         self._refusal = ""
 
     async def replicas(self, run: JobRun, view: StoreView) -> Outcome:
+        """The first step: upgrade every replica."""
         record = await self.own_record(run, view, "rolling")
         if record is None:
             return Waiting("starting")
         return await self._next_replica(run, view, record) or DONE
 
     async def primary(self, run: JobRun, view: StoreView) -> Outcome:
+        """The second step: switch over, and upgrade the former primary as a replica."""
         record = view.upgrade
         if record is None or record.phase != "rolling":
             return DONE
@@ -106,6 +108,7 @@ class Rolling(Steps):
         return "; ".join(health_problems(seen, self.config.data_nodes, expected, sites))
 
     def _count(self, what: str) -> None:
+        """Count an attempt at `what`, and raise `Rejected` if there have been too many."""
         self._tries[what] += 1
         if self._tries[what] > TRIES_MAX:
             raise Rejected(

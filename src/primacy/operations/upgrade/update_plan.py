@@ -50,7 +50,11 @@ def is_minor_update(status: NodeStatus) -> bool:
 
 
 def next_step(evidence: Evidence) -> UpdateStep | Wait | None:
-    """Return None if no server has a minor update to take."""
+    """Return the next step, the reason to wait, or None if no server has a minor update to take.
+
+    The replicas restart first. The primary then hands over to an updated replica, and restarts as a
+    replica in a later step.
+    """
     snapshot = evidence.status
     due = [
         snapshot.nodes[node]
@@ -123,9 +127,11 @@ def _waits_for_others(evidence: Evidence) -> Iterator[Wait]:
 
 
 def _would_block(evidence: Evidence, policy: Policy, node: NodeId) -> Wait | None:
+    """Return a reason to wait if writes would stop while `node` restarts."""
     if list(evidence.config.candidates) == [node]:
         reason = f"no other node can be primary, so writes would stop while {node} restarts"
         return Wait(reason, restart_by_hand(evidence, node))
+    # Neither the primary nor the restarting node can acknowledge.
     left = max(0, len(policy.ack_nodes) - 2)
     if node in policy.ack_nodes and policy.acks > left and policy.on_timeout == "block":
         return Wait(

@@ -1,6 +1,10 @@
 """The job that takes one step of an automatic update, with the checks of `primacy upgrade`.
 
 A failed job stays in the store, where it holds back the other nodes until an operator has acted.
+
+An update is due when the package manager has replaced the programs of a running server.
+`update_plan.py` chooses the step: the restart of one replica, or a switchover. The job asks it
+again before acting, since the cluster may have changed meanwhile.
 """
 
 from dataclasses import replace

@@ -1,4 +1,10 @@
-"""Carries orders from the primary to the replicas, and their answers back, through the store."""
+"""Carries orders from the primary to the replicas, and their answers back, through the store.
+
+During a comparison of the copies, an *order* asks the replicas for something about their data, such
+as the hashes of some ranges of rows. There is one key for the current order, and one for each
+node's answer. The primary uses `StoreReplicas`, and each replica runs `answer_orders`. A replica
+that is still at work writes an empty reply at intervals, so that it is not taken for dead.
+"""
 
 import asyncio
 import secrets

@@ -62,6 +62,11 @@ class MigrationSchedule:
             self._started_s = self._clock.now_s()
 
     async def _consider(self, migration: Migration, revision: Revision) -> None:
+        """Start a round if this node is the primary, unless it is too early.
+
+        It is too early while the schema is still changing, and for a while after a round with the
+        same replicas has met an obstacle.
+        """
         waited_s = self._clock.now_s() - self._started_s
         is_quiet = abs(self._clock.wall_s() - migration.changed_at_s) >= QUIET_S
         if not is_quiet and waited_s < OVERDUE_S:

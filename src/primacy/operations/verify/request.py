@@ -60,7 +60,7 @@ async def _follow(jobs: Jobs, job: Job, report: Callable[[Job], None]) -> Job:
 
     Raises `Unavailable` once it has had no runner, or only errors, for `STALLED_S`.
     """
-    running_s = jobs.clock.now_s()
+    last_healthy_s = jobs.clock.now_s()
     reason = ""
     while not job.is_finished:
         report(job)
@@ -72,8 +72,8 @@ async def _follow(jobs: Jobs, job: Job, report: Callable[[Job], None]) -> Job:
                 reason = ""
             reason = job.error.rstrip(".") or reason
             if is_led and not reason:
-                running_s = jobs.clock.now_s()
-        if jobs.clock.now_s() - running_s > STALLED_S:
+                last_healthy_s = jobs.clock.now_s()
+        if jobs.clock.now_s() - last_healthy_s > STALLED_S:
             raise Unavailable(
                 f"the comparison does not advance: {reason or 'no primary is leading it'}",
                 hint=f"See `primacy status`. The cluster keeps trying until"

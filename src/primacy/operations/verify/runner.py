@@ -107,7 +107,10 @@ class Runner:
             _ = self._thread.run(self._own_copy.release)  # A cancelled read may still be running.
 
     async def _tables(self) -> list[Table]:
-        """A primary that cannot even list its tables is marked, so that another node takes over."""
+        """List the primary's tables, trying once more if they cannot be read.
+
+        After a second failure, the primary is marked as damaged, so that another node takes over.
+        """
         with suppress(Corrupt):
             return await self._thread.run(self._own_copy.reader.tables)
         try:
