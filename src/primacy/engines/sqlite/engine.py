@@ -197,9 +197,9 @@ class SqliteEngine(ReleasedNames):
                 self.damage.require_database()
                 self.damage.before_start(self._lifecycle.last_output())
                 await self._bind_notes()
-                found = self._found
-                if found is not None and found.parts_at and not as_primary:
-                    await self._cut(found)
+                diverged = self._found
+                if diverged is not None and diverged.parts_at and not as_primary:
+                    await self._cut(diverged)
             await self._lifecycle.start()
         self._found = None  # Cleared last, so that a retried start truncates again.
         self._watching.note_answer()
@@ -234,7 +234,10 @@ class SqliteEngine(ReleasedNames):
         """Does nothing, because everything received is already in the log."""
 
     async def overrule(self, epoch: Epoch) -> None:
-        """The server reads the setting when it starts."""
+        """Stop the server, so that its next start applies the records up to `epoch` regardless.
+
+        Raises `Conflict` if that has been tried already.
+        """
         is_repeated = self._seals.notes.overruled_epoch >= epoch
         await self._lifecycle.stop()
         self._seals.overrule(epoch)
@@ -305,16 +308,16 @@ class SqliteEngine(ReleasedNames):
         if self._process.is_alive():
             raise Conflict("the server is running", hint="Stop it before reading its log.")
         with self.damage.noticing():
-            found = await save_diverged(self._settings, branches)
-        self._found = found
+            diverged = await save_diverged(self._settings, branches)
+        self._found = diverged
         self._emit(
             "diverged-saved",
-            epoch=found.epoch,
-            count=found.count,
-            own_count=found.own_count,
-            path=found.path,
+            epoch=diverged.epoch,
+            count=diverged.count,
+            own_count=diverged.own_count,
+            path=diverged.path,
         )
-        return found
+        return diverged
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
         self._settings.check_peer(primary)
@@ -475,22 +478,22 @@ class SqliteEngine(ReleasedNames):
     async def _read_from_files(self) -> Observation:
         """Read a stopped server's position from its files, without starting it."""
         self._lifecycle.check_startable()
-        found = await on_disk(self._settings)
-        end, notes = found.end, self._seals.notes
+        files = await on_disk(self._settings)
+        end, notes = files.end, self._seals.notes
         if end.index < notes.led_from and not notes.is_cut:
             raise Unavailable(
                 f"the log ends at {end.index}, before its epoch {notes.led_epoch} began at"
                 f" {notes.led_from}",
                 hint="A part of it is missing. Clone this node.",
             )
-        if found.unfit:  # Its seal still counts, but it cannot be promoted.
-            self._seals.note(unfit=found.unfit, mismatch="")
-            self.damage.report(found.damage)
+        if files.unfit:  # Its seal still counts, but it cannot be promoted.
+            self._seals.note(unfit=files.unfit, mismatch="")
+            self.damage.report(files.damage)
         return replace(
             self._silent(ServerState.STOPPED, "no server process; read from its files"),
             received=end.position,
             applied=applied_as_far_as_known(
-                self._seals.notes, end.position, found.applied.position
+                self._seals.notes, end.position, files.applied.position
             ),
             position_text=str(end.position),
         )

@@ -2,6 +2,15 @@
 
 The server speaks first. An invalid or oversized message, or a late login, gets an error and closes
 only that connection.
+
+1. The server sends a `Greeting` with its role. A router first sends a PROXY header with the
+   client's address.
+2. If the client starts TLS, it is greeted again.
+3. The client sends `Login`, and answers any `Challenge` with the `Proof` of its password.
+4. After `Welcome`, its messages go to a `Session`.
+
+A client that came through a router also gets a *ticket*. With it, a direct connection can `Attach`
+to the same session without a login (see `driver/direct.py`).
 """
 
 import asyncio
@@ -228,16 +237,17 @@ class Connection(asyncio.Protocol):
             self._twin.end(branch, what, hint)
 
     def _behind_header(self, data: bytes) -> bytes:
+        """Consume any PROXY header and start TLS if asked. Returns the bytes left to decode."""
         if self._head is None:
             return data
         self._head += data
         if not self._is_proxied:
-            found = header_in(self._head)
-            if found is None:
+            header = header_in(self._head)
+            if header is None:
                 return b""
-            self.client = found[0] or self.client
-            self._is_routed = found[1] > 0
-            self._head = self._head[found[1] :]
+            self.client = header[0] or self.client
+            self._is_routed = header[1] > 0
+            self._head = self._head[header[1] :]
             self._is_proxied = True
         if len(self._head) < SNIFF_BYTES:
             return b""
@@ -279,10 +289,14 @@ class Connection(asyncio.Protocol):
 
     def check_user(self) -> None:
         """Close the connection if its user was removed, or its password or rights changed."""
-        if self._login is None or (own := self._user) is None:
+        if self._login is None or (at_login := self._user) is None:
             return
-        now = self._listener.users.get(self._login.user)
-        if now is None or now.is_read_only != own.is_read_only or own.verifier not in now.verifiers:
+        user = self._listener.users.get(self._login.user)
+        if (
+            user is None
+            or user.is_read_only != at_login.is_read_only
+            or at_login.verifier not in user.verifiers
+        ):
             self.cut(f"user {self._login.user} was changed or removed")
 
     def _check_size(self, size: int) -> None:
