@@ -1,5 +1,12 @@
 """Opens an archive, and reads and writes its objects. All calls block.
 
+An `Archive` joins a `Storage`, which holds named objects, with an `Envelope`, which compresses,
+checks and encrypts them. It also makes the listings from which a `Catalog` is built. `catalog.py`
+defines heads, manifests, parts and histories.
+
+The *label* identifies the archive. It is plain JSON, so it can be read without the key. The label
+and each head have a *spare* copy, which is read if the first is damaged or missing.
+
 Only `parts_of` and `blocks_of` list the parts of base backups, of which there can be millions.
 """
 
@@ -107,7 +114,10 @@ def create_label(
 
 
 def _any_label(storage: Storage) -> tuple[Label, dict[str, str]]:
-    """Return the label, and its error by name if the spare copy had to be used."""
+    """Read the label, or else its spare copy.
+
+    Also returns the problems to report, by object name: one if the spare was needed, else none.
+    """
     hint = "Check the URL."
     if storage.is_directory:
         hint = "Check the path, and run the command on a machine that mounts this directory."
@@ -227,8 +237,8 @@ class Archive:
         A listing is not atomic, so apparent damage is checked twice.
         """
         with suppress(Corrupt):
-            if not (found := self._catalog(before or math.inf)).problems:
-                return found
+            if not (first_attempt := self._catalog(before or math.inf)).problems:
+                return first_attempt
         return self._catalog(before or math.inf)
 
     def discarded(self, catalog: Catalog) -> Iterator[Catalog]:
@@ -255,13 +265,15 @@ class Archive:
         return Catalog(head, objects, ())
 
     def parts_of(self, base_id: str, base_format: int | None = None) -> dict[str, Stored]:
-        found = {} if base_format == 1 else self.storage.list(f"{PARTS}{base_id}/")
-        if base_format in (1, None) and not found:
+        """List the parts of a backup. If its format is not given, try the places of 2 and of 1."""
+        listed = {} if base_format == 1 else self.storage.list(f"{PARTS}{base_id}/")
+        if base_format in (1, None) and not listed:
             stem = f"{BASES}{base_id}."
-            found = self.storage.list(
+            # "~" sorts after every name, so the listing ends once it has left this backup.
+            listed = self.storage.list(
                 BASES, after=stem, skip=lambda name: "" if name.startswith(stem) else BASES + "~"
             )
-        return {k: v for k, v in found.items() if is_part(k) and base_id_of(k) == base_id}
+        return {k: v for k, v in listed.items() if is_part(k) and base_id_of(k) == base_id}
 
     def blocks_of(self, base_id: str) -> dict[str, Stored]:
         """The objects that a backup of format 3 has written, and that are still there."""
@@ -295,9 +307,11 @@ class Archive:
     def _newest_head(
         self, names: Iterable[str], before: float
     ) -> tuple[Head | None, dict[str, str]]:
-        """Return the head if either copy is readable, and the first copy's error by name.
+        """Read the newest head of an epoch below `before`.
 
-        An older head is no substitute: it would bring back log that a failover discarded.
+        Returns the head, or None if there is none or both copies are unreadable, and the error of
+        the first copy by its name. An older head is no substitute: it would bring back log that a
+        failover discarded.
         """
         epochs = (writer_of(each) for each in names if each.startswith(HEADS))
         if not (epoch := max((each for each in epochs if each < before), default=0)):
@@ -328,6 +342,7 @@ class Archive:
             raise EmptyArchive(
                 f"the archive {storage.url} is empty", hint="Wait for the first backup."
             )
+        # The last primary that wrote anything has no readable head, so infer one from its objects.
         if head is None or newest > head.epoch:
             name = f"{HEADS}{newest:012d}"
             unreadable = {name: f"{name} and its spare copy are damaged or missing"}
@@ -339,12 +354,16 @@ class Archive:
         return Catalog(head, objects, manifests, errors, before, frozenset(uploads))
 
     def _list_base_folder(self) -> dict[str, Stored]:
-        """Format 1 keeps the parts beside the manifests, so the listing jumps over them."""
+        """Format 1 keeps the parts beside the manifests, so the listing jumps over them.
+
+        A part's name ends in digits, and ":" sorts after those but before "manifest".
+        """
         return self.storage.list(
             BASES, skip=lambda name: f"{BASES}{base_id_of(name)}.:" if is_part(name) else ""
         )
 
     def _list_bases(self) -> tuple[dict[str, Stored], list[Base], dict[str, str]]:
+        """Return the folder's listing, the readable manifests, and the others' errors by name."""
         listed = self._list_base_folder()
         keys = [each for each in listed.items() if each[0].endswith(".manifest")]
         loaded = dict(zip(keys, in_order(self._manifest, keys, SMALL_REQUESTS), strict=True))
@@ -354,6 +373,7 @@ class Archive:
         return listed, [_with_size(each, listed) for each in manifests], errors
 
     def _manifest(self, key: tuple[str, Stored]) -> Base | str:
+        """Return a manifest, from the cache if it is unchanged, or else why it cannot be read."""
         try:
             return self._manifests.get(key) or self.load_manifest(key[0])
         except (Corrupt, NotFound) as error:

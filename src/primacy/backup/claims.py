@@ -1,6 +1,11 @@
 """Distinguishes a cluster from a copy of its disks, which has the same owner id.
 
 Each primary records a random claim in the store before it puts that claim into its head.
+
+A cluster that was started from copied disks must not take over the archive of the original. A
+*claim* is the cluster's id and a random number, chosen once for each epoch. The copy is recognised
+in one of two ways: its store lacks the claim in the archive's newest head (`catalog.py`), or the
+archive has minutes of log of which its store knows nothing.
 """
 
 import secrets
@@ -27,6 +32,12 @@ class Claims:
     """The time of the last commit that is known to be archived, or 0."""
 
     def may_take_over(self, catalog: Catalog, new: Head) -> bool:
+        """Whether a primary with the head `new` may continue the archive.
+
+        As a rule, the store must have the claim of the current head. If that head was lost and has
+        been inferred from other objects, any claim for its epoch is enough. If the archive is far
+        ahead of the store, the new primary's history must also contain the archive's end.
+        """
         old = catalog.head
         if catalog.is_head_rebuilt:
             return old.epoch in self.by_epoch

@@ -56,7 +56,11 @@ class ClockWatch:
         self._offset_s = offset_s
 
     def forward_step_s(self, previous_s: float, time_s: float) -> float:
-        """Return how far the clock was set forwards between two commit times, or 0."""
+        """Return how far the clock was set forwards between two commit times, or 0.
+
+        The *offset* is a commit's time less the monotonic time. Lag in archiving only lowers it, so
+        a rise above the highest offset so far means that the clock was set.
+        """
         if time_s < previous_s - DISORDER_MAX_S:
             self._offset_s -= previous_s - time_s
         offset_s = time_s - self._now_s()
@@ -100,7 +104,9 @@ class RunningTime:
         self._stamps = [each.time_s for each in logs] or [
             max((each.time_s for each in catalog.bases), default=0.0)
         ]
+        """For each log object, the time of day that it records."""
         self._times = self._stamps[:1]
+        """For each log object, the running time at its end."""
         for earlier, later in pairwise(logs):
             elapsed_s = later.time_s - earlier.time_s - skipped_s.get(later.after, 0.0)
             counted_s = elapsed_s if 0 < elapsed_s <= SILENCE_MAX_S else 0.0
@@ -113,7 +119,11 @@ class RunningTime:
         return self._times[min(bisect_left(self._sequences, sequence), len(self._times) - 1)]
 
     def credible_s(self, wall_s: float) -> float:
-        """The time of day, less whatever the log does not account for in its last day."""
+        """Limit the time of day `wall_s` to what the log makes plausible.
+
+        The limit is the time that the log recorded one running day ago, plus the running time since
+        and one allowed silence. A step forwards is therefore believed only after a day.
+        """
         day_ago = bisect_left(self._times, self.end_s - _DAY_S)
         reached_s = self._stamps[day_ago] + self.end_s - self._times[day_ago]
         return min(wall_s, reached_s + SILENCE_MAX_S)

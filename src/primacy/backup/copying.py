@@ -1,5 +1,10 @@
 """Copies one base backup and its log into an archive of their own. All calls block.
 
+This does the work of `primacy backup copy` for one archive. `Copier.begin` makes a new copy: the
+label, the backup's parts, the log, the head, and last the manifest (see `catalog.py` for these
+terms). A later run calls `Copier.extend` to add the log that the source has gained since. Objects
+are checked, and then copied in their stored form.
+
 The source is only read, and is not trusted. An extension adds objects after the copy's end, and
 changes nothing that a restore to an earlier point reads.
 """
@@ -62,21 +67,21 @@ class Copier:
         """Copy the last of `bases`, or the one that an interrupted run has begun."""
         target, label = self._target, label_of_copy(self._source)
         target.create_directory()
-        held = set(target.list())
+        copied_names = set(target.list())
         for name in (LABEL + SPARE, LABEL):
             target.put(name, io.BytesIO(msgspec.json.encode(label)))
         copy = Archive(target, self._passphrase)
-        begun = [it for it in bases if all(map(it.uses, filter(is_part, held)))]
+        begun = [it for it in bases if all(map(it.uses, filter(is_part, copied_names)))]
         base = (begun or bases)[-1]
         count = base.parts + sum(each.bits.bit_count() for each in base.shared.values())
-        missing = (name for name in _parts(base) if name not in held)
+        missing = (name for name in _parts(base) if name not in copied_names)
         sizes = in_order(lambda name: self._transfer(copy, name), missing)
-        for number, size_bytes in enumerate(sizes, sum(map(base.uses, held)) + 1):
+        for number, size_bytes in enumerate(sizes, sum(map(base.uses, copied_names)) + 1):
             self.added_bytes += size_bytes
             self._report(f"copying backup {base.id}: {number} of {count} objects")
         span = self._catalog.range_from(base)
         logs = self._catalog.logs_after(base.log_start, span.last.sequence)
-        self._add_log(copy, [each for each in logs if each.name not in held], None)
+        self._add_log(copy, [each for each in logs if each.name not in copied_names], None)
         head = replace(self._catalog.head, end=span.last, end_s=span.last_s, newest_keys="")
         self._save_head(copy, self._with_keys(copy, head, 0.0))
         copy.save(base)
@@ -89,22 +94,31 @@ class Copier:
         return self._catalog.head.contains(Archive(self._target, self._passphrase).catalog().end)
 
     def extend(self) -> Catalog:
-        """Add as much new log as follows the copy's end. It must be `is_continued`."""
+        """Add the source's log after the copy's end, and return the copy's catalog.
+
+        Call it only if `is_continued`. It stops before log that cannot be replayed. Nothing is
+        added if the source's head is lost, is older than the copy's, or would change what the copy
+        can already restore.
+        """
         copy, source = Archive(self._target, self._passphrase), self._catalog
-        held = copy.catalog()
-        gaps = [each.after for each in source.unreplayable if each.until > held.end]
-        logs = source.logs_after(held.end.sequence)
+        existing = copy.catalog()
+        gaps = [each.after for each in source.unreplayable if each.until > existing.end]
+        logs = source.logs_after(existing.end.sequence)
         logs = list(itertools.takewhile(lambda it: all(it.last <= gap for gap in gaps), logs))
-        head = _continued(held, source.head)
-        trial = Catalog(head, held.objects, held.all_manifests)
-        keeps_all = (trial.logs, trial.ranges) == (held.logs, held.ranges)
-        if not logs or not keeps_all or head.epoch < held.head.epoch or source.is_head_rebuilt:
-            return held
+        head = _continued(existing, source.head)
+        with_new_head = Catalog(head, existing.objects, existing.all_manifests)
+        keeps_restore_points = (with_new_head.logs, with_new_head.ranges) == (
+            existing.logs,
+            existing.ranges,
+        )
+        is_head_usable = head.epoch >= existing.head.epoch and not source.is_head_rebuilt
+        if not (logs and keeps_restore_points and is_head_usable):
+            return existing
         self._save_head(copy, head)  # As in a live archive, an epoch's head precedes its log.
-        self._add_log(copy, logs, held.end)
-        end_s = max(held.end_s, *(each.time_s for each in logs))
+        self._add_log(copy, logs, existing.end)
+        end_s = max(existing.end_s, *(each.time_s for each in logs))
         head = replace(head, end=logs[-1].last, end_s=end_s)
-        self._save_head(copy, self._with_keys(copy, head, held.end_s - BASE_AHEAD_MAX_S))
+        self._save_head(copy, self._with_keys(copy, head, existing.end_s - BASE_AHEAD_MAX_S))
         return copy.catalog()
 
     def with_parts(self, held: Catalog) -> Catalog:
@@ -112,7 +126,7 @@ class Copier:
         return Archive(self._target, self._passphrase).with_parts(held, held.bases)
 
     def _add_log(self, copy: Archive, logs: Sequence[LogObject], end: Position | None) -> None:
-        """It is written in order, so that an interruption leaves no gap."""
+        """Copy the log after `end`, in order, so that an interruption leaves no gap."""
         for log, file in fetched(self._source, logs):
             self._report(f"copying the log at {log.after} of {logs[-1].last}")
             whole = parse_log_name(log.name) or log
@@ -146,13 +160,17 @@ class Copier:
             return file.seek(0, io.SEEK_END)
 
     def _put(self, copy: Archive, name: str, file: IO[bytes]) -> None:
-        """An object is bound to its name and the archive's id, which a copy shares."""
+        """Check an object and store it unchanged. It stays valid, as the archive's id is kept."""
         deque(self._source.envelope.frames(name, file), maxlen=0)
         copy.put_encoded(name, file)
 
 
 def _parts(base: Base) -> Iterator[str]:
-    """The manifest's names become paths, and its counts can be of any size."""
+    """Yield the names of the objects that a backup needs.
+
+    The manifest is not trusted. Its names are checked because they become paths, and they are
+    generated one by one because its counts can be of any size.
+    """
     shared = (
         part_name(owner, number, base.format)
         for owner, each in base.shared.items()
@@ -167,7 +185,7 @@ def _parts(base: Base) -> Iterator[str]:
 
 
 def _continued(held: Catalog, new: Head) -> Head:
-    """The source's head, with the copy's own account of all that it has."""
+    """Return the source's head `new`, but with the copy's (`held`) facts up to the copy's end."""
     old, end = held.head, held.end
     settings = (
         dataclasses.replace(each, after=max(each.after, end.sequence))

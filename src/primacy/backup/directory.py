@@ -1,4 +1,8 @@
-"""An archive's objects as files. It needs no hard links, so SMB and FUSE mounts work too."""
+"""An archive's objects as files. It needs no hard links, so SMB and FUSE mounts work too.
+
+An object is written and synced under `staging/`, and then renamed into place. To create one only if
+it does not exist, the writer first reserves its name with an empty file.
+"""
 
 import errno
 import os

@@ -2,6 +2,8 @@
 
 Statements that differ only in their values form one entry, so that the list shows every table and
 no data. No I/O.
+
+For example, `UPDATE orders SET paid = 1 WHERE id = 7` counts towards the entry `UPDATE orders`.
 """
 
 import re
@@ -30,6 +32,7 @@ class Discards:
         self._engine = engine
         self._counts: Counter[str] = Counter()
         self._sizes: Counter[bool] = Counter()
+        """The number of entries that change rows (under True), and of all others."""
         self.has_more = False
 
     def add(self, statements: Iterable[str]) -> None:

@@ -1,4 +1,13 @@
-"""Downloads log objects and the parts of base backups, several at a time. All calls block."""
+"""Downloads log objects and the parts of base backups, several at a time. All calls block.
+
+- `parts` yields the data of a base backup, in order.
+- `read_chunks` streams the log straight from the archive.
+- `LogCopy` first copies the log to the local disk, for a restore.
+
+A log object is a series of *chunks*, each with a header that gives its positions and its length.
+The archiver may merge small log objects while they are being read. If one has vanished, the archive
+is therefore listed again, and reading continues in the merged object.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -32,7 +41,11 @@ class LostPart(Corrupt):
 def parts(
     archive: Archive, base: Base, first: int, done: int, report: Report
 ) -> Iterator[Iterable[bytes]]:
-    """Parts before number `done` are not read ahead, since only a header in them is needed."""
+    """Yield the data of each part, or segment, from number `first` on.
+
+    An interrupted restore has already unpacked those before number `done`. They are not read ahead,
+    since only a header in them is needed. Raises `LostPart` if one is damaged or missing.
+    """
 
     with _as_lost_part():
         index = read_index(archive, base) if base.format >= SHARING_FORMAT else None
@@ -135,6 +148,7 @@ class LogCopy:
                 yield log, file
 
     def _copy(self, log: LogObject) -> LogObject:
+        """Download an object, unless the local file already passes its checksums."""
         envelope = self._archive.envelope
         path = self._path(log)
         path.touch(mode=PRIVATE)
@@ -180,4 +194,5 @@ def _chunks_in(file: IO[bytes]) -> Iterator[Chunk]:
         pieces = pieces_of(file, length)
         span = Position(Epoch(after_epoch), after), Position(Epoch(last_epoch), last)
         yield Chunk(*span, file_of(pieces))
+        # Skip whatever the caller has not read of this chunk.
         deque(pieces, maxlen=0)

@@ -1,4 +1,8 @@
-"""Chooses among the histories of an archive. Each restore in place begins a new one."""
+"""Chooses among the histories of an archive. Each restore in place begins a new one.
+
+A restore in place discards the log after its target from the cluster, but not from the archive. The
+discarded history stays restorable until it expires, so a goal may lie in any of several.
+"""
 
 from collections.abc import Callable
 from itertools import chain
@@ -39,7 +43,8 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
     def history(self, archive: Archive, current: Catalog) -> Catalog:
         """Return the history that contains this goal, or else the current one. Blocks.
 
-        A time belongs to the history that the cluster had at that time.
+        A position is placed by its epoch, and a backup by its id. A time belongs to the history
+        that the cluster had at that time. Raises `Rejected` if it falls between two histories.
         """
 
         def newest(is_wanted: Callable[[Catalog], bool]) -> Catalog:
@@ -47,18 +52,18 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
 
         epoch, time_s = self.epoch, self.time_s
         if epoch is not None and self.sequence is not None:
-            found = newest(lambda each: each.head.first_epoch <= epoch)
-            check_position(found, Position(Epoch(epoch), self.sequence))
-            return found
+            chosen = newest(lambda each: each.head.first_epoch <= epoch)
+            check_position(chosen, Position(Epoch(epoch), self.sequence))
+            return chosen
         if self.base_id is not None:
             return newest(lambda each: any(base.id == self.base_id for base in each.bases))
         if time_s is None:
             return current
-        found = newest(lambda each: any(base.time_s <= time_s for base in each.bases))
-        if found is not current and round(time_s - found.end_s, 6) > 0:
+        chosen = newest(lambda each: any(base.time_s <= time_s for base in each.bases))
+        if chosen is not current and round(time_s - chosen.end_s, 6) > 0:
             raise Rejected(
                 "the target is between a restore in place or upgrade and the next base backup",
-                hint=f"The history before that ends at {format_time(found.end_s)}"
-                f" ({found.end}). See `primacy backup list` for the later ranges.",
+                hint=f"The history before that ends at {format_time(chosen.end_s)}"
+                f" ({chosen.end}). See `primacy backup list` for the later ranges.",
             )
-        return found
+        return chosen

@@ -121,7 +121,10 @@ def _damage(archive: Archive, catalog: Catalog, report: Report) -> dict[str, str
 
 
 def _is_lost_part(archive: Archive, catalog: Catalog, name: str) -> bool:
-    """Any other missing object has been pruned or merged since the listing."""
+    """Whether a missing object is a part of a backup whose manifest still exists.
+
+    Any other missing object has been pruned or merged since the listing.
+    """
     users = reversed(catalog.users_of(name))
     return is_part(name) and any(archive.storage.exists(each.name) for each in users)
 
@@ -174,14 +177,22 @@ def find(
             if base.sequence < each.sequence <= span.last.sequence and each.time_s < since_s:
                 base = each
         chunks = read_chunks(archive, catalog.logs_after(base.sequence), base.sequence, report)
-        for found in engine.transactions(base.info, chunks):
-            matches = tuple(sql for sql in found.statements if is_match(text, sql))
-            if matches and found.time_s >= since_s and found.before.sequence >= base.sequence:
-                yield replace(found, statements=matches)
+        for transaction in engine.transactions(base.info, chunks):
+            matches = tuple(sql for sql in transaction.statements if is_match(text, sql))
+            if (
+                matches
+                and transaction.time_s >= since_s
+                and transaction.before.sequence >= base.sequence
+            ):
+                yield replace(transaction, statements=matches)
 
 
 def is_match(text: str, statement: str) -> bool:
-    """A summary has only a verb and a name, so the rest of the text is not compared with it."""
+    """Whether a logged statement contains `text`, ignoring case, spacing and quotes around names.
+
+    Where the log has only a summary, such as `DELETE FROM t (3 rows)`, it is enough that `text`
+    begins with the same verb and name.
+    """
     wanted = _normalized(text)
     logged = _normalized(statement)
     if wanted in logged:

@@ -71,12 +71,13 @@ class Locator:
         )
 
     def _by_the_earlier_clock(self, time_s: float, skipped: _Passage) -> list[Position]:
+        """Return where the log would have passed the time if the clock had not been set."""
         shift_s = skipped.jump.to_s - skipped.jump.from_s if skipped.jump else 0.0
         later = (each.position for each in self._passages(time_s + shift_s))
         return [next((each for each in later if each >= skipped.position), self.catalog.end)]
 
     def _passages(self, time_s: float) -> Iterator[_Passage]:
-        """If the log ends before the time, its end counts as a passage."""
+        """Yield each place where the log passes the time. If it ends before, its end is one."""
         target = Target(time_s=time_s)
         jumps = {each.after: each for each in self.catalog.head.steps}
         previous = LogPoint(self.catalog.logs[0].after)
@@ -101,7 +102,10 @@ class Locator:
             yield _Passage(previous.position, None, setback)
 
     def _commits(self, target: Target) -> Iterator[tuple[LogObject, LogPoint]]:
-        """An object that stays on one side of the time is represented by its last commit."""
+        """Yield the commits of the log, each with its object.
+
+        An object that stays on one side of the time is not read, and yields only its last commit.
+        """
         set_back = {each.after for each in steps_in(self.catalog) if each.to_s < each.from_s}
         was_past = False
         for log in self.catalog.logs:
@@ -117,7 +121,10 @@ class Locator:
 
 
 def _last_before(excluded: Position, previous: Position) -> Position:
-    """MariaDB's commits in other GTID domains share a sequence, and a time can fall among them."""
+    """Return the last position that leaves out the commit at `excluded`.
+
+    MariaDB's commits in other GTID domains share a sequence, and a time can fall among them.
+    """
     if previous.sequence != excluded.sequence:
         return previous
     return Position(previous.epoch, previous.sequence - 1)

@@ -1,4 +1,9 @@
-"""The copy of the store's keys that accompanies a restored database."""
+"""The copy of the store's keys that accompanies a restored database.
+
+Applications keep keys of their own in the cluster's store, so those are archived too. Keys under a
+lease and the cluster's internal records are left out. A restore writes the copy into a *companion*
+file beside its output, named `OUTPUT.store`.
+"""
 
 import textwrap
 from pathlib import Path

@@ -45,6 +45,7 @@ ALIVE_EVERY_S = 3600.0
 _CLOCK = SystemClock()
 
 Needs = dict[str, Shared]
+"""The objects that a backup uses, by the id of the backup that wrote them."""
 
 
 class Pin:
@@ -98,14 +99,14 @@ def collect(archive: Archive, report: Report = lambda _: None) -> dict[str, Stor
     storage, token = archive.storage, secrets.token_hex(16).encode()
     archive.write(TOKEN, [token])
     pinned = _pins(archive)
-    found = garbage(archive, pinned, _manifests(archive))
+    unused = garbage(archive, pinned, _manifests(archive))
     with suppress(NotFound):
         if b"".join(archive.read(TOKEN)) == token:
             storage.delete_all(
-                found, lambda done: report(f"deleted {done} of {len(found)} objects")
+                unused, lambda done: report(f"deleted {done} of {len(unused)} objects")
             )
             storage.delete_all([TOKEN] if pinned else [TOKEN, DUE])
-            return found
+            return unused
     return {}  # A backup or another collection has begun. `DUE` has this tried again.
 
 
@@ -119,17 +120,22 @@ def forecast(archive: Archive, deleted: Iterable[str]) -> dict[str, Stored]:
 def garbage(
     archive: Archive, pinned: Mapping[str, Needs], manifests: Iterable[Base]
 ) -> dict[str, Stored]:
+    """Return the objects in `blocks/` that none of these pins and manifests needs.
+
+    An object's *owner* is the backup that wrote it. An owner that still has a pin or a manifest
+    keeps all its objects. Of any other owner, only those are kept that another backup shares.
+    """
     holders = {**pinned, **{each.id: each.shared for each in manifests}}
     needed: dict[str, int] = {}
     for needs in (*pinned.values(), *holders.values()):
         for owner, shared in needs.items():
             needed[owner] = needed.get(owner, 0) | shared.bits
     owners = sorted(set(archive.storage.folders(BLOCKS)) - holders.keys())
-    found: dict[str, Stored] = {}
+    unneeded: dict[str, Stored] = {}
     for owner, listed in zip(owners, in_order(archive.blocks_of, owners), strict=True):
         kept = set(Shared.numbers_in(needed.get(owner, 0)))
-        found |= {name: each for name, each in listed.items() if number_of(name) not in kept}
-    return found
+        unneeded |= {name: each for name, each in listed.items() if number_of(name) not in kept}
+    return unneeded
 
 
 def _pins(archive: Archive) -> dict[str, Needs]:

@@ -2,6 +2,13 @@
 
 A segment consists of a few layers. Each is an object that begins with the map of the segment as it
 was then, and continues with the blocks that were new. See docs/contributors/formats/archive.md.
+
+The *map* lists the segment's blocks in order, each with its hash, its length and the layer that has
+it. Layer 0 is always the map's own object. Suppose that a segment had the blocks A B C, and now has
+A X C. The new layer then stores only X, and its map has the sources 1 0 1.
+
+`Blocks` writes a layer for `sharing.py`, and `assembled` reads a segment back. An object consists
+of *frames* (`envelope.py`), of which the first is the map.
 """
 
 import hashlib
@@ -69,7 +76,11 @@ class Blocks:
         self.digest = hash_of(b"".join(self._hashes))
 
     def kept_layers(self, held: Mapping[bytes, Layer]) -> list[Layer]:
-        """Choose the layers that are worth reading. The blocks of the others are stored again."""
+        """Choose the layers that are worth reading. The blocks of the others are stored again.
+
+        `held` gives the layer of each of the parent's blocks, by hash. The layers with the most
+        bytes in use are taken, and the most wasteful are dropped until `READ_FACTOR_MAX` holds.
+        """
         used: Counter[Layer] = Counter()
         for each in self._distinct.keys() & held.keys():
             used[held[each]] += len(self._distinct[each])
@@ -118,12 +129,12 @@ def _groups(blocks: Iterable[memoryview]) -> Iterator[list[memoryview]]:
 
 def decode_map(name: str, frame: bytes) -> BlockMap:
     try:
-        found = from_msgpack(frame, BlockMap)
+        block_map = from_msgpack(frame, BlockMap)
     except msgspec.DecodeError as error:
         raise damaged(name, "it does not begin with a map of blocks") from error
-    if not len(found.hashes) / HASH_BYTES == len(found.lengths) == len(found.sources):
+    if not len(block_map.hashes) / HASH_BYTES == len(block_map.lengths) == len(block_map.sources):
         raise damaged(name, "its map of blocks is inconsistent")
-    return found
+    return block_map
 
 
 def layers_by_hash(segment: Segment, frame: bytes) -> dict[bytes, Layer]:
@@ -152,19 +163,22 @@ def assembled(segment: Segment, layers: Sequence[Sequence[bytes]]) -> Sequence[b
 
 def _own_map(segment: Segment, frame: bytes) -> BlockMap:
     name = segment.layers[0].name
-    found = decode_map(name, frame)
-    is_own = hash_of(found.hashes) == segment.digest
-    if not is_own or max(found.sources, default=0) >= len(segment.layers):
+    block_map = decode_map(name, frame)
+    is_own = hash_of(block_map.hashes) == segment.digest
+    if not is_own or max(block_map.sources, default=0) >= len(segment.layers):
         raise damaged(name, "its map of blocks does not match the backup's index")
-    return found
+    return block_map
 
 
 def _blocks_in(layer: Layer, frames: Sequence[bytes]) -> dict[bytes, memoryview]:
-    found = decode_map(layer.name, b"".join(frames[:1]))
+    """Return the blocks that a layer stores itself, by hash."""
+    layer_map = decode_map(layer.name, b"".join(frames[:1]))
     blocks = {}
     later, rest = iter(frames[1:]), memoryview(b"")
-    for each, length, source in zip(found.each_hash(), found.lengths, found.sources, strict=True):
-        if not source and each not in blocks:
+    for digest, length, source in zip(
+        layer_map.each_hash(), layer_map.lengths, layer_map.sources, strict=True
+    ):
+        if not source and digest not in blocks:
             rest = rest or memoryview(next(later, b""))
-            blocks[each], rest = rest[:length], rest[length:]
+            blocks[digest], rest = rest[:length], rest[length:]
     return blocks

@@ -3,6 +3,13 @@
 The cuts follow the names and offsets of the files in the stream, so that a file that grows does
 not move the cuts in the others. Every byte belongs to exactly one block. A stream that is
 misunderstood therefore only shares less.
+
+The stream is a tar archive, the `mbstream` output of mariadb-backup, or a single file. It is
+divided in three steps:
+
+1. `_stream` parses it into *spans*, each either a header or a run of one file's data.
+2. `Splitter` gathers the spans into *segments*: 8 MiB of a large file, or a group of small files.
+3. `Cut.block_lengths` divides a segment into *blocks*, at each span and each 8 KiB of a file.
 """
 
 import hashlib
@@ -40,7 +47,7 @@ class Span(NamedTuple):
 
 
 Spans = Generator[Span, bytes, None]
-"""Receives the bytes of each header for which it has asked."""
+"""A parser. It yields the next span, and is sent that span's bytes if it was a header."""
 
 
 @dataclass(slots=True)
@@ -91,7 +98,10 @@ class Splitter:
         self._end_segment(b"")
 
     def _begin_stretch(self) -> None:
-        """A stretch is a header, or the part of a span that lies within one segment."""
+        """Move on to the next stretch, and end the segment first if a cut belongs here.
+
+        A stretch is a header, or the part of a span that lies within one segment.
+        """
         while self._taken == self._span.size_bytes:
             is_header = self._span.name is None and self._taken
             start = self._size - self._taken
@@ -115,7 +125,11 @@ class Splitter:
         self._left = count
 
     def _begins_group(self, key: bytes, count: int) -> bool:
-        """A file's name decides, so that other files can come and go without moving this cut."""
+        """Whether a file of `count` bytes begins a new segment.
+
+        The hash of its name serves as a repeatable random number, so that other files can come and
+        go without moving this cut. The larger the file, the more likely the cut.
+        """
         chance = max(2 * count / SEGMENT_BYTES, 1 / FILES_PER_SEGMENT)
         return int.from_bytes(key) < chance * (1 << 64) or self._size >= SEGMENT_BYTES
 

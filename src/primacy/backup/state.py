@@ -18,7 +18,9 @@ OWNER_KEY = PREFIX + "owner"
 CREATED_KEY = PREFIX + "created"
 """The URL at which this cluster has created its archive."""
 CHANGED_KEY = PREFIX + "changed"
+"""Written to make the primary list the archive again."""
 WANTED_KEY = PREFIX + "wanted"
+"""Written to make the primary upload its log even if that has only heartbeats."""
 AWAITED_KEY = PREFIX + "awaited"
 """Written when a base backup or a command is waiting for the end of the log."""
 PROVING_KEY = PREFIX + "proving"
@@ -99,7 +101,10 @@ class NodeAccess(msgspec.Struct, frozen=True, kw_only=True):
 def newer_archive(
     reports: Iterable[NodeAccess], state: BackupState | None, wall_s: float
 ) -> ArchiveEnd | None:
-    """A report counts only until archiving works again, since its node may be down by then."""
+    """Return the archive's end if a node has reported it to be newer than all nodes' data.
+
+    A report counts only until archiving works again, since its node may be down by then.
+    """
     if state is None or not state.is_stalled(wall_s):
         return None
     ends = [each.newer for each in reports if each.newer and each.url == state.url]

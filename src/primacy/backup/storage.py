@@ -39,7 +39,10 @@ FIRST_CONTACT_S = 8.0
 PAUSE_MIN_S = 0.1
 PAUSE_MAX_S = 5.0
 CREATION_PAUSE_S = 2 * SMALL_TIMEOUT_S
-"""Without conditional writes, a rival who has found an object missing has written it by then."""
+"""The wait after creating an object in a store without conditional writes.
+
+Another process that also found the object missing has written it by then, so both read the same.
+"""
 
 T = TypeVar("T")
 _REFUSAL = re.compile(r"401 Unauthorized|403 Forbidden|NoSuchBucket")
@@ -110,6 +113,7 @@ class Storage:
         found: dict[str, Stored] = {}
 
         def read_pages(timeout_s: float) -> str:
+            """Return the name after which to start another listing, or "" at the end."""
             for page in self._backend.pages(prefix, after, timeout_s):
                 found.update(page)
                 is_full = len(page) == PAGE_OBJECTS and sorted(page) == list(page)
@@ -195,6 +199,11 @@ class Storage:
             progress(count)
 
     def _request(self, name: str, call: Callable[[float], T], size_bytes: int = 0) -> T:
+        """Run `call(timeout_s)`, and repeat it after transient failures.
+
+        `name` is the object to mention if it is missing. The first timeout is at least twice what
+        the last transfer of this size class took, up to `TIMEOUT_MAX_S`.
+        """
         is_large = size_bytes > SMALL_BYTES
         began_s = _CLOCK.now_s()
         pause_s = PAUSE_MIN_S

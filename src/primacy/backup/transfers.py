@@ -1,4 +1,10 @@
-"""Processes the pieces of a base backup in the background, in bounded memory."""
+"""Processes the pieces of a base backup in the background, in bounded memory.
+
+Up to `TRANSFERS` pieces are sent at a time, each in a thread. When all threads are busy, `submit`
+normally blocks, which pauses the database's backup program. Some programs do not survive a long
+pause. Their pieces are *spilled* instead: written to a scratch directory, in the archive's
+encoding, and sent when a thread is free.
+"""
 
 import shutil
 from collections import deque
@@ -36,6 +42,7 @@ class Transfers:
         self._count = 0
 
     def submit(self, send: Send, data: bytearray) -> None:
+        """Have `send(data)` called in a thread. Blocks if it can neither start nor be spilled."""
         self._count += 1
         self._collect(0)
         if len(self._running) >= TRANSFERS and not self._spilled:
@@ -58,7 +65,7 @@ class Transfers:
         wait(self._running)
 
     def _collect(self, timeout_s: float) -> None:
-        """Wait for a transfer to end, raise its error, and give its turn to a piece on disk."""
+        """Wait for a transfer to end, raise any error, and start spilled pieces in free threads."""
         self._on_wait()
         done, self._running = wait(self._running, timeout_s, FIRST_COMPLETED)
         for each in done:

@@ -1,4 +1,10 @@
-"""Uploads a base backup in parallel parts, and removes one that was not finished."""
+"""Uploads a base backup in parallel parts, and removes one that was not finished.
+
+The engine writes its backup as one stream. In formats 1 and 2, that is cut into parts of about
+equal size. From format 3, `sharing.py` stores only the blocks that an earlier backup lacks. Either
+way, the backup does not exist for readers until the caller has published its manifest
+(`pins.publish`).
+"""
 
 import io
 import secrets

@@ -3,6 +3,9 @@
 The archive stores base backups and chunks of log as opaque byte streams. It compresses, encrypts
 and checks them, and decides which belong to the cluster's history. An engine only produces and
 replays them. All methods block, stream their data, and raise `PrimacyError` or `OSError`.
+
+A `BackupSource` reads the running server: it writes base backups, and the log in *chunks*, which
+are consecutive stretches of it. A `Restorer` turns a base backup and the chunks after it into data.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -87,10 +87,11 @@ class NodeDamage:
         self._is_due = asyncio.Event()
         self._why = ""
         self._replacements = 0
+        """Counts replacements of the data, so that a check that spans one is not reported."""
 
     @property
     def kept(self) -> frozenset[str]:
-        """The store's member also sets its files aside there."""
+        """The names in `kept/`, including any files that the store's member has set aside."""
         try:
             return frozenset(each.name for each in self._layout.kept.iterdir())
         except OSError:

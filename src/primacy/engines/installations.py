@@ -1,5 +1,9 @@
 """The server programs that upgrades have chosen on this host, and their versions.
 
+After an upgrade of the database, the configuration file may still name the old programs. This
+record lets the node start the right ones anyway. A *series* is a major version, such as `16` or
+`10.11`.
+
 The choice is kept in STATE_DIR/programs.json, for each major version. Only the agent writes it.
 """
 
@@ -53,9 +57,11 @@ class Installations(msgspec.Struct, frozen=True, kw_only=True):
         A configuration that has been changed to that version since takes precedence. `server` is
         the program that it names.
         """
-        found = self.directories.get(series, "")
-        is_changed = found and configured != self.configured
-        return "" if is_changed and series_name(program_version(server, owner)) == series else found
+        chosen = self.directories.get(series, "")
+        is_changed = chosen and configured != self.configured
+        return (
+            "" if is_changed and series_name(program_version(server, owner)) == series else chosen
+        )
 
     def adding(self, configured: str, directories: dict[str, str]) -> "Installations":
         return replace(self, configured=configured, directories=self.directories | directories)
@@ -97,6 +103,7 @@ def program_version(program: str | Path, owner: Owner = None) -> str:
 
 @lru_cache(maxsize=32)
 def _printed_version(program: str, owner: Owner, _identity: tuple[int, ...]) -> str:
+    """`_identity` is only a part of the cache's key, so that a replaced file is run again."""
     done = run_briefly([program, "--version"], owner=owner)
     done.check_returncode()
     return short_version(re.split(r" Ver |\(PostgreSQL\) ", done.stdout)[-1])

@@ -2,6 +2,10 @@
 
 A package manager replaces them under the running server, which then may fail to load its own
 libraries. A vendor's fix can keep the version number, so the server's file is compared as well.
+
+The engine calls `refresh` regularly, and `added_to` puts the result into its observation. A
+*replacement* means that the installed server is not the running one. It is *settled* once the files
+have not changed for `SETTLED_AFTER_S`, so that the package manager has probably finished.
 """
 
 from collections.abc import Callable
@@ -25,6 +29,8 @@ SETTLED_AFTER_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
+    """The installed programs at one moment. `stamp` identifies the server's file."""
+
     directory: str = ""
     version: str = ""
     stamp: str = ""

@@ -1,4 +1,12 @@
-"""Lets a program work on a directory of root as the server's user."""
+"""Lets a program work on a directory of root as the server's user.
+
+When primacy runs as root, the directories of a restore belong to root, but the database's programs
+should not run as root. `lent` hands the directories to another user while such a program runs, and
+then takes them back. An `Owner` is a user ID and a group ID, or None for the current user.
+
+A *proof* is an automatic test restore. Anyone who can write to the archive decides what its server
+does, so it runs as a user who is not the live server's.
+"""
 
 import os
 import pwd
@@ -15,7 +23,7 @@ PROOF_USERS = ("primacy-proof", "nobody", "daemon")
 
 
 class ProofOwner(NamedTuple):
-    """The IDs of a proof's programs, for which root never stands in."""
+    """The IDs of a proof's programs. With these, `lent` fails rather than fall back to root."""
 
     uid: int
     gid: int
@@ -79,7 +87,11 @@ def _can_search(owner: Owner, *paths: Path | str) -> bool:
 
 
 def change_owner(directory: Path, owner: tuple[int, int]) -> None:
-    """A directory belongs to root while its entries change, and no link is followed."""
+    """Give a directory tree to `owner`, without following links.
+
+    Root takes a tree from the top down and gives it from the bottom up, so that each directory
+    belongs to root while its entries change.
+    """
     is_to_root = owner[0] == 0
     for _, _, files, fd in os.fwalk(directory, topdown=is_to_root):
         if is_to_root:

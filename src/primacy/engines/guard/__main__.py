@@ -141,6 +141,7 @@ class Guard:
         become_subreaper()
         self._database: Forked = fork_database(spec, after_fork=self._page.release)
         self._death_pipe: list[int] | None = None if spec.has_death_pipe else []
+        """The descriptors from `Forked.hold_death_pipe`, or None while that call is still due."""
         self._relay = self._start_relay()
         self._relay_pidfds = [pidfd_open(self._relay.process.pid)] if self._relay else []
         self._harden()
@@ -153,14 +154,14 @@ class Guard:
         poll = select.poll()
         for fd in (self._wakeup, self._timer.fd, self._listener.fileno(), self._database.pidfd):
             poll.register(fd, select.POLLIN)
-        watched: set[int] = set()
+        watched_fds: set[int] = set()
         while True:
-            now = {*self._relay_pidfds, *(each.fileno() for each in self._connections)}
-            for fd in watched - now:
+            current_fds = {*self._relay_pidfds, *(each.fileno() for each in self._connections)}
+            for fd in watched_fds - current_fds:
                 poll.unregister(fd)
-            for fd in now:
+            for fd in current_fds:
                 poll.register(fd, select.POLLIN)
-            watched = now
+            watched_fds = current_fds
             poll.poll()
             self._install_signal_handlers()
             self._read_inbox()
@@ -196,6 +197,7 @@ class Guard:
                 self._connections = [c for c in self._connections if c.is_open]
 
     def _judge(self) -> None:
+        """Kill the database if there is a reason to, or else set the timer to the deadline."""
         deadline_ns = self._page.page.deadline_ns
         if deadline_ns and boottime_ns() >= deadline_ns:
             self._kill(f"the deadline of epoch {self._page.page.epoch} passed")
@@ -334,7 +336,10 @@ class Guard:
                 self._notes.append(f"the database's children can notice its death: {error}")
 
     def _set_trap(self) -> None:
-        """Commits can wait for replicas only while the database has a deadline."""
+        """Have the database killed if it begins to shut down by itself (`shutdown_trap.py`).
+
+        Commits can wait for replicas only while the database has a deadline.
+        """
         path = self._spec.deleted_at_shutdown
         if path and self._trap is None and self._page.page.deadline_ns:
             try:

@@ -7,6 +7,15 @@ library.
 It is the subreaper of the command and has a session of its own, so nothing that a terminal or a
 shell sends to the job reaches it. It exits once every process of the command has, unless
 it is told to leave the others running when the first one exits.
+
+The command must not outlive its lock, even if primacy hangs or dies. primacy sends the guard an
+*order*, as JSON lines: the command, and the times for SIGTERM (`term_at_s`) and SIGKILL
+(`kill_at_s`), which each renewal of the lease postpones. The guard is *orphaned* once that socket
+closes, and then stops the command at once.
+
+The *job* is primacy's own process group, as a shell sees it. With `joins_job`, the command stays in
+that group. *Leftovers* are the processes that remain when the command's first one has exited. The
+*witness* (`witness.py`) tells which processes have already had a signal from elsewhere.
 """
 
 import errno
@@ -99,6 +108,7 @@ class CommandGuard:
             become_subreaper()
             self._witness = Witness(leads_group=not joins_job, outer=outer)
         group = 0 if self._witness is None else self._witness.group
+        # The child waits on this pipe. A byte lets it run the command, and closing makes it exit.
         gate, opener = os.pipe()
         guard_pid = os.getpid()
         self._pid = os.fork()
@@ -175,6 +185,7 @@ class CommandGuard:
         return max(0.0, left_s - (_now_s() - now_s))
 
     def _has_work(self) -> bool:
+        """Whether any process of the command may still be running."""
         is_over = self._pid in self._exit_codes
         return not is_over or self._witness is None or bool(self._witness.others())
 

@@ -86,8 +86,8 @@ class Witness:
 
     def others(self) -> list[ProcessName]:
         """All other descendants of the guard, the oldest first."""
-        own = (self.pid, self._outer and self._outer.pid)
-        running = (each for each in descendants() if each.pid not in own)
+        witness_pids = (self.pid, self._outer and self._outer.pid)
+        running = (each for each in descendants() if each.pid not in witness_pids)
         return sorted(running, key=lambda name: (name.started, name.pid))
 
     def not_yet_asked(self) -> list[ProcessName]:
@@ -105,6 +105,7 @@ class Witness:
         for process in processes:
             with suppress(ProcessLookupError):
                 sent = sent_to_group if os.getpgid(process.pid) == self.group else sent_to_all
+                # A signal that the process ignores does not count as a request to stop.
                 if process not in nested and not sent - _signals_of(process.pid, b"SigIgn"):
                     unasked.append(process)
         return unasked

@@ -139,6 +139,14 @@ class AccountRepair:
                 await self._repair()
 
     async def _check(self, status: Status) -> None:
+        """Read the accounts, and repair them if necessary. The cases, in order:
+
+        - A grant table is locked: wait for the next check.
+        - This is the first check, the nodes or passwords have changed, or an excluded node is not
+          locked out: repair at once, unless a grant table is missing.
+        - The reading equals the one after the last repair: all is well.
+        - Otherwise someone has changed them: repair and report once the damage has settled.
+        """
         try:
             reading = await self._session.run(self._try_read, within_s=self._within_s)
         except PrimacyError:
@@ -186,6 +194,10 @@ class AccountRepair:
     async def _repair(
         self, missing: tuple[str, ...] = (), *, is_primary: bool = False, may_delete: bool = True
     ) -> bool:
+        """Restore the accounts, and return whether that worked. `missing` names dropped tables.
+
+        It tries the open session first, and then a login as the agent's operating-system user.
+        """
         wanted = self._wanted()
         locked_nodes = self._server.locked_nodes if is_primary else frozenset()
 
@@ -274,6 +286,10 @@ def _restore(
     creates_tables: bool,
     may_delete: bool,
 ) -> None:
+    """Create or correct all accounts, and lock those of excluded and removed nodes.
+
+    If that fails, `may_delete` allows a second attempt after deleting leftover grants.
+    """
     rows(connection, "SET SESSION sql_log_bin = 0, lock_wait_timeout = 0")
     for statement in recreating_statements(settings) if creates_tables else ():
         rows(connection, statement)

@@ -1,4 +1,10 @@
-"""Reports lasting conditions of a running server that only an administrator can resolve."""
+"""Reports lasting conditions of a running server that only an administrator can resolve.
+
+Examples are a stopped applier, a failing `init_connect`, and tables that do not use InnoDB.
+`upkeep.py` calls `findings` after each health check, which never waits: it returns what the last
+background round has found. Cheap queries run every `EVERY_S`. The *scan* of all tables is spaced
+out according to its cost. Names of the form `_of_x` hold or produce the findings about x.
+"""
 
 import asyncio
 import ipaddress
@@ -88,16 +94,17 @@ class Audit:
     def findings(self, status: Status) -> list[Finding]:
         """Return the last results, and begin another round if one is due."""
         now_s = self._clock.now_s()
+        # Restart the stall's timer, unless the applier has work and has not moved.
         if not self._applied[0] == status.applied_sequence < status.received_sequence:
             self._applied = status.applied_sequence, now_s
         if now_s >= self._due_s and (self._task is None or self._task.done()):
             self._due_s = now_s + EVERY_S
             self._task = start_task(self._events, self._examine(status))
-        found = [*self._of_applier(status), *self._of_connections(), *self._of_server]
+        findings = [*self._of_applier(status), *self._of_connections(), *self._of_server]
         if not status.is_read_only:  # Replicas have the same tables.
-            found += self._of_tables + self._of_versioning + self._of_sequences
-            found += self._keyless.findings
-        return found
+            findings += self._of_tables + self._of_versioning + self._of_sequences
+            findings += self._keyless.findings
+        return findings
 
     async def _examine(self, status: Status) -> None:
         settings = self._settings
@@ -134,17 +141,19 @@ class Audit:
     async def _examine_tables(self, now_s: float) -> None:
         settings = self._settings
         with suppress(OSError):
-            found = await asyncio.to_thread(obstacles, settings.layout.data, settings.further)
+            table_obstacles = await asyncio.to_thread(
+                obstacles, settings.layout.data, settings.further
+            )
             self._of_tables = [
                 Finding(
                     "writers",
                     "critical",
-                    f"{it.problem}. {self._consequence}",
-                    it.remedy,
+                    f"{obstacle.problem}. {self._consequence}",
+                    obstacle.remedy,
                     is_problem=True,
                     code=FindingCode.UNSUPPORTED_TABLES,
                 )
-                for it in found
+                for obstacle in table_obstacles
             ]
         with suppress(PrimacyError):
             if settings.dialect.engine == "mariadb":
@@ -203,7 +212,10 @@ class Audit:
                 )
 
     def _of_init_connect(self, statements: str) -> Iterator[Finding]:
-        """Only the server's log says that the statements fail, since the agent is exempt."""
+        """Report an `init_connect` whose statements have recently failed.
+
+        Only the server's log says that the statements fail, since the agent is exempt.
+        """
         log = self._settings.layout.server_log
         now_s = self._clock.now_s()
         with suppress(OSError), log.open("rb") as file:
@@ -223,6 +235,7 @@ class Audit:
             )
 
     def _of_channels(self, connection: Connection) -> Iterator[Finding]:
+        """Report replication from servers outside the cluster."""
         for row in rows(connection, self._settings.dialect.all_channels):
             if is_own_account(str(row.get("Source_User", row.get("Master_User")))):
                 continue
@@ -280,7 +293,10 @@ class Audit:
 
 
 def _of_accounts(connection: Connection, settings: MariaDbSettings) -> Iterator[Finding]:
-    """MySQL has no PROXY protocol, so it cannot tell where a router's client comes from."""
+    """Report accounts that are limited to certain hosts.
+
+    MySQL has no PROXY protocol, so it cannot tell where a router's client comes from.
+    """
     limited = rows(
         connection,
         "SELECT User AS user, Host AS host FROM mysql.user WHERE account_locked = 'N'"

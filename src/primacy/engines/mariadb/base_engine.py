@@ -2,6 +2,17 @@
 
 One agent calls the engine, one command at a time. `observe`, `beat`, `write_marker` and `kill` may
 be called at any moment, and `observe` returns within its deadline even if the server hangs.
+
+This class holds little logic of its own. It builds the parts, and calls them in the right order:
+
+- `_lifecycle` starts and stops the server, and `_server` has the connections to it.
+- `_source` does a primary's work.
+- `_receiver` controls a replica's threads and relay log, and `_follower` attaches it to a primary.
+- `_seals` durably records which epochs the node has refused, followed and led, in its `notes`.
+- `_upkeep` undoes harmful changes to the running server, and `_notices` reports such events.
+
+To *salvage* is to apply what only the relay log holds. Data is *torn* if only a new copy can repair
+it. The public methods are described in `engines/api.py`.
 """
 
 from abc import ABC, abstractmethod
@@ -187,6 +198,7 @@ class BinlogEngine(ReleasedNames, ABC):
         )
 
     async def _observe_once(self) -> Observation:
+        """Run a health check and the repairs that follow it, and describe the server."""
         if self._lifecycle.is_step_due:
             return self._silent(ServerState.STOPPED, "its system tables are being upgraded")
         try:
@@ -498,7 +510,12 @@ class BinlogEngine(ReleasedNames, ABC):
     # -- internals
 
     async def _stop_receiving(self) -> Observation:
-        """Stop receiving, and return an observation that covers everything received."""
+        """Stop receiving, and return an observation that covers everything received.
+
+        A hung server is killed first. The position of a stopped former primary is read from its
+        files. Any other stopped server is started, with its log intact, so that its relay log
+        counts too.
+        """
         if self._process.is_alive() and not await self._answers():
             await self._lifecycle.kill()  # Everything that a hung server holds is on its disk.
         if not self._process.is_alive():
@@ -540,7 +557,10 @@ class BinlogEngine(ReleasedNames, ABC):
         return await self._liveness.answers(self._server.health)
 
     def _bind_notes(self) -> None:
-        """Bind the state to the data. Only a clone's tables have its epoch, so 0 is assumed."""
+        """Tie the node's recorded state to the present incarnation of the data.
+
+        The epoch of a new clone is only in its tables, which cannot be read yet, so 0 is assumed.
+        """
         mark = self._directory.mark()
         if mark is not None:
             current_position = Position(Epoch(0), self._sequence_of_copy(mark.pending_gtid))
@@ -570,6 +590,7 @@ class BinlogEngine(ReleasedNames, ABC):
         return observation(self._receiver.with_stuck(status), known)
 
     def _silent(self, state: ServerState, reason: str) -> Observation:
+        """Describe a server that cannot be queried, from what the node has recorded."""
         mark = self._directory.mark()
         return of_a_silent_server(
             self._seals.notes,

@@ -23,7 +23,7 @@ def held_table(connection: Connection, quoted_name: str) -> Iterator[bool]:
 
     It uses the connection's transaction if there is one. The errors are those of the driver.
     """
-    rows(connection, "DO 0")  # Its answer has the present status.
+    rows(connection, "DO 0")  # The reply tells the driver whether a transaction is open.
     is_nested = vars(connection)["server_status"] & SERVER_STATUS.SERVER_STATUS_IN_TRANS
     if not is_nested:
         rows(connection, "START TRANSACTION READ ONLY")
@@ -53,7 +53,11 @@ def lock_names(connection: Connection, *quoted_names: str) -> bool:
 
 
 def _hold(connection: Connection, quoted_name: str) -> bool:
-    """HANDLER refuses a view, but gives its lock up as soon as somebody waits for it."""
+    """Lock a name, and return whether it is a table's.
+
+    HANDLER makes the test, since it refuses a view. Its own lock would not do, because it gives
+    that up as soon as somebody waits for it.
+    """
     if not lock_names(connection, quoted_name):
         return False
     try:

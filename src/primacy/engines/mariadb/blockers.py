@@ -23,11 +23,13 @@ _POSITION_DEADLOCK = (
     " AND changing.INFO RLIKE '^[^(]* TABLE [^(]*gtid_slave_pos'"
     " AND other.ID <> changing.ID AND other.STATE = 'Waiting for table metadata lock'"
 )
+"""Finds an applier that waits to change `gtid_slave_pos`, while another waits for a table."""
 _BUSY_APPLIERS = (
     "SELECT ID AS id FROM information_schema.PROCESSLIST WHERE USER = 'system user'"
     " AND STATE NOT RLIKE '^Waiting for (prior|preceding|dependent) ' AND (INFO IS NOT NULL"
     " OR ID IN (SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX))"
 )
+"""The appliers that have work, except those that only wait for their turn to commit."""
 _OTHER_LOCK_HOLDERS = (
     "SELECT ID FROM information_schema.PROCESSLIST WHERE USER <> 'system user' AND ID IN"
     " (SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX WHERE trx_lock_structs)"

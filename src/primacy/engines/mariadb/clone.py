@@ -2,6 +2,11 @@
 
 The old data directory stays in place until the copy is complete, prepared and marked. An
 interrupted copy is never used. Both nodes need the same major server version.
+
+`CloneServer` is the donor's side, and `fetch` the receiver's. After the handshake of
+`engines/clone_transport.py`, the donor sends the backup in pieces, and then a *trailer* that says
+whether it succeeded. The receiver unpacks it into `incoming`, and *prepares* it by applying its
+redo log. The same port answers requests for table checksums, with which a node verifies a rewind.
 """
 
 import asyncio
@@ -154,11 +159,11 @@ class CloneServer:
         ]
         with suppress(PrimacyError):  # It goes on if it takes long, and the copy is checked below.
             await run_as_maintenance(self._settings, make_checkpoint)
-        deleted, ends = DeletedFiles(), list[tuple[str, str, str]]()
+        deleted, reported_ends = DeletedFiles(), list[tuple[str, str, str]]()
 
         def read(lines: str) -> None:
             deleted.feed(lines)
-            ends.extend(BACKUP_END.findall(lines))
+            reported_ends.extend(BACKUP_END.findall(lines))
 
         async with running(argv, has_output=True, owner=self._settings.owner) as backup:
             backup.on_lines = read
@@ -174,7 +179,11 @@ class CloneServer:
                 )
             deleted.check(self._settings.layout.data)
             await self._check_history()  # The copy may include an errant write made meanwhile.
-            trailer = await self._trailer(*ends[-1]) if ends else wire.Trailer(is_ok=True)
+            trailer = (
+                await self._trailer(*reported_ends[-1])
+                if reported_ends
+                else wire.Trailer(is_ok=True)
+            )
         except PrimacyError as error:
             await end_stream(writer, error_message=error_message or error.what)
             raise
@@ -197,7 +206,10 @@ class CloneServer:
         return Trailer(is_ok=True, position=position)
 
     async def _forward(self, backup: Program, writer: asyncio.StreamWriter, nonce: str) -> None:
-        """The backup is silent while it opens many tables, or waits for a long ALTER TABLE."""
+        """Send the backup's output, with keep-alive pieces while there is none.
+
+        The backup is silent while it opens many tables, or waits for a long ALTER TABLE.
+        """
         timing, clock = self._settings.timing, self._server.clock
         may_keep_alive = FeatureGate(self._settings.state_dir).allows(Level.V4)
         progress = ProgressWatch(backup.pid, clock.now_s())

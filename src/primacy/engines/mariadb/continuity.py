@@ -34,6 +34,7 @@ class Continuity:
         self._kill = kill
         self._furthest: Status | None = None
         self._run: tuple[object, ...] = ()
+        """Identifies the data, the server's start and its role. Only one run is compared."""
         self._is_suspect = False
 
     @property
@@ -41,7 +42,15 @@ class Continuity:
         return 0 if self._furthest is None else self._furthest.applied_sequence
 
     async def check(self, status: Status) -> bool:
-        """Return whether the reading can be believed. If not, the server may have been killed."""
+        """Return whether the reading can be believed. If not, the server may have been killed.
+
+        - Data that is already marked as torn, and so awaits a copy, is not examined.
+        - With a replication filter, the data is marked as torn and the server is killed.
+        - A position that has not gone back is believed.
+        - The first reading that has gone back is only ignored.
+        - After a second, a primary without synchronous replicas skips past its former position. Any
+          other node is treated as for a filter.
+        """
         notes = self._seals.notes
         run = notes.incarnation, notes.starts, notes.led_epoch, notes.following_epoch
         if run != self._run or notes.is_torn or status.errant or not notes.sealed_epoch:

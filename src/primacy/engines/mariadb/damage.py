@@ -74,7 +74,10 @@ class InnoDbDamage(NodeDamage):
             self.request_check("the server has logged a damaged page")
 
     async def check_definitions(self) -> str:
-        """Describe a lost definition. A file that the server is just writing is empty too."""
+        """Describe an empty definition file, or return an empty string.
+
+        It looks twice, because a file that the server is just writing is empty too.
+        """
         data = self._settings.layout.data
         if not await asyncio.to_thread(lost_definition, data):
             return ""
@@ -108,8 +111,12 @@ class InnoDbDamage(NodeDamage):
         return ""
 
     async def _bad_page(self, path: Path, *, is_named: bool) -> int | None:
-        """MariaDB can write a new tablespace's other pages before its first. Without the format
-        that the first page states, they all look damaged, so only the server can judge them."""
+        """Return the number of a page that fails its checksum, or None if none is found.
+
+        MariaDB can write a new tablespace's other pages before its first. Without the format that
+        the first page states, they all look damaged. Such a file is therefore checked only if the
+        server's log has named it (`is_named`).
+        """
         is_mysql = self._settings.dialect.engine == "mysql"
         with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
             header = os.pread(file.fileno(), _FLAGS_AT + 4, 0)

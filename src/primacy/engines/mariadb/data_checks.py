@@ -2,6 +2,12 @@
 cluster all use these checks.
 
 They read only the names and headers of files, so they need no server and take no lock. They block.
+
+Such tables either do not use InnoDB or lie outside the data directory. The files show that:
+
+- `.frm` is MariaDB's definition of a table. Its header has the number of the storage engine.
+- `.ibd` holds an InnoDB table, and `.isl` is MariaDB's link to one that lies elsewhere.
+- `.sdi` is MySQL's definition of a table that does not use InnoDB.
 """
 
 import mmap
@@ -77,14 +83,14 @@ def _about(tables: list[Table], problem: str, remedy: str) -> list[Obstacle]:
 def obstacles(data: Path, variables: Mapping[str, str]) -> list[Obstacle]:
     """Check a data directory of either engine. `variables` are the configured ones."""
     allows_plugins = variables.get("enforce_storage_engine", "InnoDB").lower() not in ("innodb", "")
-    other: list[Table] = []
+    other_engines: list[Table] = []
     linked: list[Table] = []
     for folder in user_schemas(data):
         with suppress(FileNotFoundError):  # The database was dropped meanwhile.
             names = {name for name in os.listdir(folder) if not name.startswith("#")}  # noqa: PTH208 - much faster with many tables.
-            other += _not_innodb(folder, names, allows_plugins=allows_plugins)
+            other_engines += _not_innodb(folder, names, allows_plugins=allows_plugins)
             linked += [_named_by(folder / name) for name in names if name.endswith(".isl")]
-    return [*not_innodb(sorted(other)), *outside(sorted(linked))]
+    return [*not_innodb(sorted(other_engines)), *outside(sorted(linked))]
 
 
 def outside_mysql(data: Path) -> list[Obstacle]:

@@ -2,6 +2,11 @@
 
 A directory that primacy did not create is never modified. A new one is put in place by an atomic
 rename.
+
+New data is built in `incoming` (see `engines/directory.py`), in one of three ways: by
+`mariadb-install-db`, by a clone, or from a *seed*, which is an existing server's directory or the
+output of a restore. A seed loses its logs and replication state, and gains primacy's tables and
+accounts. `prepare` runs before every start, and writes the option file and the start script.
 """
 
 import os

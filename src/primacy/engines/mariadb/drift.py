@@ -64,8 +64,8 @@ def required_variables(connection: Connection, settings: MariaDbSettings) -> dic
         required.pop("binlog_format", None)
     if settings.network.client_tls and not settings.network.requires_tls:
         required.pop("require_secure_transport", None)  # Replicas connect either way.
-    known = {str(row["Variable_name"]) for row in rows(connection, "SHOW GLOBAL VARIABLES")}
-    required = {name: value for name, value in required.items() if name in known}
+    supported = {str(row["Variable_name"]) for row in rows(connection, "SHOW GLOBAL VARIABLES")}
+    required = {name: value for name, value in required.items() if name in supported}
     required["sql_select_limit"] = options.get("sql_select_limit", str(2**64 - 1))
     return {**required, "server_id": options.get("server_id", "0")}
 
@@ -86,17 +86,18 @@ def repair_drift(
     actual = rows(connection, f"SELECT {columns}, IS_USED_LOCK('{LINKS_LOCK}') AS is_linking")[0]
     server_id = int(str(actual["server_id"]))
     required = dict(required)
-    domain = server_id - SERVER_ID_BASE
-    number = int(required["server_id"]) // SERVER_IDS_PER_NODE
-    if domain > 0 or server_id // SERVER_IDS_PER_NODE == number:  # Each start has another id.
+    site_domain = server_id - SERVER_ID_BASE
+    node_number = int(required["server_id"]) // SERVER_IDS_PER_NODE
+    is_in_range = server_id // SERVER_IDS_PER_NODE == node_number  # Each start has another id.
+    if site_domain > 0 or is_in_range:
         del required["server_id"]
-    if domain > 0 and "gtid_domain_id" in required:
-        required = {} if actual["is_linking"] else {**required, "gtid_domain_id": str(domain)}
+    if site_domain > 0 and "gtid_domain_id" in required:
+        required = {} if actual["is_linking"] else {**required, "gtid_domain_id": str(site_domain)}
     reports = []
     for name, wanted in required.items():
-        found = "" if actual[name] is None else str(actual[name])
-        is_exempt = name == "sql_select_limit" and found != "0"  # At 0, no replica can connect.
-        if is_exempt or found in (wanted, _AS_SELECTED.get(wanted)):
+        current = "" if actual[name] is None else str(actual[name])
+        is_exempt = name == "sql_select_limit" and current != "0"  # At 0, no replica can connect.
+        if is_exempt or current in (wanted, _AS_SELECTED.get(wanted)):
             continue
         if name == "sync_relay_log" and not (actual[ack_switch] and receives_directly()):
             continue
@@ -107,5 +108,5 @@ def repair_drift(
             if not connection.open:
                 raise
             outcome = f"it cannot be reset ({error.args[-1]}), so restart this node's database"
-        reports.append(f"{name} was changed to {found!r}, which breaks the guarantees; {outcome}")
+        reports.append(f"{name} was changed to {current!r}, which breaks the guarantees; {outcome}")
     return reports

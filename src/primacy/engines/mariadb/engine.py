@@ -1,4 +1,11 @@
-"""The MariaDB engine: `BinlogEngine` with MariaDB's cloning, rewinding and version check."""
+"""The MariaDB engine: `BinlogEngine` with MariaDB's cloning, rewinding and version check.
+
+It also adds the checks after a crash (`recovery/`), and the handling of a *loss*. A replica that
+has received only a part of a `CREATE OR REPLACE TABLE ... SELECT` has dropped the old table without
+getting the new one (`recovery/unfinished_table.py`). The loss ends in one of three ways: the whole
+transaction arrives; the primary turns out to lack it, and the node is marked as *torn*, to be
+cloned; or the node is promoted without the table.
+"""
 
 import asyncio
 from collections.abc import Coroutine, Sequence
@@ -103,7 +110,7 @@ class MariaDbEngine(BinlogEngine):
         return None
 
     async def _settle_loss(self, status: Status) -> None:
-        """A lost table returns with its transaction. If the primary lacks that, it takes a copy."""
+        """Forget a loss once its transaction is applied, or ask for a copy if it never will be."""
         if (loss := self._loss()) is None or status.errant or self._seals.notes.led_epoch:
             return
         if loss.is_in(status):
@@ -197,6 +204,7 @@ class MariaDbEngine(BinlogEngine):
         return status, is_undecided
 
     def _report_other_domains(self, status: Status) -> None:
+        """Report a primary's new writes outside GTID domain 0, which positions do not count."""
         others = {each for each in status.written if each.domain != DOMAIN}
         before, self._other_domains = self._other_domains, others
         if before is None or status.is_read_only or not (added := others - before):

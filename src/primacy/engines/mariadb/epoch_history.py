@@ -1,5 +1,8 @@
 """The epochs of the local log, as the agent knows them whatever their table contains.
 
+Each new primary writes an *epoch row* with its epoch, its name and the row's own sequence. These
+rows tell to which epoch any sequence belongs.
+
 Positions depend on `primacy.epochs`, which an administrator can lock, drop or overwrite with a
 dump. So the rows are also kept in a file, and the table can only add the row of an epoch for which
 this node has sealed. Only a new copy of the data is believed as a whole.
@@ -35,21 +38,28 @@ class EpochHistory:
         notes, end = self._notes.notes, status.log_end
         if notes.incarnation != self._incarnation:
             self._incarnation, self.rows = notes.incarnation, self._load(notes, status)
-        known = [row for row in self.rows if row.sequence <= end or not may_shrink]
-        trusts_all_rows = not known or self._is_new_copy()
+        accepted_rows = [row for row in self.rows if row.sequence <= end or not may_shrink]
+        trusts_all_rows = not accepted_rows or self._is_new_copy()
         for row in status.epochs:
             is_expected = trusts_all_rows or row.epoch <= notes.sealed_epoch
-            if is_expected and row.sequence <= end and (not known or _precedes(known[-1], row)):
-                known.append(row)
-        self.rows = tuple(known)
+            if (
+                is_expected
+                and row.sequence <= end
+                and (not accepted_rows or _precedes(accepted_rows[-1], row))
+            ):
+                accepted_rows.append(row)
+        self.rows = tuple(accepted_rows)
         if self.rows != self._saved:
             with suppress(OSError):  # If the disk is full, the next reading tries again.
                 replace_durably(self._path, msgspec.json.encode(self.rows))
                 self._saved = self.rows
-        return tuple(row for row in known if row.sequence <= end)
+        return tuple(row for row in accepted_rows if row.sequence <= end)
 
     def _load(self, notes: NodeState, status: Status) -> tuple[EpochRow, ...]:
-        """The file describes this data only if it has the row that the node's state names."""
+        """Return the saved rows, or else rebuild them from the table and the node's state.
+
+        The file describes this data only if it has the row that the node's state names.
+        """
         if notes.row is None:
             return ()
         noted = EpochRow(notes.row.epoch, notes.row.node, notes.row.first_sequence)

@@ -28,12 +28,16 @@ ACCOUNT_LOCKED = 4151
 _NOT_NOW = frozenset(
     {LOCK_WAIT_TIMEOUT, DEADLOCK, ACCOUNT_LOCKED, 3118, 1040, 1053, 1129, 2002, 2003, 2006}
 )
+"""Locks, locked accounts, and a server that is full, shutting down or unreachable."""
 _LOST = frozenset({0, 2013, 1927, 1317})
+"""The connection was lost or killed, or the statement was interrupted."""
 _NEEDS_OPERATOR = frozenset({1044, 1045, 1142, 1143, 1226, 1227, 1524, 1698, 1820, 1862, 3159})
+"""Refused logins, missing privileges, expired passwords and limits of an account."""
 
 LOCKED = frozenset({LOCK_WAIT_TIMEOUT, DEADLOCK, 1969, 3024, 3572})
 """A statement did not get a lock, or ran out of the time that the agent gave it."""
 _STORAGE = frozenset({3, 28, 1021, 1026, 1030, 1037, 1041, 1114, 1180, 1598})
+"""Failed writes, and a lack of disk space or memory."""
 
 UPSTREAM_UNREACHABLE = frozenset(
     {1040, 1045, 1053, 1129, 1130, 1158, 1159, 1160, 1161, 1927, 3118, 4151, 13117, 13120}

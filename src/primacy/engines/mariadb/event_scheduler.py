@@ -33,7 +33,10 @@ from primacy.engines.mariadb.sites.identity import read_identity
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 
 LOADED_AFTER_S = 5.0
-"""By then a dump's rows are applied. A parallel applier must be able to roll them back."""
+"""How long `mysql.proc` must be unchanged before it is converted to Aria.
+
+A dump's rows are applied by then. Until they are, a parallel applier may have to roll them back.
+"""
 
 _CONTEXTS = (
     "SELECT EVENT_SCHEMA AS db, EVENT_NAME AS name, CHARACTER_SET_CLIENT AS client,"
@@ -141,7 +144,12 @@ def set_states(connection: Connection, enabled: dict[ScheduledEvent, bool]) -> N
 
 
 def _set_state(connection: Connection, event: ScheduledEvent, context: Row, state: str) -> None:
-    """ALTER EVENT gives an event the session's character set and collation, and its database's."""
+    """Run ALTER EVENT without changing the event's definer or character sets.
+
+    That statement overwrites the event's character set and collations with those of the session and
+    the database. It therefore runs under the event's own. On MariaDB, whatever still differs is put
+    back directly in `mysql.event`.
+    """
     user, _, host = event.definer.rpartition("@")
     is_role = not host
     definer = quoted(user) if is_role else f"{quoted(user)}@{quoted(host)}"
@@ -157,7 +165,10 @@ def _set_state(connection: Connection, event: ScheduledEvent, context: Row, stat
 
 
 def _run_in(connection: Connection, statement: str, charset: object, collation: object) -> bool:
-    """Return False if the character set cannot spell the statement, or the server refuses it."""
+    """Run a statement as a client with this character set would.
+
+    Returns False if the character set cannot spell the statement, or the server refuses it.
+    """
     converted = f"CONVERT(%s USING {quoted(charset)})"
     if value(connection, f"SELECT CONVERT({converted} USING utf8mb4)", statement) != statement:
         return False

@@ -1,5 +1,8 @@
 """Follows CREATE EVENT and ALTER EVENT statements in the text of a binary log.
 
+A new primary uses this to learn which scheduled events were enabled (`event_states.py`). For
+example, `ALTER EVENT shop.Purge DISABLE` sets `enabled["shop", "purge"]` to False.
+
 Only an event's name and its ENABLE or DISABLE clause matter, so a statement is split into tokens
 up to its body and is not parsed further. The server has already validated it.
 """
@@ -40,6 +43,7 @@ class EventStatements:
 
     def _apply(self, statement: str) -> None:
         tokens = list(_tokens(statement))
+        # Quoted names and strings become "?", so that they cannot be taken for keywords.
         words = [each.upper() if each[0] not in "`'\"" else "?" for each in tokens]
         if words[:1] == ["USE"]:
             self._schema = _unquoted(tokens[1])
@@ -54,6 +58,7 @@ class EventStatements:
         if is_conditional and name in self.enabled:
             return
         state = True if words[0] == "CREATE" else self.enabled.pop(name, None)
+        # DO begins the event's body, whose words do not count.
         if "DO" in words[at:]:
             del words[words.index("DO", at) :]
         if "RENAME" in words[at:]:

@@ -25,7 +25,7 @@ _RUNNING = "SELECT LEFT(INFO, 1000) AS head FROM information_schema.PROCESSLIST 
 
 
 def is_counted(code: Sequence[Token]) -> bool:
-    """Take the beginning of a statement, without its comments."""
+    """Whether a statement is one of `_COUNTED`, given its first tokens without comments."""
     words = [it.keyword for it in without_settings(code)[:6] if it.keyword not in _MODIFIERS]
     return " ".join(words[:2]) in _COUNTED
 
@@ -38,7 +38,11 @@ class FailedChanges:
         self._due_s = 0.0
 
     async def have_grown(self, now_s: float, logged_count: int, *, is_primary: bool) -> bool:
-        """It judges only after a pause in such statements, when the log is known to be complete."""
+        """Return whether another such statement has failed. `logged_count` have been logged.
+
+        The counts are compared only when two samples in a row are equal and show none running,
+        because only then is the log known to be complete.
+        """
         if not is_primary or self._settings.dialect.engine != "mariadb":
             self._unlogged_count, self._due_s = None, now_s
             return False
@@ -49,7 +53,8 @@ class FailedChanges:
             attempts, running = sample = await run_as_maintenance(self._settings, _sample)
         except PrimacyError:  # The server is stopped.
             return False
-        is_quiet, self._sample = not running and sample == self._sample, sample
+        is_quiet = not running and sample == self._sample
+        self._sample = sample
         if (earlier := self._unlogged_count) is None or is_quiet:
             self._unlogged_count = attempts - running - logged_count
         return earlier is not None and is_quiet and attempts - logged_count > earlier

@@ -40,6 +40,7 @@ class HarmlessWrites:
         self._clean_sequence = 0
         """The end of the log when it last had no transaction of this replica."""
         self._is_errant = False
+        """The verdict that the replica's own writes cannot be removed."""
         self._last: Status | None = None
 
     async def status(self) -> tuple[Status, bool]:
@@ -87,16 +88,21 @@ class HarmlessWrites:
             self._is_errant = True
 
     async def _are_harmless(self, status: Status) -> bool:
+        """Whether the log shows all of the replica's own writes, and none of them changed data."""
         if status.newest_row is None or any(each.domain != DOMAIN for each in status.written):
             return False
         first = max(self._clean_sequence, status.newest_row.sequence) + 1
         reading = await read_from(self._settings, first, has_rows=False)
-        own: dict[Gtid, bool] = {
+        is_idle_by_gtid: dict[Gtid, bool] = {
             each.gtid: each.is_idle
             for each in reading.changes
             if each.gtid.sequence >= first and status.author.wrote(each.gtid)
         }
-        return reading.is_whole and own.keys() >= set(status.errant) and all(own.values())
+        return (
+            reading.is_whole
+            and is_idle_by_gtid.keys() >= set(status.errant)
+            and all(is_idle_by_gtid.values())
+        )
 
     def _restart_log(self, connection: Connection, examined: Status) -> int:
         """Return where the new log begins, or 0 if more was written meanwhile."""
@@ -122,7 +128,10 @@ def without_verdict(seen: Observation) -> Observation:
 
 
 def _is_attached(status: Status) -> bool:
-    """The relay log survives a restart of the applier only while the receiver runs."""
+    """Whether the server is a replica whose receiver runs.
+
+    The relay log survives a restart of the applier only while the receiver runs.
+    """
     return status.is_read_only and status.upstream is not None and not status.upstream.is_io_stopped
 
 

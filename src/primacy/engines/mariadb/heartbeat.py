@@ -1,4 +1,12 @@
-"""Writes the primary's heartbeats, and repairs the `primacy` database through the log."""
+"""Writes the primary's heartbeats, and repairs the `primacy` database through the log.
+
+A heartbeat updates one replicated row, which shows on each replica that the log is arriving. The
+same call renews what a successor will need: the records of scheduled events and of sequences.
+
+If the update fails, or the tables do not have the expected rows, the database is inspected
+(`table_repair.py`). No heartbeat is written while it is damaged. `history` is the list of epoch
+rows as the agent knows them, and a *site* is a cluster that is linked to others (`sites/`).
+"""
 
 from contextlib import suppress
 
@@ -102,6 +110,7 @@ class Heartbeat:
         return True
 
     def _inspect(self, connection: Connection, history: tuple[EpochRow, ...]) -> None:
+        """Look for damage, and repair it once it has been the same for `RESTORED_AFTER_S`."""
         damage = find_damage(connection, history)
         now_s = self._server.clock.now_s()
         if damage != self._damage:

@@ -1,5 +1,8 @@
 """Names the tables and sequences that MariaDB's binary log does not describe exactly.
 
+`audit.py` reports three kinds: system-versioned tables that use transaction IDs, system-versioned
+tables with cascading foreign keys, and cached sequences whose used values cannot be looked up.
+
 The tables are looked up in InnoDB's dictionary, because `information_schema.COLUMNS` would open
 views, and so run users' functions as the agent.
 """
@@ -22,7 +25,9 @@ SELECT DISTINCT {_DECODED.format(1)} AS db, {_DECODED.format(-1)} AS tbl
 FROM information_schema.INNODB_SYS_TABLES WHERE NAME NOT LIKE '%/#%' AND {{}} ORDER BY 1, 2"""
 _VERSIONED = """TABLE_ID IN (
   SELECT TABLE_ID FROM information_schema.INNODB_SYS_COLUMNS WHERE PRTYPE & 0xC000 = 0x4000 {})"""
+"""The tables that have a ROW START column, which those bits of its type mark."""
 _BY_TRANSACTION = _VERSIONED.format("AND MTYPE = 6")
+"""Those in which that column is an integer, and so holds a transaction ID."""
 _WITH_CASCADE = f"""{_VERSIONED.format("")} AND NAME IN (
   SELECT FOR_NAME FROM information_schema.INNODB_SYS_FOREIGN WHERE TYPE & 15)"""
 """The four bits are CASCADE and SET NULL, on deletion and on update."""
@@ -57,7 +62,11 @@ def _of_transaction_ids(connection: Connection) -> list[Finding]:
 
 
 def of_sequences(connection: Connection, catalog: Catalog) -> list[Finding]:
-    """Name the sequences for which a promotion has only its margin. See `sequences/`."""
+    """Name the cached sequences that no indexed column has as its default.
+
+    A new primary cannot look up their highest used value, and can only skip ahead by an estimate.
+    See `sequences/`.
+    """
     rows(connection, "SET SESSION lock_wait_timeout = 1")
     indexed = {each.sequence for each in catalog.columns(connection) if each.is_quick_to_search}
     others = sorted(set(catalog.sequences(connection)) - indexed)
@@ -72,7 +81,7 @@ def of_sequences(connection: Connection, catalog: Catalog) -> list[Finding]:
 
 
 def tables_where(connection: Connection, condition: str) -> Iterator[TableName]:
-    """Take a condition on a row of `INNODB_SYS_TABLES`."""
+    """Yield the tables whose row in `INNODB_SYS_TABLES` meets an SQL condition."""
     for row in rows(connection, _TABLES.format(condition)):
         yield TableName(str(row["db"]), str(row["tbl"]))
 

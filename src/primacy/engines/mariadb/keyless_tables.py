@@ -22,7 +22,7 @@ _CHANGES = (
 )
 _OF_MARIADB = """FLAG & 0x3000 <> 0x3000 AND TABLE_ID IN (
   SELECT TABLE_ID FROM information_schema.INNODB_SYS_INDEXES WHERE NAME = 'GEN_CLUST_INDEX')"""
-"""InnoDB gives such a table a hidden key. So it does a sequence, which has those flags."""
+"""InnoDB gives a table without a key a hidden index. The flags exclude sequences."""
 _OF_MYSQL = """
 SELECT TABLE_SCHEMA AS db, TABLE_NAME AS tbl FROM information_schema.COLUMNS
 JOIN information_schema.TABLES USING (TABLE_SCHEMA, TABLE_NAME) WHERE TABLE_TYPE = 'BASE TABLE'

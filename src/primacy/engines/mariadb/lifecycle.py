@@ -3,7 +3,7 @@
 `--init-rpl-role=SLAVE` removes a crashed primary's unacknowledged transactions from its binary log,
 and `MASTER` keeps them. Only a former primary that is to become a replica starts as SLAVE, and only
 if `recovery/truncation.py` allows it. A replica starts as MASTER, because everything in its log
-came from a primary.
+came from a primary. The code calls that truncation a *cut*.
 
 `recovery/__init__.py` lists what is corrected before a launch. Three failures lead to a second
 attempt: a refused truncation, prepared transactions in a new copy, and missing grant tables.
@@ -145,7 +145,7 @@ class Lifecycle:
             self.is_starting = False
 
     async def correct_log(self) -> None:
-        """The server must be stopped."""
+        """Remove the false entries that a crash has left in the log. The server must be stopped."""
         if (correction := await self._correction()) is not None:
             await to_its_end(
                 correct_log, self._settings.layout.data, correction, self._settings.owner
@@ -161,6 +161,7 @@ class Lifecycle:
         return (status is None or status.may_end_falsely) and await self._correction() is not None
 
     async def _correction(self) -> Correction | None:
+        """Return what `correct_log` has to change, or None. See `recovery/log_correction.py`."""
         notes, data = self._notes.notes, self._settings.layout.data
         if read_identity(data) is not None:
             return await asyncio.to_thread(site_recovery.find_site_correction, data)
@@ -251,7 +252,8 @@ class Lifecycle:
         if settings.dialect.engine == "mariadb":
             await to_its_end(cut_torn_transaction, settings.layout.data)
         creations = await asyncio.to_thread(logged_entries, settings.layout.data)
-        is_to_be_cut = may_cut and not creations  # It would drop their tables, but keep the GTIDs.
+        # Truncation would drop the tables that those statements created, but keep their GTIDs.
+        is_to_be_cut = may_cut and not creations
         if creations:
             await to_its_end(close_entries, settings.layout.data, creations)
         # No replica may read what recovery logs before it is corrected.
@@ -297,7 +299,10 @@ class Lifecycle:
             await self._process.stop(within_s=self._settings.timing.stop_s)
 
     async def _recreate_grant_tables(self, argv: list[str]) -> None:
-        """The server has recovered by now. It runs without accounts, and so without a TCP port."""
+        """Recreate dropped grant tables, in a server that runs without accounts or a TCP port.
+
+        The start that failed has already completed crash recovery.
+        """
         await self._process.stop(within_s=self._settings.timing.stop_s)
         statements = recreating_statements(self._settings)
         script = await to_its_end(self._directory.write_script, statements)

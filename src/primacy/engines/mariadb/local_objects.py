@@ -1,4 +1,9 @@
-"""Lists what administrators have given one server by statements that the binary log leaves out."""
+"""Lists what administrators have given one server by statements that the binary log leaves out.
+
+These are plugins, `CREATE SERVER` entries, resource groups, and variables changed by `SET GLOBAL`.
+A new primary would lack them, so each node publishes its list, and `cluster/left_behind.py`
+compares them. Variables that the agent sets or that match the configuration are left out.
+"""
 
 import re
 import zlib
@@ -56,7 +61,10 @@ _SPELLINGS = {"1": "on", "true": "on", "0": "off", "false": "off"}
 
 
 def read_first_values(connection: Connection, settings: MariaDbSettings) -> dict[str, str]:
-    """Return values to compare with later. MySQL also takes `SET SESSION` for a global change."""
+    """Return MySQL's global variables, as a baseline for `read_local_objects`.
+
+    MySQL marks a variable as changed even after a mere `SET SESSION`, so its value must differ too.
+    """
     if settings.dialect.engine != "mysql":
         return {}
     variables = rows(connection, "SHOW GLOBAL VARIABLES")
@@ -66,7 +74,10 @@ def read_first_values(connection: Connection, settings: MariaDbSettings) -> dict
 def read_local_objects(
     connection: Connection, settings: MariaDbSettings, first_values: Mapping[str, str]
 ) -> tuple[LocalObject, ...]:
-    """A replica's object of the same name and definition can replace the primary's."""
+    """List the objects, each with a checksum of its definition.
+
+    A replica's object of the same name and definition can replace the primary's.
+    """
     configured = started_options(settings) | dict(settings.further)
 
     def is_changed(name: str, text: str) -> bool:

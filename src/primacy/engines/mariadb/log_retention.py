@@ -60,6 +60,7 @@ def redate_logs(data: Path, wall_s: float) -> None:
 def is_log_needed(
     settings: MariaDbSettings, statuses: Iterable[NodeStatus], sequence: int, wall_s: float
 ) -> bool:
+    """Whether another live node is being copied, or has not yet received `sequence`."""
     return any(
         each.donor is not None or each.received.sequence < sequence
         for each in statuses
@@ -70,7 +71,10 @@ def is_log_needed(
 
 
 async def hold_log(settings: MariaDbSettings, *, is_held: bool) -> None:
-    """The marker file tells the next start and the archiver, which also purges logs."""
+    """Turn the server's expiry of logs off, or back on unless backups hold the log too.
+
+    The marker file tells the next start and the archiver, which also purges logs.
+    """
     layout = settings.layout
     if is_held:
         await asyncio.to_thread(layout.copy_hold.touch)

@@ -56,7 +56,10 @@ class NodeNumber:
             await clock.sleep(1.0)
 
     def _read(self) -> int | None:
-        """Return None if the two files disagree, since a damaged one may hold a peer's number."""
+        """Return the number from this node's own file, or else from its last option file.
+
+        Returns None if neither has one, or if they disagree, since a damaged one may hold a peer's.
+        """
         noted, configured = self._noted(), self._configured()
         if not self._file.exists():
             return configured
@@ -73,6 +76,7 @@ class NodeNumber:
         return int(found[1]) // SERVER_IDS_PER_NODE if found else None
 
     async def _claim(self, own: int | None, *, is_bootstrap: bool) -> int:
+        """Return this node's number in the store, after entering `own` or a new one if needed."""
         node, store = self._settings.node, self._store
         if store is None:
             return own or self._settings.server_id

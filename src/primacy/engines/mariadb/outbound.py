@@ -1,5 +1,9 @@
 """Finds and turns off what would let a copy of MariaDB or MySQL data act outside itself.
 
+A cluster that starts from a copy of production data should not repeat the original's work. Here
+that means its scheduled events, and its replication from other servers. In the result, `active`
+lists what would run in the new cluster, and `dropped` what would not.
+
 A temporary server without a network does the work. Replication channels never reach a new cluster,
 so they are only listed. All functions block.
 """

@@ -1,4 +1,10 @@
-"""The agent's side of the acknowledgement relay, which is in `engines/guard/ack_relay.py`."""
+"""The agent's side of the acknowledgement relay, which is in `engines/guard/ack_relay.py`.
+
+The relay is a local proxy between a replica's receiver and its upstream. The guard starts it, and
+gives its port in the guard's status file. The agent writes the upstream's address, the *target*, to
+another file, which the relay reads. A server that uses the relay thus reports the relay's address
+as its upstream, and `destination` translates that back.
+"""
 
 from contextlib import suppress
 
@@ -60,6 +66,7 @@ class RelayControl:
         return self.address is not None and self._target == upstream
 
     def serves(self, upstream: Upstream | None) -> bool:
+        """Whether the receiver is pointed at the relay."""
         return upstream is not None and upstream.address == self.address
 
     def destination(self, upstream: Upstream) -> Address | None:
@@ -67,7 +74,10 @@ class RelayControl:
         return self._target if self.serves(upstream) else upstream.address
 
     async def point_to(self, target: Address) -> None:
-        """The receiver must be stopped, or its next connection would go there unchecked."""
+        """Set the relay's target.
+
+        The receiver must be stopped, or its next connection would go there unchecked.
+        """
         text = f"{target.host} {target.port} {self._connect_s}"
         self._target = None
         await to_its_end(self._overwrite, text.encode().ljust(TARGET_BYTES))

@@ -2,6 +2,15 @@
 
 A receiver that gets its upstream's log through the relay proves that the relay works. Otherwise the
 agent logs in to the upstream in the background, first directly and then through the relay.
+
+The relay (`engines/guard/ack_relay.py`) is a local proxy that speeds up acknowledgements. A
+receiver *bypasses* it by connecting directly, which is as safe but slower. The logins have these
+outcomes:
+
+- The direct one fails: the upstream is at fault, and nothing is known about the relay.
+- Both succeed: a receiver that bypasses the relay is due to *return* to it.
+- The second times out `SILENT_LOGINS_MAX` times in a row: the relay is hung.
+- The second is refused: it is tried again after a longer pause.
 """
 
 import asyncio

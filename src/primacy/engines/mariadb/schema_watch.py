@@ -3,6 +3,11 @@
 The log shows them however they reached the server: directly, through a router or in stored code.
 A volatile default is reported at once, by the node on which clients have seen its values. The
 objects of every schema change are recorded for a comparison, and so is the crash of a primary.
+
+A *volatile default* is one such as `UUID()`. If a column with one is added to a table that has
+rows, each node computes other values. `LogScanner` collects such tables in `unreported`, and the
+objects to compare in `unrecorded`, where the key None stands for all definitions and accounts.
+`watch_schema_changes` passes both on. An event is *own* if this server wrote it as the primary.
 """
 
 import asyncio
@@ -91,6 +96,7 @@ class LogScanner:
         self.inherited: deque[tuple[float, LoggedStatement]] = deque(maxlen=INHERITED_MAX)
         """Recent statements of another primary, each with the time at which it was read."""
         self.logged_changes = 0
+        """The number of logged statements of the kinds that `failed_changes.py` counts."""
         self._now_s = 0.0
 
     def scan(self, now_s: float = 0.0) -> None:
@@ -117,6 +123,7 @@ class LogScanner:
         _, _, own_id, *_ = HEADER.unpack_from(description)
         start = end = self.cursor.offset if path.name == self.cursor.file else len(MAGIC)
         is_primary, is_closed = self.cursor.is_primary, self.cursor.is_closed
+        # A primary that begins a new file without having closed the last one has crashed.
         if path.name != self.cursor.file and is_primary and not is_closed:
             self.unrecorded[None], is_primary = _CRASH, False
         header = self.cursor.last_header if path.name == self.cursor.file else b""
@@ -138,6 +145,7 @@ class LogScanner:
         return end - start < ROUND_BYTES_MAX
 
     def _on_transaction(self, *, is_own: bool) -> None:
+        """Drop old inherited statements. At this node's first own write, record the rest."""
         while self.inherited and (is_own or self._now_s - self.inherited[0][0] > INHERITED_S):
             _, statement = self.inherited.popleft()
             for change in statement.schema_changes() if is_own else ():
@@ -167,6 +175,7 @@ class LogScanner:
                 self.unrecorded[named] = change._replace(named=named)
 
     def _follow_new_tables(self, statement: LoggedStatement) -> None:
+        """Note a newly created table, or forget all of them if the statement might add rows."""
         if not _DEFINITION.match(statement.text) or _MAY_BRING_ROWS.search(statement.text):
             self._new_tables.clear()
             return
@@ -255,7 +264,7 @@ def _read_cursor(path: Path) -> Cursor | None:
 
 
 async def _may_have_rows(settings: MariaDbSettings, table: TableName) -> bool:
-    """A table that is not found may have been renamed since."""
+    """Return False only if the table is certainly empty. A missing one may have been renamed."""
 
     def query(sql: Connection) -> bool:
         with held_table(sql, table.quoted) as is_table:

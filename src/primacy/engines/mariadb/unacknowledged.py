@@ -13,6 +13,7 @@ from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.settings import MariaDbSettings
 
 _ANY = b"any"
+"""In the file instead of a count, while commits are not meant to wait for replicas."""
 
 
 def rotate_log_early(connection: Connection) -> None:
@@ -41,6 +42,7 @@ class UnacknowledgedCommits:
             self._write(b"%d" % status.unacknowledged_commits)
 
     def check(self, status: Status) -> None:
+        """Report it if the server's count has risen above the explained one, and note the count."""
         explained, count = self._read(), status.unacknowledged_commits
         if explained in (_ANY, b"%d" % count):
             return

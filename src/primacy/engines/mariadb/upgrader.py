@@ -2,6 +2,11 @@
 
 Their data does not tell which programs last used it, so `Installations.current` does. It changes
 only after a clean shutdown, because a new major version cannot recover an older one's crash.
+
+The nodes are upgraded one at a time. `assess` checks the new programs against the settings and the
+tables, and `switch` stops the server and records them. The next start then runs the *upgrade step*,
+which converts the system tables (`lifecycle.py`). A *series* is a major version, such as `10.11`.
+`engines/upgrading.py` describes the public methods.
 """
 
 import asyncio
@@ -88,6 +93,7 @@ class BinlogUpgrader:
         recorded = read_installations(state_dir)
         start = LastStart(incarnation, self._settings.programs.server, series)
         last = recorded.last_start or start
+        # The data and the configured program are as at the last start, and only the series differs.
         is_replaced = last != start and replace(last, series=series) == start
         consent = state_dir / f"accept-{series}"
         if is_replaced and not recorded.is_step_due:
@@ -185,7 +191,10 @@ class BinlogUpgrader:
                 )
 
     async def match(self, version: str) -> None:
-        """The own data cannot be used with the donor's programs, so only a clone can follow."""
+        """Before a clone, change to the programs of the donor's major version, if that differs.
+
+        They cannot use this node's data, so the server is killed and the data is marked as torn.
+        """
         await self.refresh()
         self.installed.accept()
         series = series_name(version)
@@ -203,11 +212,11 @@ class BinlogUpgrader:
     async def _save(self, directories: dict[str, str], **changes: object) -> None:
         settings = self._settings
         installed = read_installations(settings.state_dir)
-        own = series_name(self.installed.version)
-        if own and own not in installed.directories:
+        current_series = series_name(self.installed.version)
+        if current_series and current_series not in installed.directories:
             # A clone or a restore may need this version when the configuration has moved on.
             directories = {
-                own: real_directory(program_path(settings.installed.server))
+                current_series: real_directory(program_path(settings.installed.server))
             } | directories
         changed = replace(installed.adding(settings.programs.server, directories), **changes)
         await to_its_end(write_installations, settings.state_dir, changed)
@@ -224,14 +233,15 @@ def _prepare_shutdown(connection: Connection) -> None:
 
 
 def _of_data(connection: Connection) -> list[str]:
-    found = []
+    """Describe the tables and views that fail `CHECK TABLE ... FOR UPGRADE`."""
+    blockers = []
     for table in rows(connection, _TABLES):
         name = ".".join(f"`{str(each).replace('`', '``')}`" for each in table.values())
         results = rows(connection, f"CHECK TABLE {name} FOR UPGRADE")
         if errors := [
             row["Msg_text"] for row in results if str(row["Msg_type"]).lower() == "error"
         ]:
-            found.append(f"{name} fails CHECK TABLE: {errors[0]}. Repair or drop it.")
-    if len(found) > NAMES_SHOWN:
-        found[NAMES_SHOWN:] = [f"{len(found) - NAMES_SHOWN} more tables fail CHECK TABLE."]
-    return found
+            blockers.append(f"{name} fails CHECK TABLE: {errors[0]}. Repair or drop it.")
+    if len(blockers) > NAMES_SHOWN:
+        blockers[NAMES_SHOWN:] = [f"{len(blockers) - NAMES_SHOWN} more tables fail CHECK TABLE."]
+    return blockers

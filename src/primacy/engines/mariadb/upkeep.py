@@ -2,6 +2,10 @@
 
 The repairs run after a health check, at most five times a second. One that fails is tried again in
 the next round and never makes the server count as hung.
+
+A round restores primacy's accounts (`account_repair.py`) and the server's variables (`drift.py`),
+and ends waits for locks that hold up replication (`blockers.py`). It also collects the findings of
+`audit.py`, which are the faults that the agent cannot repair.
 """
 
 import asyncio
@@ -62,9 +66,10 @@ class Upkeep:
 
     @asynccontextmanager
     async def waiting_for_no_client(self) -> AsyncIterator[None]:
-        """Mark a step that changes the node's role or upstream.
+        """During the block, disconnect a replica's clients if a lock keeps the agent waiting.
 
-        It does not rely on health checks, which a blocked replication command can block in turn.
+        It surrounds each step that changes the node's role or upstream. It does not rely on health
+        checks, which a blocked replication command can block in turn.
         """
 
         async def watch() -> None:
@@ -104,7 +109,10 @@ class Upkeep:
         self.findings = []
 
     def look_for_deadlock(self) -> None:
-        """A deadlocked applier can hold the table of accounts, and so block the health checks."""
+        """After a failed health check, end a deadlock of the applier in the background.
+
+        A deadlocked applier can hold the table of accounts, and so block the health checks.
+        """
 
         async def search() -> None:
             with suppress(PrimacyError):
@@ -144,7 +152,10 @@ class Upkeep:
                     await self._repair_replica(upstream, has_other_delay=has_other_delay)
 
     async def _end_wait_for_prepared(self, status: Status) -> None:
-        """The applier may also be working off its relay log for a change of primary."""
+        """Stop an applier that has waited `XA_WAIT_S` for a prepared XA transaction.
+
+        The applier may also be working off its relay log for a change of primary.
+        """
         now_s = self._clock.now_s()
         if status.applied_sequence != self._xa_check[0] or not status.is_read_only:
             self._xa_check = status.applied_sequence, now_s + XA_WAIT_S
@@ -174,7 +185,10 @@ class Upkeep:
         return repair_drift(connection, required, ack_switch, receives_directly)
 
     async def _repair_replica(self, upstream: Upstream, *, has_other_delay: bool) -> None:
-        """The receiver must be running, or starting the applier would discard the relay log."""
+        """Restore the configured delay, retry a stopped applier, and turn scheduled events off.
+
+        The receiver must be running, or starting the applier would discard the relay log.
+        """
         dialect = self._settings.dialect
 
         def query(connection: Connection) -> bool:

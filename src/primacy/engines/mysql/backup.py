@@ -2,6 +2,11 @@
 
 A base backup is a tar file of a local clone. The clone plugin does not report the position of a
 local copy, so a restore also replays the transactions that were logged while it ran.
+
+The backup's position is therefore the server's position after the clone. The transactions since its
+beginning are the *tail*. They are stored in the tar file, unless the archive is known to have them.
+A replay skips those that the clone already contains, by their GTIDs. The methods here are described
+in the MariaDB classes that they override.
 """
 
 import math
@@ -55,10 +60,14 @@ _HAS_ORIGINAL_TIME = 1 << 55
 
 
 def decode_gtid_set(body: bytes) -> GtidSet:
-    """Decode the body of a Previous_gtids event."""
+    """Decode the body of a Previous_gtids event.
+
+    It has a count of sources in eight bytes, which also show whether there are tags. Each source
+    has a UUID, perhaps a tag, a count of intervals, and the intervals with exclusive ends.
+    """
     has_tags = body[7] == 1
     at = 8
-    found = {}
+    by_source = {}
     for _ in range(int.from_bytes(body[1:7] if has_tags else body[:7], "little")):
         source = str(uuid.UUID(bytes=body[at : at + 16]))
         at = at + 16
@@ -68,9 +77,9 @@ def decode_gtid_set(body: bytes) -> GtidSet:
             at = at + 1 + len(tag)
         size = 16 * int.from_bytes(body[at : at + 8], "little")
         intervals = struct.iter_unpack("<QQ", body[at + 8 : at + 8 + size])
-        found[source] = [(first, end - 1) for first, end in intervals]
+        by_source[source] = [(first, end - 1) for first, end in intervals]
         at = at + 8 + size
-    return GtidSet.of(found)
+    return GtidSet.of(by_source)
 
 
 class MySqlLogReader(LogReader):
@@ -91,6 +100,7 @@ class MySqlLogReader(LogReader):
     def _time(self, path: Path, span: Span, *, is_own: bool) -> tuple[float, bool]:
         if span.kind != MYSQL_GTID:
             return super()._time(path, span, is_own=is_own)
+        # This server's commit time comes first. If the primary's differs, it follows.
         time_us = int.from_bytes(span.gtid[42:49], "little")
         if time_us & _HAS_ORIGINAL_TIME:
             time_us = int.from_bytes(span.gtid[49:56], "little")
@@ -131,17 +141,17 @@ class MySqlBackupSource(MariaDbBackupSource):
             first = _executed(sql)
             rows(sql, "CLONE LOCAL DATA DIRECTORY = %s", str(self._folder))
             last = _executed(sql)
-            included = last if archived is None else first
+            tail_end = last if archived is None else first
             with (scratch / _TAIL_NAME).open("wb") as tail:
                 reader = MySqlLogReader(self._settings)
-                if included > first and reader.copy(first, last, tail, math.inf)[0] != last:
+                if tail_end > first and reader.copy(first, last, tail, math.inf)[0] != last:
                     raise Unavailable("the binary log was reset meanwhile", hint="Try again.")
             argv = ["tar", "--create", "--sparse", "--hard-dereference", "--file=-"]
             argv += ["--sort=name", "--mtime=@0", _TAIL_NAME]  # Idle files give the same bytes.
             run_blocking([*argv, "-C", str(self._folder), "."], scratch, sink=out)
         finally:
             self.remove_leftovers()
-        return last, "", included
+        return last, "", tail_end
 
 
 class MySqlRestorer(MariaDbRestorer):

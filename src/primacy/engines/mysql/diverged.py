@@ -2,6 +2,9 @@
 
 They are those from the first later epoch whose row is not in this log, and those that a replica
 wrote itself. MySQL can neither truncate nor reverse them, so the node is then cloned.
+
+`mariadb/diverged.py` explains the method. A transaction is *errant* if a replica wrote it, and
+`parting` finds the epoch at whose start this log leaves the cluster's history.
 """
 
 from collections.abc import Sequence
@@ -40,21 +43,22 @@ async def save_diverged(
     logged = await logged_set(settings)
     errant = GtidSet() if has_led else GtidNotes.load(settings.layout).unshared(logged)
     end = sequence_of(logged - errant)
-    held = [each for each in branches if known.holds(each)]
-    earliest = parting(branches, held, end)
-    if not branches or (earliest is None and not errant):
+    shared_epochs = [each for each in branches if known.holds(each)]
+    first_unknown_epoch = parting(branches, shared_epochs, end)
+    if not branches or (first_unknown_epoch is None and not errant):
         return Diverged()
-    first = end + 1 if earliest is None else earliest.first_sequence
+    first = end + 1 if first_unknown_epoch is None else first_unknown_epoch.first_sequence
     tail, files = await read_tail(
         settings, lambda before: sequence_of(before) < first and not before & errant, "--verbose"
     )
-    branch = parting(branches, [*held, *map(branch_of, tail.epochs)], end)
+    branch = parting(branches, [*shared_epochs, *map(branch_of, tail.epochs)], end)
     parts_at = end + 1 if branch is None else branch.first_sequence
     lost = []
     sequence = sequence_of(tail.previous - errant)
     for each in tail.transactions:
         is_errant = each.gtid in errant
-        sequence += not is_errant and each.gtid.source.startswith(UUID_PREFIX)
+        if not is_errant and each.gtid.source.startswith(UUID_PREFIX):
+            sequence += 1
         if is_errant or sequence >= parts_at:
             lost.append(each)
     if not lost:

@@ -1,4 +1,10 @@
-"""The MySQL engine: `BinlogEngine` with GTID sets and the clone plugin."""
+"""The MySQL engine: `BinlogEngine` with GTID sets and the clone plugin.
+
+Most differences from MariaDB are in the parts that `components` names. This class adds two
+warnings. One is for *foreign* GTIDs, which no server of the cluster has written, so that positions
+do not count them (`gtids.py`). The other is for a guard that could not set its shutdown *trap*
+(`engines/guard/shutdown_trap.py`).
+"""
 
 from collections.abc import Sequence
 
@@ -48,8 +54,9 @@ class MySqlEngine(BinlogEngine):
         status, is_undecided = await super()._health()
         logged = parse_set(status.logged_text)
         starts = self._seals.notes.starts
-        before, self._foreign = self._foreign, (starts, logged - written_by(logged))
-        if before and before[0] == starts and (added := self._foreign[1] - before[1]):
+        foreign = logged - written_by(logged)
+        before, self._foreign = self._foreign, (starts, foreign)
+        if before and before[0] == starts and (added := foreign - before[1]):
             self._notices.add_event(
                 "foreign-gtids-added",
                 f"GTIDs of another server appeared ({added.sources[0]}). A failover can lose such"

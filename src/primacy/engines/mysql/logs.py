@@ -1,4 +1,10 @@
-"""Reads MySQL's binary and relay logs with `mysqlbinlog`. Incomplete transactions are left out."""
+"""Reads MySQL's binary and relay logs with `mysqlbinlog`. Incomplete transactions are left out.
+
+This tells what a stopped server has, and which epoch rows a relay log holds. In the program's
+output, a file begins with the GTIDs that precede it, and a transaction with `SET
+@@SESSION.GTID_NEXT`. After a *preamble* of comments and settings comes either a single statement,
+or a *group* from `BEGIN` to its commit. Lines that begin with `###` show rows.
+"""
 
 import re
 from collections.abc import Callable

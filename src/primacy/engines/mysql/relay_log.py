@@ -60,7 +60,14 @@ class _File:
 
 
 def close_relay_log(layout: Layout, owner: Owner) -> None:
-    """Record the last complete transaction, and keep the server from cutting the log before it."""
+    """Record the last complete transaction, and keep the server from cutting the log before it.
+
+    1. Read the files from the newest back to the one in which the last transaction begins.
+    2. That transaction is complete if its events add up to the size that its GTID event states.
+    3. Note the last complete GTID, so that a later seal can tell if the server has lost it.
+    4. Cut off torn events, and the last transaction if it is incomplete.
+    5. Append the closing file, and list it in the index.
+    """
     index = layout.data / "relay.index"
     listed = _listed_files(index)
     tail: list[_File] = []
@@ -102,7 +109,7 @@ def _listed_files(index: Path) -> list[Path]:
 
 def _scan(path: Path) -> _File:
     file = _File(path)
-    before = (b"", 0)
+    previous_gtid, previous_bytes = b"", 0
     for kind, event in _intact_events(path):
         start = file.end or len(MAGIC)
         file.end = start + len(event)
@@ -110,18 +117,21 @@ def _scan(path: Path) -> _File:
             file.description = file.description or event
             continue
         if kind in _GTIDS:
-            before = file.last_gtid, file.tail_bytes
+            previous_gtid, previous_bytes = file.last_gtid, file.tail_bytes
             file.last_gtid, file.tail_bytes = event, 0
         if not file.tail_bytes:
             file.tail_start = start
         file.tail_bytes += len(event)
-    if before[0] and before[1] >= decode_gtid(before[0])[1]:
-        file.gtid_before = before[0]
+    if previous_gtid and previous_bytes >= decode_gtid(previous_gtid)[1]:
+        file.gtid_before = previous_gtid
     return file
 
 
 def _intact_events(path: Path) -> Iterator[tuple[int, bytes]]:
-    """After a power failure, an event can be short, or have its full size without its contents."""
+    """Yield the type and the bytes of each event, up to the first damaged one.
+
+    After a power failure, an event can be short, or have its full size without its contents.
+    """
     with suppress(FileNotFoundError), path.open("rb") as file:
         left_bytes = os.fstat(file.fileno()).st_size - len(file.read(len(MAGIC)))
         has_checksums = None

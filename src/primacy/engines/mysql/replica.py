@@ -3,6 +3,10 @@
 The relay log survives a crash and a stop of both threads, so the applier can always be started on
 it. Pointing the server elsewhere deletes it, so everything received is applied first. The server
 accepts a diverged replica without an error, so the GTID sets are compared before attaching.
+
+The two classes override the steps of `mariadb/replica.py` and `mariadb/follower.py`, which explain
+the procedure. `GtidNotes.relayed` is what the relay log had before the server's starts
+(`relay_log.py`), against which a seal checks that nothing was lost.
 """
 
 import asyncio
@@ -47,7 +51,10 @@ class MySqlReceiver(Receiver):
 
     @property
     def is_stuck(self) -> bool:
-        """The server reports the end of its relay log even if it cannot apply it."""
+        """Always true, so that a seal goes on after a failed salvage.
+
+        That is safe, because MySQL reports the end of its relay log even if it cannot apply it.
+        """
         return True
 
     async def stop_receiving(self) -> None:
@@ -65,7 +72,7 @@ class MySqlReceiver(Receiver):
         return is_behind and are_threads_down(status.upstream) and not self._settings.delay_s
 
     async def prepare_salvage(self) -> None:
-        """MySQL rolls the creation of a table back with its rows."""
+        """Nothing is needed, because MySQL rolls the creation of a table back with its rows."""
 
     async def sealed_status(self) -> Status:
         """Raise `Unavailable` if the server has lost transactions of its relay log at a start."""
@@ -167,7 +174,11 @@ class MySqlFollower(Follower):
         return History(available_epochs(connection), sequence_of(logged), logged)
 
     async def _check(self, primary: NodeId, status: Status, epoch: Epoch | None = None) -> History:
-        """What the primary of an epoch lacks is no longer needed for a seal."""
+        """Compare the histories, and shorten the note of what the relay log had.
+
+        Once the primary has begun its epoch, a later seal needs only those noted transactions that
+        are still unapplied here and that the primary has too.
+        """
         theirs = await super()._check(primary, status, epoch)
         if epoch is not None and theirs.begins(epoch) is not None:
             layout = self._settings.layout
@@ -187,7 +198,10 @@ class MySqlFollower(Follower):
         return int(started_options(self._settings)["server_id"])
 
     def _stored_password(self, upstream: NodeId) -> str:
-        """Users can read it in `mysql.slave_master_info`. Only earlier releases need it there."""
+        """Return the password for CHANGE REPLICATION SOURCE, which is normally empty.
+
+        Users could read it in `mysql.slave_master_info`. Only earlier releases need it there.
+        """
         return super()._stored_password(upstream) if self._version_for(upstream) == 1 else ""
 
     def _start_options(self, upstream: NodeId) -> str:
@@ -221,6 +235,7 @@ class MySqlFollower(Follower):
 
 
 def _wait_for_backup_lock(connection: Connection) -> None:
+    """Run a statement that has no effect, but waits for the backup lock as all DDL does."""
     rows(connection, "SET SESSION sql_log_bin = 0")
     rows(connection, "DROP TABLE IF EXISTS primacy.no_such_table")
 

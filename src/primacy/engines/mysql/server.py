@@ -1,4 +1,9 @@
-"""Reads the status of a MySQL server, and starts and stops it."""
+"""Reads the status of a MySQL server, and starts and stops it.
+
+The shared code expects MariaDB's `Status`, with one sequence number for each position. Here a
+sequence is the size of a GTID set (`gtids.py`), and the columns of `SHOW REPLICA STATUS` are
+renamed to MariaDB's.
+"""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -47,9 +52,11 @@ class MySqlStatus(Status):
 
     logged: GtidSet
     unshared: GtidSet
+    """What this server has written itself since it last attached to a primary."""
 
     @property
     def errant_set(self) -> GtidSet:
+        """The unshared transactions, unless this node is the primary of the log's last epoch."""
         newest = self.newest_row
         return GtidSet() if newest is None or newest.node == self.author.node else self.unshared
 
@@ -166,7 +173,7 @@ class MySqlLifecycle(Lifecycle):
         return []
 
     async def _upgrade_tables(self) -> None:
-        """The server has done that while it started."""
+        """Nothing is needed, because MySQL upgrades its tables while it starts."""
 
     async def _may_shut_down(self, status: Status) -> bool:
         del status

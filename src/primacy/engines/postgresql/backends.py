@@ -19,6 +19,7 @@ _WITHOUT_CLIENT = re.compile(
     rb"checkpointer( performing .*)?|(sys)?logger|archiver( (archiving|last was|failed on) .*)?"
     rb"|io worker \d+|walsender %b\w+ .*" % NODE_PREFIX.encode()
 )
+"""The titles of the processes that serve no client, including the senders to other nodes."""
 
 
 def find_backends(settings: PostgresSettings) -> list[ProcessName]:
@@ -85,6 +86,7 @@ def is_sleeping(pid: int) -> bool:
 
 
 def _status(pid: int) -> list[bytes]:
+    """Return the fields of /proc/PID/stat, beginning with the state and the parent's id."""
     try:
         return read_proc_file(pid, "stat").rpartition(b")")[2].split()
     except OSError:

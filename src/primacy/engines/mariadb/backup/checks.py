@@ -1,4 +1,9 @@
-"""Runs CHECK TABLE on restored data, and on the live tables that have failed it there."""
+"""Runs CHECK TABLE on restored data, and on the live tables that have failed it there.
+
+`check_tables` reports each failing table or index as a `Fault`. `look_up` then says whether the
+live database has the same fault, from which `backup/faults.py` decides whether the backup is to
+blame.
+"""
 
 import re
 from collections.abc import Sequence
@@ -32,7 +37,14 @@ _MISSING = re.compile(r"doesn't exist$|Unknown database")
 
 
 def check_tables(sql: Connection, report: Report) -> Checked:
-    """Raises `Corrupt` if the pages of a table are damaged."""
+    """Check every application table. A table that fails has one of these outcomes:
+
+    - The host lacks space or memory: raise `Unavailable`.
+    - Its pages are damaged: raise `Corrupt`.
+    - One index is wrong: a fault of that index.
+    - It needs a missing plugin, or is locked: the summary counts it as not checked.
+    - Otherwise, a fault of the table.
+    """
     names = _table_names(sql)
     skipped, faults = [], []
     for name in names:
@@ -40,15 +52,16 @@ def check_tables(sql: Connection, report: Report) -> Checked:
         if not (complaints := _complaints(sql, name)):
             continue
         message = f"the table {name} fails CHECK TABLE: {'; '.join(complaints)}"
-        said = "\n".join(complaints).replace(name.replace("`", ""), "").replace(name, "")
-        if is_lack_of_host(said):
+        # Leave out the table's name, which could itself match the patterns.
+        reasons = "\n".join(complaints).replace(name.replace("`", ""), "").replace(name, "")
+        if is_lack_of_host(reasons):
             raise Unavailable(message, hint="Check the free disk space and memory of this host.")
-        if _DAMAGED_PAGES.search(said):
+        if _DAMAGED_PAGES.search(reasons):
             raise Corrupt(message, hint="Check the node from which the backup was taken.")
         repair = f"Rebuild it with ALTER TABLE {name} FORCE, load it again, or drop it."
         if index := _WRONG_INDEX.search("\n".join(complaints)):
             faults.append(Fault((name, quoted(index[1])), message, repair))
-        elif NEEDS_PLUGIN.search(said) or _LOCKED in said:
+        elif NEEDS_PLUGIN.search(reasons) or _LOCKED in reasons:
             skipped.append(f"{name}: {complaints[0]}")
         else:
             faults.append(Fault((name,), message, repair))
@@ -81,7 +94,10 @@ def _presence(sql: Connection, table: str, index: str = "") -> Presence:
 
 
 def _count_entries(sql: Connection, table: str, index: str) -> Presence:
-    """CHECK TABLE would disable a wrong index, and the application's queries would then fail."""
+    """Compare the number of rows found through an index with that found without any.
+
+    CHECK TABLE would disable a wrong index, and the application's queries would then fail.
+    """
     count = f"SELECT COALESCE(SUM(1), 0) FROM {table}"  # MySQL ignores hints for COUNT(*).
     try:
         with held_table(sql, table) as is_table:

@@ -50,7 +50,10 @@ class CommitTimes:
             self._sample()
 
     def reached(self, path: Path, size: int) -> tuple[float, bool]:
-        """Return a time by which a file had this size, and whether it had only just reached it."""
+        """Return a time by which a file had this size, and whether it had only just reached it.
+
+        The time is infinite if no sample has reached that size yet.
+        """
         with self._lock:
             at = bisect_left(self._ends, end := _place(path, size))
             if at == len(self._ends):
@@ -67,7 +70,11 @@ class CommitTimes:
                     return
 
     def _sample(self) -> None:
-        """Start afresh if the file has shrunk or vanished, because the log was then replaced."""
+        """Record the log's end if it has grown.
+
+        If the file has shrunk or vanished, the log was replaced. `_path` then stays None, which
+        makes the next call discard all samples.
+        """
         path, self._path = self._path, None
         now_s = self._clock.now_s()
         is_timely = now_s - self._polled_s < LATE_S

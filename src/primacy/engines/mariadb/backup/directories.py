@@ -4,10 +4,11 @@ The SQL mode NO_DIR_IN_CREATE would do the same, but the applier adds it to ever
 triggers, routines and events would keep it.
 
 Whether a clause may simply be left out depends on the commas around it. So it is replaced by an
-option that has no effect, and the statement keeps its length.
+option that has no effect, such as `MIN_ROWS 0`, padded so that the statement keeps its length.
 
-A dump's `mysql.event` and `mysql.proc` also keep their engine. No agent converts them back during a
-replay, and a change of an event would crash the server. See `Scheduler.repair`.
+There is a second rewrite. If a loaded dump has recreated `mysql.event` or `mysql.proc`, that
+statement is wrapped so that the table is not forced into InnoDB, where a change of an event would
+crash the server. On a node, `Scheduler.repair` converts them back, but a replay has no agent.
 """
 
 import re
@@ -33,7 +34,7 @@ _WITH_ANY_ENGINE = (
     b"BEGIN NOT ATOMIC SET enforce_storage_engine = NULL; %s\n;"
     b" SET enforce_storage_engine = DEFAULT; END"
 )
-"""An applier ignores SET STATEMENT."""
+"""Runs one statement without `enforce_storage_engine`. An applier ignores SET STATEMENT."""
 _KEYWORD = re.compile(rb"\bDIRECTORY\b", re.IGNORECASE)
 
 
@@ -61,6 +62,7 @@ def copy_transaction(
 def _copy_event(
     frame: Frame, engine: str, checksum_bytes: int, out: IO[bytes]
 ) -> LoggedStatement | None:
+    """Copy the next event, rewritten if necessary. Return its original statement, if any."""
     header = frame.read(events.HEADER.size)
     time, kind, server, size, end, flags = events.HEADER.unpack(header)
     if kind not in QUERIES or size > EVENT_BYTES_MAX:

@@ -72,7 +72,7 @@ class LogReader:
         time_s = None
         size = 0
         file = None
-        opened = None
+        open_path = None
         with ExitStack() as stack:
             for sequence, entries in self._transactions(cursor, files, after):
                 if sequence <= after:
@@ -86,10 +86,10 @@ class LogReader:
                     timed = entry if span.kind == MARIADB_GTID else entries[-1]
                     time_s, is_exact = self._time(timed.path, timed.span, is_own=is_own)
                     is_estimate = not is_exact or timed is not entry
-                    if file is None or path != opened:
+                    if file is None or path != open_path:
                         stack.close()
                         file = stack.enter_context(path.open("rb"))
-                        opened = path
+                        open_path = path
                         number = log_number(path)
                         Frame(0, number, len(description), io.BytesIO(description)).write(out)
                     file.seek(span.start)
@@ -137,7 +137,10 @@ class LogReader:
     def _transactions(
         self, cursor: _Cursor, files: list[Path], after: int
     ) -> Iterator[tuple[int, list[_Entry]]]:
-        """Transactions with a foreign GTID have no sequence, and go with the next that has one."""
+        """Yield each sequence with its transactions. Raises `LogPurged` if a file is missing.
+
+        Foreign transactions have no sequence, and go with the next one that has.
+        """
         sequence = cursor.sequence
         entries = list[_Entry]()
         for path in (each for each in files if each >= cursor.path):
@@ -150,9 +153,9 @@ class LogReader:
                     entries = []
                 for span in log.spans(cursor.offset if path == cursor.path else len(MAGIC)):
                     entries.append(_Entry(path, log.description, span))
-                    if (own := self._sequence(span, sequence)) is not None:
-                        yield own, entries
-                        sequence = own
+                    if (next_sequence := self._sequence(span, sequence)) is not None:
+                        yield next_sequence, entries
+                        sequence = next_sequence
                         entries = []
 
     def _start(self, previous: bytes) -> int:
@@ -161,6 +164,7 @@ class LogReader:
         return Directory(self._settings).base.sequence if listed is None else listed
 
     def _sequence(self, span: Span, previous: int) -> int | None:
+        """Return a transaction's sequence, or None if it is foreign. MySQL needs `previous`."""
         del previous
         sequence, domain = MARIADB_GTID_BODY.unpack_from(span.gtid)
         return sequence if domain == DOMAIN else None

@@ -2,6 +2,14 @@
 
 The transactions up to the target become the relay log of a temporary server without networking,
 which applies them exactly as a replica would.
+
+1. `unpack` extracts the base backup, and `_prepare` makes it consistent.
+2. If the cluster has moved to a later major version since, the data is upgraded.
+3. The log is replayed in *periods*, each under the settings that the primary had at the time.
+4. The last server enables the scheduled events and advances the sequences, as a promotion would.
+
+`remove_history` deletes the logs and replication files that each temporary server leaves behind.
+MySQL's restorer is a subclass, which overrides the steps that differ.
 """
 
 import re
@@ -109,7 +117,7 @@ class MariaDbRestorer:
         self._extract(base, output)
 
     def can_continue(self, output: Path) -> bool:
-        """The server may have been killed in the middle of a statement that is not atomic."""
+        """Never, since the server may have been killed within a statement that is not atomic."""
         del output
         return False
 
@@ -281,6 +289,11 @@ class MariaDbRestorer:
         return applier, next((each.sequence for each in gtids if each.domain == domain), 0)
 
     def _replay(self, server: Running, relay: RelayLog, report: Report) -> None:
+        """Have the server apply the relay log, and wait for its last transaction.
+
+        If the applier stops or stays idle before that, raises `Unavailable` if the host lacks space
+        or memory, and otherwise `Corrupt`.
+        """
         if relay.last is None:
             return
         sql, (domain, last) = server.sql, relay.last
@@ -310,12 +323,21 @@ class MariaDbRestorer:
         rows(sql, "RESET REPLICA ALL")
 
     def _server(self, data: Path, *, is_upgrading: bool = False) -> AbstractContextManager[Running]:
+        """Run a temporary server under the settings of the current period.
+
+        The configuration adds the options that no archive may supply, such as plugins. If the
+        archive has recorded no settings, the configuration supplies those as well.
+        """
         values, configured = self._settings.values, self._configured
         if configured is not None:
             assumed = {} if self._is_recorded else variables.recorded_in(configured)
             values = {k: v for k, v in values.items() if k not in map(bare, assumed)}
-            own = {k: v for k, v in configured.items() if variables.is_from_configuration(k)}
-            configured = {name: variables.unquoted(text) for name, text in (assumed | own).items()}
+            host_options = {
+                k: v for k, v in configured.items() if variables.is_from_configuration(k)
+            }
+            configured = {
+                name: variables.unquoted(text) for name, text in (assumed | host_options).items()
+            }
         server = ScratchServer(
             programs=self._programs,
             options=self.server_options,

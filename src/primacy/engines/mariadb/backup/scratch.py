@@ -115,6 +115,8 @@ class ScratchServer:
             except Unavailable as error:
                 if not have_prevented_start(error):
                     raise
+                # The data has prepared transactions that no log decides. The start that rolls them
+                # back may exit afterwards (`recovery/orphaned_transactions.py`).
                 try:
                     server = _when_ready(start(*ROLLBACK_OPTIONS))
                 except Unavailable:
@@ -139,7 +141,10 @@ class ScratchServer:
         return [*argv, f"--secure-file-priv={private}"]
 
     def _own_plugins(self, directory: Path) -> Path:
-        """Otherwise the server would load every library that the data's own tables name."""
+        """Make a plugin directory with only the libraries that primacy's options name.
+
+        Otherwise the server would load every library that the data's own tables name.
+        """
         directory.mkdir()
         for name in variables.OWN_LIBRARIES:
             if any(name in each for each in self.options):
@@ -176,6 +181,7 @@ def _when_ready(server: BlockingProgram) -> BlockingProgram:
 
 
 def _pause(server: BlockingProgram) -> None:
+    """Wait for `POLL_S`, and raise if the server exits."""
     with suppress(subprocess.TimeoutExpired):
         server.process.wait(POLL_S)
         raise server.failure()

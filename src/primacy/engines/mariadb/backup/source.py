@@ -116,6 +116,7 @@ class MariaDbBackupSource:
         return sorted(str(each["name"]) for each in found if self._is_unsaved(str(each["engine"])))
 
     def _is_unsaved(self, engine: str) -> bool:
+        """Whether a backup lacks the rows of tables with this storage engine."""
         return engine == "MEMORY"
 
     def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
@@ -129,7 +130,10 @@ class MariaDbBackupSource:
             return self._clean_status(sql).position_of(sequence), is_exact
 
     def _sequence_in(self, gtids: str) -> tuple[int, bool]:
-        """A sequence does not say how far other domains have come."""
+        """Return the sequence in a GTID position, and whether it describes all of that.
+
+        A sequence does not say how far other domains have come.
+        """
         return sequence_of(gtids), all(each.domain == DOMAIN for each in parse_list(gtids))
 
     def epoch_ends(self) -> dict[Epoch, int]:
@@ -200,24 +204,30 @@ class MariaDbBackupSource:
         deleted = DeletedFiles()
         deleted.feed(output)
         deleted.check(layout.data)
-        if not (found := BACKUP_END.search(output)):
+        if not (end_report := BACKUP_END.search(output)):
             raise Unavailable(
                 "mariadb-backup did not report its position",
                 hint="Check that it has the same version as the server.",
             )
         # The reported GTIDs omit those written under another server's id, and a site's domain 0.
-        logged = value(sql, "SELECT BINLOG_GTID_POS(%s, %s)", Path(found[1]).name, int(found[2]))
-        gtids = f"{found[3]},{logged or ''}"
+        logged = value(
+            sql, "SELECT BINLOG_GTID_POS(%s, %s)", Path(end_report[1]).name, int(end_report[2])
+        )
+        gtids = f"{end_report[3]},{logged or ''}"
         return sequence_of(gtids), gtids, None
 
     def _committed(self, sql: Connection) -> int:
-        """The position of snapshots moves on only after a commit has been acknowledged."""
+        """Return the last acknowledged sequence, from the position of a new snapshot.
+
+        The position of snapshots moves on only after a commit has been acknowledged.
+        """
         found = rows(sql, "SHOW STATUS LIKE 'Binlog_snapshot_%'")
         snapshot = {row["Variable_name"]: str(row["Value"]) for row in found}
         path = self._settings.layout.data / Path(snapshot["Binlog_snapshot_file"]).name
         return self._reader.sequence_at(path, int(snapshot["Binlog_snapshot_position"]))
 
     def _log_status(self, sql: Connection) -> Status:
+        """Read the status, and take a new log reader if another epoch has begun."""
         status = self._clean_status(sql)
         if status.newest_row != self._epoch_row:
             self._reader = self.reader_class(self._settings)
@@ -228,6 +238,7 @@ class MariaDbBackupSource:
         return read_status(sql, self._settings.node)
 
     def _clean_status(self, sql: Connection) -> Status:
+        """Read the status. Raises `Conflict` if the server has errant transactions."""
         status = self._status(sql)
         if status.errant:
             raise Conflict(status.errant_message, hint="Wait until this node has been repaired.")

@@ -1,4 +1,13 @@
-"""Describes the transactions in an archived binary log."""
+"""Describes the transactions in an archived binary log.
+
+`transactions` serves `primacy backup find` and the list of what a restore would discard. It gives a
+statement's SQL if the log has it, and otherwise a line such as `UPDATE orders (database shop)`.
+Passwords are hidden, and primacy's own writes are left out. `has_only_heartbeats` tells the
+archiver that a chunk has no write of an application.
+
+The input consists of frames (`frames.py`). In table map and row events, the first six bytes are the
+table's id, and in a table map the names begin at byte 8.
+"""
 
 import re
 import zlib
@@ -45,12 +54,12 @@ def transactions(chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
                 continue
             if frame.sequence > previous.sequence:
                 before, previous = previous, Position(chunk.last.epoch, frame.sequence)
-            found: dict[str, None] = {}
+            distinct_statements: dict[str, None] = {}
             for text in _statements(frame, checksum_bytes):
-                if len(found) < STATEMENTS_MAX and not _OMITTED.match(text):
-                    found[text] = None
-            if found:
-                yield LoggedTransaction(before, frame.time_s, tuple(found))
+                if len(distinct_statements) < STATEMENTS_MAX and not _OMITTED.match(text):
+                    distinct_statements[text] = None
+            if distinct_statements:
+                yield LoggedTransaction(before, frame.time_s, tuple(distinct_statements))
 
 
 def has_only_heartbeats(chunk: Chunk) -> bool:
@@ -97,6 +106,7 @@ def _statements(frame: Frame, checksum_bytes: int) -> Iterator[str]:
 
 
 def _events(frame: Frame, checksum_bytes: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and body of each event. A long body is cut off."""
     while frame.remaining:
         _, kind, _, size, _, _ = events.HEADER.unpack(frame.read(events.HEADER.size))
         size -= events.HEADER.size

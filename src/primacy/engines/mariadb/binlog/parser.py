@@ -2,6 +2,18 @@
 
 For each complete transaction it records the GTID, the tables and rows changed, and the first event
 that prevents a rewind. A transaction whose end is missing is not reported.
+
+The lines that matter look like this, in abridged form:
+
+    #260301 12:00:00 server id 7  end_log_pos 385  GTID 0-7-42 trans
+    START TRANSACTION
+    ### INSERT INTO `shop`.`t`
+    ### SET
+    ###   @1=5
+    #260301 12:00:00 server id 7  end_log_pos 560  Xid = 19
+
+A *group* is such a transaction with a beginning and an end, as opposed to a standalone statement
+such as DDL. An *image* is the list of a row's columns after `### SET` or `### WHERE`.
 """
 
 import re

@@ -1,4 +1,10 @@
-"""Decodes the statement in a query event, as the session that sent it would have read it."""
+"""Decodes the statement in a query event, as the session that sent it would have read it.
+
+The log has a statement's bytes as the client sent them. Splitting those into tokens depends on the
+session's SQL mode, which decides what quotes and backslashes mean, and on its character set. Both
+are in the event's prefix. The schema watch, crash recovery and restores use the result to learn
+which objects a statement changes.
+"""
 
 import re
 import struct
@@ -26,6 +32,7 @@ _STATUS = re.compile(rb".{13}\x00.{4}\x01(.{8})(?:\x06\x03std)?(?:\x03.{4})?(?:\
 _ANSI_QUOTES = 1 << 2
 _NO_BACKSLASH_ESCAPES = 1 << 20
 _NO_PAD = 1024
+"""What MariaDB adds to a collation's number for its NO PAD variant."""
 _DOUBLE_BYTE = {
     **dict.fromkeys((13, 88, 95, 96), re.compile(rb"[\x81-\x9f\xe0-\xfc][\x40-\xfc]")),
     **dict.fromkeys((1, 28, 84, 87, 248, 249, 250), re.compile(rb"[\x81-\xfe][\x40-\xfe]")),
@@ -35,7 +42,7 @@ _CODECS = {"ujis": "euc_jp", "eucjpms": "euc_jp", "latin7": "iso8859_13", "macce
 
 
 class SchemaChange(NamedTuple):
-    """A reason to compare the copies."""
+    """An object whose definition has changed, so that the nodes' copies should be compared."""
 
     named: Named | None
     """None stands for all definitions and accounts."""
@@ -100,6 +107,7 @@ def logged_statement(kind: int, body: bytes, engine: str) -> LoggedStatement:
     text = events.query_text(body)
     prefix = body[: len(body) - len(text)]
     if kind == events.COMPRESSED_QUERY:
+        # Skip the length of the plain text, whose own size is in the first byte.
         text = zlib.decompress(text[1 + (text[0] & 7) :])
     status = _STATUS.match(prefix)
     mode, collation = (int.from_bytes((status and status[n]) or b"", "little") for n in (1, 2))

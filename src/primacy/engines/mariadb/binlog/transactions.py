@@ -2,6 +2,9 @@
 
 In a relay log, a transaction can continue in the next file, because the server rotates at a fixed
 size and whenever its receiver reconnects. Rows are never decoded here.
+
+A `Transaction` does not hold its events, only the *pieces* of the files in which they lie. A *gap*
+is a place where events may be missing, such as the torn end of a file after a crash.
 """
 
 import os
@@ -187,7 +190,10 @@ class _Scanner:
         self.has_rotated = kind == events.ROTATE and end == file_size
 
     def _intact_body(self, header: bytes, rest: bytes) -> bytes | None:
-        """After a power failure, an event can have its full size without its contents."""
+        """Return an event's body, or None unless it passes the checksum that its file calls for.
+
+        After a power failure, an event can have its full size without its contents.
+        """
         if not self._description:
             return None
         if not (size := events.checksum_bytes(self._description)):

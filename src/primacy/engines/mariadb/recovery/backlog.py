@@ -1,4 +1,9 @@
-"""Reads from the relay log's files what a MariaDB replica has received and not applied."""
+"""Reads from the relay log's files what a MariaDB replica has received and not applied.
+
+That *backlog* may hold the only copy of acknowledged commits, and a restarted server does not
+report it. The agent needs its end to state the node's position, its epoch rows to give that
+position an epoch, and its transactions for `salvage.py`.
+"""
 
 import asyncio
 import io
@@ -49,6 +54,7 @@ class BacklogReader:
         return await asyncio.to_thread(_summarise, islice(self.unapplied(status), count_max))
 
     async def epochs(self, backlog: Backlog) -> tuple[EpochRow, ...]:
+        """Decode the backlog's epoch rows, by passing their events to `mariadb-binlog`."""
         if not (content := backlog.epoch_events.getvalue()):
             return ()
         with tempfile.NamedTemporaryFile(dir=self._settings.layout.temporary) as file:
@@ -59,7 +65,11 @@ class BacklogReader:
             return (await read_logs(self._settings.installed.binlog, [Path(file.name)])).epochs
 
     def unapplied(self, status: Status) -> Iterator[Transaction]:
-        """Blocks."""
+        """Yield the transactions that are not applied yet. The last may be incomplete. Blocks.
+
+        To save reading, it starts at a running applier's place if possible. With a stopped applier,
+        it starts where the last call found the first one, provided that the files have not changed.
+        """
         data, upstream = self._settings.layout.data, status.upstream
         files, applied = relay_logs(data), _applied(status)
         if not files:
@@ -72,9 +82,9 @@ class BacklogReader:
             return
         newest = files[-1].stat()
         state = files, newest.st_size, newest.st_mtime_ns
-        known_state, known = self._known_start or (None, None)
+        known_state, known_place = self._known_start or (None, None)
         remaining = transactions(
-            files, after=applied, start=known if known_state == state else None
+            files, after=applied, start=known_place if known_state == state else None
         )
         first = next(remaining, None)
         self._known_start = state, first.place if first else Place(files[-1], newest.st_size)

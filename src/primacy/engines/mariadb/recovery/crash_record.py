@@ -1,4 +1,10 @@
-"""The durable record of a crash whose checks have not finished. All methods block."""
+"""The durable record of a crash whose checks have not finished. All methods block.
+
+The server's recovery erases the signs of a crash, and the agent may itself die before it has
+checked the result. `checks.py` therefore saves this record before it launches the server, and
+removes it only after the checks. A record of another incarnation is ignored, because that data has
+been replaced. An unreadable one counts as damage.
+"""
 
 from contextlib import suppress
 

@@ -44,7 +44,7 @@ _FORGET_POSITION = (
 
 
 def changes_only_table(transaction: Transaction) -> bool:
-    """Whether a salvage can leave this transaction out."""
+    """Whether a transaction changes only `gtid_slave_pos`, so that a salvage can leave it out."""
     statement = transaction.statement
     if statement is None:
         return transaction.tables == {str(POSITION_TABLE).encode()} and transaction.xid != 0
@@ -83,7 +83,10 @@ def note_start(layout: Layout) -> None:
 
 
 def _new_definition(layout: Layout) -> bytes:
-    """Return nothing if the table is unchanged or missing, as it always is on MySQL."""
+    """Return the table's `.frm` file if it has changed since the last start, or else nothing.
+
+    The result is also empty if the table is missing, as it always is on MySQL.
+    """
     definition = _read(layout.data / _DEFINITION)
     return b"" if definition == _read(layout.position_table) else definition
 

@@ -38,21 +38,27 @@ class Creation(msgspec.Struct, frozen=True):
     replaces: bool
 
     def is_in(self, status: Status) -> bool:
-        own = parse(self.gtid)
+        """Whether the server's log has this very transaction."""
+        gtid = parse(self.gtid)
         return any(
-            (each.domain, each.server_id) == (own.domain, own.server_id)
-            and each.sequence >= own.sequence
+            (each.domain, each.server_id) == (gtid.domain, gtid.server_id)
+            and each.sequence >= gtid.sequence
             for each in status.written
         )
 
     def is_passed_by(self, status: Status) -> bool:
         """Whether the log has a transaction with its sequence, which may be another one."""
-        own = parse(self.gtid)
-        return any(it.domain == own.domain and it.sequence >= own.sequence for it in status.written)
+        gtid = parse(self.gtid)
+        return any(
+            it.domain == gtid.domain and it.sequence >= gtid.sequence for it in status.written
+        )
 
 
 def creation_in(transaction: Transaction | None) -> Creation | None:
-    """The server writes the text of this statement itself, always in UTF-8."""
+    """Describe a transaction if it is a `CREATE TABLE ... SELECT`, or else return None.
+
+    The server writes the text of this statement itself, always in UTF-8.
+    """
     if transaction is None or transaction.is_standalone or transaction.statement is None:
         return None
     statement = transaction.statement
@@ -128,7 +134,7 @@ class UnfinishedTable:
         await to_its_end(self.forget_loss)
 
     async def _first_row(self, table: TableName) -> list[Row] | None:
-        """Return None if the table does not exist."""
+        """Return a list of at most one row, or None if the table does not exist."""
         query = f"SELECT 1 FROM {table.quoted} LIMIT 1"
         return await self.run(lambda connection: unless_missing(lambda: rows(connection, query)))
 
@@ -140,7 +146,10 @@ class UnfinishedTable:
         await self.run(drop)
 
     async def run(self, query: Query[T]) -> T:
-        """After a crash, the server may still be rolling the table's rows back."""
+        """Run a query with long timeouts.
+
+        After a crash, the server may still be rolling the table's rows back.
+        """
         within_s = self._settings.timing.start_s
         session = maintenance_session(self._settings, "unfinished table", read_s=within_s)
 

@@ -126,9 +126,12 @@ def _xa_statements(path: Path) -> Iterator[tuple[str, Logged]]:
     for each in transactions([path]):
         if not (each.is_complete and each.flags & (_PREPARES | _COMPLETES)):
             continue
+        # The XA id follows the flags and any commit id: a format number, two lengths, two strings.
         at = 21 if each.flags & _HAS_COMMIT_ID else 13
-        number, first, second = struct.unpack_from("<iBB", each.gtid_body, at)
-        xid = _xid(number, first, each.gtid_body[at + 6 : at + 6 + first + second])
+        format_id, gtrid_bytes, bqual_bytes = struct.unpack_from("<iBB", each.gtid_body, at)
+        xid = _xid(
+            format_id, gtrid_bytes, each.gtid_body[at + 6 : at + 6 + gtrid_bytes + bqual_bytes]
+        )
         verb = "PREPARE"
         if each.flags & _COMPLETES and each.statement is not None:
             verb = "COMMIT" if each.statement.text.startswith(b"XA COMMIT") else "ROLLBACK"

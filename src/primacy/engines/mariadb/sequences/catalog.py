@@ -1,5 +1,7 @@
 """Finds the sequences, their present state, and the columns that have one as their default.
 
+A new primary needs these to move each sequence past the values already given out (`advance.py`).
+
 It searches the tables' definition files, and remembers what it has found in each. Asking
 `information_schema` would open every table, and would run the functions of views as the agent.
 Everything here blocks.
@@ -80,6 +82,8 @@ class Column(NamedTuple):
 
 @dataclass(slots=True)
 class _Definition:
+    """What one `.frm` file says. `name` and `columns` are filled in when first needed."""
+
     path: Path
     version: tuple[int, int]
     is_sequence: bool
@@ -91,7 +95,7 @@ class _Definition:
 class _Folder(NamedTuple):
     changed_ns: int
     is_settled: bool
-    """Whether it was read twice at this time, which is too coarse to show every change."""
+    """Whether two readings found the same `changed_ns`. One could miss a change in that tick."""
     definitions: Mapping[str, _Definition]
     relevant: list[_Definition]
 
@@ -177,6 +181,7 @@ def _name(connection: Connection, definition: _Definition) -> TableName:
 
 
 def _read_together(connection: Connection, names: Sequence[TableName]) -> dict[TableName, State]:
+    """Read sequences in one query. If it fails, try each half, and omit those that fail alone."""
     parts = (_STATE.format(index=index, name=name.quoted) for index, name in enumerate(names))
     query = f"SET STATEMENT lock_wait_timeout = 0 FOR {' UNION ALL '.join(parts)}"
     try:
@@ -216,6 +221,7 @@ def _columns_of(table: TableName, row: Row) -> Iterator[Column]:
 
 
 def _range_of(column: Row) -> tuple[int, int]:
+    """Return the lowest and the highest number that a column can hold."""
     is_unsigned = "unsigned" in str(column["COLUMN_TYPE"])
     if bits := _INTEGER_BITS.get(str(column["DATA_TYPE"])):
         half = 1 << (bits - 1)

@@ -1,5 +1,9 @@
 """Writes the primary's reservations to the replicated table `primacy.sequences`.
 
+A sequence *reserves* a cache of values at a time. With each heartbeat, the primary records how far
+each one has reserved, and how fast it has moved. Its successor uses that to skip the values that
+may have been given out (`advance.py`).
+
 A sequence can be read while the statement that has reserved its values is still running. Commits
 reach the replicas in order, so every row that they have was written before the next record.
 """
@@ -46,14 +50,15 @@ class Recorder:
         self._had_record = False
 
     def begin_epoch(self) -> None:
-        """What a sequence has moved since this node was last the primary says nothing."""
+        """Forget the last reading, so that the time as a replica is not taken for one interval."""
         self._last = {}
 
     def record(self, connection: Connection, *, is_final: bool = False) -> None:
         """Write the reservations that have changed. A database without sequences gets no table."""
         names = self._catalog.sequences(connection)
         states, stored = read_states(connection, names), read_record(connection)
-        is_being_loaded, self._had_record = self._had_record and not stored, bool(stored)
+        is_being_loaded = self._had_record and not stored
+        self._had_record = bool(stored)
         if is_being_loaded:  # A dump that replaces the table would fail on a row of ours.
             return
         if states and not stored and not _has_table(connection):
@@ -73,6 +78,7 @@ class Recorder:
         self._last = states
 
     def _steps(self, name: TableName, state: State, stored: Reservation | None) -> int:
+        """Return the new `Reservation.steps`: the stored one, or the latest advance if larger."""
         last = self._last.get(name, state)
         steps = last.steps_to(state.reserved) if last.cycles == state.cycles else 0
         if steps < 0 or stored is None:  # It was restarted or created.

@@ -57,6 +57,8 @@ _CLIENTS = (
 
 
 class Origin(NamedTuple):
+    """A present or former site: its GTID domain, its name and its auto-increment offset."""
+
     domain: int
     name: str
     number: int
@@ -80,7 +82,10 @@ def _origins(sql: Connection, table: str) -> set[Origin]:
 
 
 def free_number(known: Collection[Origin], name: str, wanted: int = 1) -> int:
-    """Prefer a number that no site ever had to one that an earlier site of this name had."""
+    """Choose an auto-increment offset for a site, `wanted` if possible.
+
+    Prefer a number that no site ever had to one that an earlier site of this name had.
+    """
     for taken in ({it.number for it in known}, {it.number for it in known if it.name != name}):
         if free := set(range(1, SITES_MAX + 1)) - taken:
             return wanted if wanted in free else min(free)
@@ -125,7 +130,11 @@ def create_tables(sql: Connection) -> None:
 
 
 def set_baseline(sql: Connection) -> None:
-    """Sites get the same baseline only if they have no rows and the same tables."""
+    """Record the *baseline*, an id of the data with which this site began.
+
+    If the server has no rows and no site's transactions, it is a hash of the tables' definitions,
+    so that empty sites with the same tables agree. Otherwise it is random.
+    """
     tables = _tables(sql).values()
     if positions(sql) or any(_read(sql, "SELECT 1 FROM {} LIMIT 1", each) for each in tables):
         start = secrets.token_hex(8)
@@ -172,6 +181,7 @@ def drop_accounts(sql: Connection, *, keep: Collection[str]) -> None:
 
 
 def checksums(sql: Connection) -> dict[str, tuple[int, str]]:
+    """Return the number of rows and the checksum of each application table."""
     return {
         name: (
             int(str(_read(sql, "SELECT COUNT(*) AS n FROM {}", table)[0]["n"])),

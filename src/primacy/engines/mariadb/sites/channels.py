@@ -1,5 +1,11 @@
 """The named replication connections of a site, one for each site that it reads from.
 
+Such a connection is a *channel*. Two positions matter here, each with one GTID for each site's
+domain: `gtid_slave_pos` says what the channels have *applied*, and `gtid_binlog_pos` what this
+server has *logged*. They differ when a transaction changes nothing here, or is skipped or applied
+by primacy. `fill_log` and `mark_applied` bring them together again. `identity.py` explains why the
+channels skip domain 0.
+
 Change them only while holding `exclusive`. Connections here have `sql_log_bin = 0`.
 """
 
@@ -47,7 +53,10 @@ def skips_domain_0(sql: Connection) -> bool:
 
 
 def start(sql: Connection, site: str, source: Address, account: Login, ca: Path | None) -> None:
-    """Transactions are applied one at a time, so that a conflict names exactly one."""
+    """Create and start the channel that reads from `site`.
+
+    Transactions are applied one at a time, so that a conflict names exactly one.
+    """
     if integer(sql, "SELECT @@global.read_only + 0"):  # Its log may still need a correction.
         raise Unavailable("this site does not accept writes yet", hint="See `primacy status`.")
     if not skips_domain_0(sql):
@@ -71,7 +80,7 @@ def start(sql: Connection, site: str, source: Address, account: Login, ca: Path 
 
 
 def _recover(sql: Connection) -> None:
-    """An interrupted resolution can leave lax settings, and a position behind the log."""
+    """Undo what an interrupted resolution has left: lax settings, and a position that lags."""
     rows(sql, "SET GLOBAL slave_exec_mode = STRICT, GLOBAL gtid_strict_mode = ON")
     own_domain = integer(sql, "SELECT @@global.gtid_domain_id")
     for gtid in parse_list(str(value(sql, "SELECT @@global.gtid_binlog_pos"))):
@@ -146,7 +155,10 @@ def _advance(sql: Connection, gtid: Gtid) -> None:
 
 
 def set_position(sql: Connection, position: str) -> None:
-    """Strict mode would demand that it includes the latest local write, which keeps moving."""
+    """Set `gtid_slave_pos`.
+
+    Strict mode is off meanwhile. It would demand the latest local write, which keeps changing.
+    """
     rows(sql, "SET GLOBAL gtid_strict_mode = OFF")
     try:
         rows(sql, "SET GLOBAL gtid_slave_pos = %s", position)

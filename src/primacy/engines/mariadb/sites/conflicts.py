@@ -1,4 +1,10 @@
-"""The records of open and resolved conflicts. `catalog.py` describes their tables."""
+"""The records of open and resolved conflicts. `catalog.py` describes their tables.
+
+A conflict is *open* from when `detection.py` finds it until a repair (`repair.py`) has given its
+row one version. Each site has its own open conflicts. The records of repairs are replicated, which
+lets the other sites close theirs. A *position* here is a JSON object with the last sequence of each
+site's GTID domain.
+"""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -82,7 +88,10 @@ def open_conflicts(sql: Connection) -> Iterator[RowConflict]:
 
 
 def describe_open(sql: Connection) -> str:
-    """Empty if there is none. It names no values, since the store's readers are not SQL users."""
+    """Describe one open conflict, or return an empty string if there is none.
+
+    The text names no values, since it goes to the store, whose readers are not SQL users.
+    """
     for row in rows(sql, "SELECT site, table_name FROM primacy_site.conflicts LIMIT 1"):
         return f"site {row['site']} and another site changed the same row of {row['table_name']}"
     return ""

@@ -2,6 +2,10 @@
 
 The applier finds a row by its key alone and overwrites it. It then logs the row that it really
 found, so a transaction met a conflict if its rows differ between the logs of two sites.
+
+For example, a peer changes a value from 1 to 2 while this site changes it to 3. The peer's log has
+"1 to 2", but this site logs the same transaction as "3 to 2". Below, `sent` is a transaction as the
+peer has logged it, and `logged` as this site has. Each link remembers how far it is checked.
 Call these functions while holding `channels.exclusive`.
 """
 
@@ -36,20 +40,20 @@ def check(own: Server, peer: Server, link: str) -> bool:
     """Record the conflicts among newly applied transactions. Return False if more remain."""
     if (checked := _checked(own.sql, link)) is None:
         return True
-    theirs = catalog.positions(peer.sql)
+    peer_positions = catalog.positions(peer.sql)
     is_complete = True
-    theirs.pop(integer(own.sql, "SELECT @@global.gtid_domain_id"), None)
+    peer_positions.pop(integer(own.sql, "SELECT @@global.gtid_domain_id"), None)
     with row_versions(own) as versions:
         for domain, applied in channels.applied(own.sql).items():
             after = checked.get(domain, 0)
-            common = min(applied.sequence, theirs.get(domain, 0))
+            common = min(applied.sequence, peer_positions.get(domain, 0))
             if common <= after:
                 continue
             checked[domain] = until = min(common, after + TRANSACTIONS_PER_CHECK)
             is_complete &= until == common
             with suppress(LogPurged):  # Other links brought these while this one was down.
-                found = _compare(own, peer, versions, domain, range(after + 1, until + 1))
-                conflicts.record(own.sql, versions, found)
+                new_conflicts = _compare(own, peer, versions, domain, range(after + 1, until + 1))
+                conflicts.record(own.sql, versions, new_conflicts)
             conflicts.close_resolved(own.sql)
             if until == applied.sequence:
                 channels.fill_log(own.sql, applied)
@@ -70,6 +74,7 @@ def _set_checked(sql: Connection, link: str, position: Mapping[int, int]) -> Non
 def _compare(
     own: Server, peer: Server, versions: Versions, domain: int, sequences: range
 ) -> Iterator[RowConflict]:
+    """Read one domain's transactions from both logs side by side, and yield the conflicts."""
     own_log = own.log_of(domain, sequences.start - 1)
     place = None
     logged = next(own_log, None)
@@ -78,17 +83,19 @@ def _compare(
             return
         while logged and logged.gtid.sequence < sequence:
             logged = next(own_log, None)
-        found = {}
+        conflicting = {}
         if logged is None or logged.gtid.sequence > sequence:  # It changed nothing here.
             place = place or _recent_place(own.sql, logged)
-            found = _differences(versions, versions.changes(sent), {})
+            conflicting = _differences(versions, versions.changes(sent), {})
         else:
             place = logged.place
-            if (known := _repair_position(logged)) is not None:
-                yield from _overwritten_by_repair(own, versions, logged, known)
+            if (repair_position := _repair_position(logged)) is not None:
+                yield from _overwritten_by_repair(own, versions, logged, repair_position)
             elif sent.digest() != logged.digest() and sent.has_whole_rows and logged.has_whole_rows:
-                found = _differences(versions, versions.changes(sent), versions.changes(logged))
-        for row_id, change in found.items():
+                conflicting = _differences(
+                    versions, versions.changes(sent), versions.changes(logged)
+                )
+        for row_id, change in conflicting.items():
             yield RowConflict(row_id, domain, sequence, place, change)
 
 
@@ -100,9 +107,12 @@ def _recent_place(sql: Connection, following: Transaction | None) -> Place:
 def _differences(
     versions: Versions, sent: Mapping[str, Change], logged: Mapping[str, Change]
 ) -> dict[str, Change]:
+    """Return the changes, by row id, that did not find here the row that they found at the peer."""
     sent = {row_id: change for row_id, change in sent.items() if not change.is_displaced}
     # A change is not logged if the row already had the new values, as when two sites add 1.
-    found = {key: it._replace(before=it.after) for key, it in sent.items() if key not in logged}
+    conflicting = {
+        key: it._replace(before=it.after) for key, it in sent.items() if key not in logged
+    }
     follows_displaced = False
     for row_id, change in logged.items():
         expected = sent.get(row_id)
@@ -111,10 +121,10 @@ def _differences(
             or follows_displaced
             or not versions.are_equal(change.table, expected.before, change.before)
         ):
-            found[row_id] = change
+            conflicting[row_id] = change
         # A displaced row had the same unique value as the next one in the log.
         follows_displaced = change.is_displaced
-    return found
+    return conflicting
 
 
 def _repair_position(transaction: Transaction) -> dict[int, int] | None:
@@ -130,7 +140,10 @@ def _repair_position(transaction: Transaction) -> dict[int, int] | None:
 def _overwritten_by_repair(
     own: Server, versions: Versions, repair: Transaction, known: Mapping[int, int]
 ) -> Iterator[RowConflict]:
-    """A repair is meant to replace other versions, but only those that its site knew."""
+    """Yield a conflict for each write that a repair has replaced without knowing of it.
+
+    `known` is what the repair's site had applied. Replacing those versions is its purpose.
+    """
     changes = versions.changes(repair)
     gtid = repair.gtid
     for row_id, change in changes.items():

@@ -1,5 +1,9 @@
 """The GTID domain, server id and key offset of a site, kept in a file in its data directory.
 
+A *site* is a cluster that accepts writes and exchanges them with other such clusters. A *link* is
+its replication from one of them. Each site needs its own GTID domain and server id, so that
+transactions can be told apart, and its own offset, so that generated keys do not collide.
+
 Clients write in the site's own domain. Epoch rows and heartbeats stay in domain 0, which is all
 that the agent and backups count. Links leave that domain out by asking for it from a position
 that is never reached; `IGNORE_DOMAIN_IDS` would instead record the peer's position as this site's.

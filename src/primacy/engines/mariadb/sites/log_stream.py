@@ -1,4 +1,10 @@
-"""Reads a site's binary log through the replication protocol."""
+"""Reads a site's binary log through the replication protocol.
+
+The detection and repair of conflicts need the row events of this site and of its peers, whose files
+are on other hosts. `Server` therefore asks for the log as a replica would, either from a GTID
+position or from a `Place`, and stops at its end. Only table maps and row events are kept. A domain
+is left out by asking for it from the sequence `NEVER`.
+"""
 
 import struct
 from collections.abc import Callable, Iterator, Mapping
@@ -60,6 +66,7 @@ class Transaction:
 
     @property
     def has_whole_rows(self) -> bool:
+        """Whether it has row events, and all of them have every column."""
         return {each is not None for each in self._parsed()} == {True}
 
     def digest(self) -> bytes:
@@ -92,6 +99,7 @@ class Server:
         return _transactions(self._events(Place(), state))
 
     def log_of(self, domain: int, after: int) -> Iterator[Transaction]:
+        """Yield the transactions of one domain that follow the sequence `after`."""
         position = dict.fromkeys(positions(self.sql), NEVER) | {domain: after}
         return (each for each in self.log_after(position) if each.gtid.domain == domain)
 

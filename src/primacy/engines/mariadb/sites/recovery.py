@@ -1,5 +1,9 @@
 """Gives a crashed site the repairs of a replica, for the transactions that its links were applying.
 
+When MariaDB's crash recovery finishes an interrupted schema change, it logs the statement as a new
+local transaction, even if it came from another site (`recovery/log_correction.py`). The other sites
+would then receive it as a second change, so the log is corrected first.
+
 The server does not sync the files of a channel, so they are removed before each start, and each
 link creates its channel again. The relay logs are set aside until the start has ended, because they
 show which of the statements that recovery logs belong to another site. All functions block.
@@ -88,7 +92,10 @@ def interrupted_transactions(sql: Connection, data: Path) -> list[Transaction]:
 
 
 def complete_drop(sql: Connection, transaction: Transaction) -> None:
-    """A link would stop at a `DROP` whose first table is already gone."""
+    """Finish an interrupted `DROP` of several tables, and log it under its original GTID.
+
+    A link would stop at a `DROP` whose first table is already gone.
+    """
     if (statement := transaction.statement) is None or not transaction.is_standalone:
         return
     text = statement.text.decode(errors="replace")
@@ -141,12 +148,19 @@ def _next_ones(data: Path, prefix: str, last_logged: Callable[[int], int]) -> It
 
 
 def _explains(received: Transaction, entry: Transaction) -> bool:
+    """Whether recovery has logged `entry` because the crash interrupted `received`.
+
+    A completed statement has the same text. A partial one names only objects of the original.
+    """
     if received.statement is None or entry.statement is None:
         return False
     if PARTIAL not in entry.statement.text:
         return received.is_standalone and entry.statement.text == received.statement.text
-    ours, theirs = _names(entry.statement), _names(received.statement)
-    return None in theirs or all(it and (it in theirs or (it[0], "") in theirs) for it in ours)
+    logged_names, received_names = _names(entry.statement), _names(received.statement)
+    return None in received_names or all(
+        name and (name in received_names or (name[0], "") in received_names)
+        for name in logged_names
+    )
 
 
 def _names(statement: LoggedStatement) -> set[tuple[str, str] | None]:

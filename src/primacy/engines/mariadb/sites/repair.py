@@ -3,6 +3,16 @@
 It logs a delete of every such row, followed by an insert of the winner, so its result does not
 depend on what a receiving site holds. Rows that compete with these for a unique value are included.
 Call `repair` while holding `channels.exclusive`, with no channel running.
+
+The operator names the site to *keep*. An *image* is one version of a row, and None means that the
+row does not exist. A *rival* is a row without a conflict that holds a unique value which one of the
+versions needs. The transaction takes these steps:
+
+1. Delete the conflicting rows, which locks them.
+2. Read the log since each conflict, and choose the kept site's last version as the *winner*.
+3. Try to insert every version. If a rival is in the way, delete it too, and choose again.
+4. Insert the winners. A row whose winner no longer fits goes back to an earlier version.
+5. Record the winning and losing versions, and the position up to which writes were considered.
 """
 
 import json
@@ -55,7 +65,10 @@ class _Row:
             self.note(logged.gtid.domain, logged.gtid.sequence, change)
 
     def choose(self, kept: Collection[int]) -> None:
-        """If the kept domains have not written since, their version is the one first replaced."""
+        """Set the winner: the last write of the `kept` domains, or of any domain for a rival.
+
+        If they have not written since the conflict, it is the version that the conflict replaced.
+        """
         written = [it for domain, (_, it) in self.latest.items() if self.is_rival or domain in kept]
         self.winner = written[-1] if written else self.first.change.before
 
@@ -124,17 +137,19 @@ class _Repair:
         """Search the log for at least one row that holds a unique value of these images."""
         with self._versions.collisions(table, blocked) as collides:
             for file in self._own.files_newest_first():
-                found: dict[str, _Row] = {}
+                candidates: dict[str, _Row] = {}
                 for logged in file:
                     source = logged.gtid.domain, logged.gtid.sequence, logged.place
                     for row_id, step in self._versions.steps(logged):
-                        found.pop(row_id, None)
+                        candidates.pop(row_id, None)
                         if step.table == table and collides(step.after):
                             first = RowConflict(row_id, *source, step)
-                            found[row_id] = _Row(first, logged.place, is_rival=True)
+                            candidates[row_id] = _Row(first, logged.place, is_rival=True)
                 # The log does not show the rows that a cascade or TRUNCATE has removed.
                 delete = partial(self._writer.try_write, table, DELETE)
-                if rivals := {row_id: row for row_id, row in found.items() if delete(row.sample)}:
+                if rivals := {
+                    row_id: row for row_id, row in candidates.items() if delete(row.sample)
+                }:
                     return rivals
         what = f"a row of {table.label} that is not in the log has a conflicting unique value"
         raise Conflict(what, hint=_MANUAL_HINT)
@@ -172,14 +187,14 @@ class _Repair:
 
 
 def _disputed_rows(sql: Connection, versions: Versions) -> dict[str, _Row]:
-    found: dict[str, _Row] = {}
-    for each in sorted(conflicts.open_conflicts(sql), key=lambda it: (it.place, it.sequence)):
-        table = each.change.table
+    disputed: dict[str, _Row] = {}
+    for conflict in sorted(conflicts.open_conflicts(sql), key=lambda it: (it.place, it.sequence)):
+        table = conflict.change.table
         if (shape := versions.shape(table)) and shape.width != table.width:
             what = f"the columns of {table.label} have changed since its conflict"
             raise Conflict(what, hint=_MANUAL_HINT)
-        row = found.setdefault(each.row_id, _Row(each, each.place))
-        if row.first.had_no_effect and not each.had_no_effect:
-            row.first = each
-        row.note(each.domain, each.sequence, each.change)
-    return found
+        row = disputed.setdefault(conflict.row_id, _Row(conflict, conflict.place))
+        if row.first.had_no_effect and not conflict.had_no_effect:
+            row.first = conflict
+        row.note(conflict.domain, conflict.sequence, conflict.change)
+    return disputed

@@ -36,7 +36,16 @@ class Peer(NamedTuple):
 
 
 def resolve(own: Server, peers: Sequence[Peer], keep: str) -> str:
-    """Settle this site's conflicts in favour of the site `keep`, and say what was done."""
+    """Settle this site's conflicts in favour of the site `keep`, and say what was done.
+
+    After catching up with all peers, the outcomes are, in order:
+
+    - There are open conflicts: commit a repair.
+    - A channel had stopped at a transaction that cannot be applied row by row: skip it if `keep` is
+      this site, and otherwise raise `Conflict`.
+    - Another failed transaction is still not applied: raise `Unavailable`.
+    - There was nothing to do.
+    """
     stopped = [each for each in channels.channels(own.sql).values() if each["Last_SQL_Errno"]]
     failed = [channels.failed_transaction(own.sql, each) for each in stopped]
     obstacles = [catch_up(own, peer) for peer in peers]
@@ -82,13 +91,18 @@ def _can_overwrite(own: Server, peer: Peer, gtid: Gtid, error_code: object) -> b
 
 
 def catch_up(own: Server, peer: Peer) -> Gtid | None:
-    """Apply what the peer has now, or return the transaction that cannot be applied."""
+    """Apply what the peer has now, or return the transaction that cannot be applied.
+
+    Each time that the channel stops at a conflicting row, that transaction is applied by force.
+    None is also returned if the channel fails for a passing reason, such as a lost connection.
+    """
     sql = own.sql
     goal = catalog.positions(peer.server.sql)
     obstacle = None
     goal.pop(integer(sql, "SELECT @@global.gtid_domain_id"), None)
     channels.remove_all(sql)
     peer.start()
+    # The function returns 0 once the position is reached, and -1 after its timeout.
     while integer(sql, "SELECT MASTER_GTID_WAIT(%s, 0.05)", position_text(goal)):
         channel = channels.channels(sql).get(peer.name)
         if channel is None or channel["Last_IO_Errno"]:
@@ -150,7 +164,10 @@ def _overwrite(own: Server, peer: Server, gtid: Gtid) -> None:
 
 
 def _record_all_rows(own: Server, source: Server, gtid: Gtid) -> None:
-    """The logs do not show which row broke a foreign key, so all of them win or lose together."""
+    """Record a conflict for every row of a transaction.
+
+    The logs do not show which row broke a foreign key, so all of them win or lose together.
+    """
     with _transaction(source, gtid) as logged, row_versions(own) as versions:
         place = logged.place if source is own else own.log_end()
         found = (

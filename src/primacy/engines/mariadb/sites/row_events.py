@@ -2,6 +2,11 @@
 
 Values stay in the log's encoding. Applying them as events is exact for every type, and runs no
 triggers.
+
+A *table map* event gives a table's name and column types. Each row event after it has a table id of
+six bytes, two bytes of flags, the number of columns, a bitmap of those present, and the *images*:
+one for each inserted or deleted row, and two for each updated one. An image is a bitmap of NULLs
+followed by the other values, without separators. Splitting it thus needs only each type's size.
 """
 
 import zlib
@@ -171,6 +176,7 @@ def _sizes(table: Table) -> list[_Size]:
 
 
 def _size(kind: int, metadata: BytesIO) -> _Size:
+    """Return the size of a column's values, and consume its 0 to 2 bytes of `metadata`."""
     if kind in _FIXED_BYTES:
         return _Size(_FIXED_BYTES[kind])
     first = metadata.read(1)[0]

@@ -82,12 +82,12 @@ class Versions:
         self, transaction: Transaction, only: Container[str] | None = None
     ) -> dict[str, Change]:
         """Map the id of each row, a hash of its table and key, to its change."""
-        found: dict[str, Change] = {}
+        net_changes: dict[str, Change] = {}
         for row_id, step in self.steps(transaction):
             if only is None or row_id in only:
-                first = found.pop(row_id, step)
-                found[row_id] = step._replace(before=first.before, sample=first.sample)
-        return found
+                first = net_changes.pop(row_id, step)
+                net_changes[row_id] = step._replace(before=first.before, sample=first.sample)
+        return net_changes
 
     def steps(self, transaction: Transaction) -> Iterator[tuple[str, Change]]:
         """Yield an update as a delete and an insert, since it may change the key."""
