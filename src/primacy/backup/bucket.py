@@ -1,5 +1,9 @@
 """An archive's objects in S3, Google Cloud Storage or Azure Blob Storage.
 
+The `obstore` library makes the requests, and `storage.py` decides on timeouts and retries. The
+library gives the HTTP status and the service's answer only in the text of its errors, so this
+module matches that text to classify a failure and to describe it without secrets.
+
 Multipart uploads are used only for log objects above `SINGLE_UPLOAD_BYTES_MAX`.
 """
 
@@ -89,7 +93,10 @@ class Bucket:
         return bytes(obstore.get_range(self.store(timeout_s), name, start=0, length=count))
 
     def put(self, name: str, file: IO[bytes], timeout_s: float, *, replace: bool) -> None:
-        """A bucket with Object Lock demands checksums, which some other stores would refuse."""
+        """Upload an object. If S3 demands a checksum, repeat with one, and send one from then on.
+
+        A bucket with Object Lock demands checksums, which some other stores would refuse.
+        """
         try:
             self._put(name, file, timeout_s, replace=replace)
         except BaseError as error:
@@ -134,7 +141,10 @@ class Bucket:
         return _setting(key) in self._location.options
 
     def _is_overridden(self, variable: str) -> bool:
-        """A key from the file must not be combined with, say, a token from the environment."""
+        """Whether to hide an environment variable from the library.
+
+        A key from the file must not be combined with, say, a token from the environment.
+        """
         key = variable.lower()
         is_replaced = self._is_in_url(key) or (self._has_credentials and _is_credential(key))
         return is_replaced and bool(_VENDOR.match(key))
@@ -159,6 +169,7 @@ class Bucket:
 
 
 def _setting(key: str) -> str:
+    """Reduce a key to its name in a URL, so that `aws_endpoint_url` becomes `endpoint`."""
     name = _VENDOR.sub("", key)
     return _ALIASES.get(name, name)
 
@@ -172,7 +183,7 @@ def _stored(found: Any) -> Stored:
 
 
 def _without_urls(error: BaseException) -> str:
-    """The names of a host, a bucket or a folder can contain any word, and say nothing."""
+    """The error's text without URLs, whose words could be mistaken for the cause."""
     return _URL.sub("", str(error))
 
 

@@ -1,5 +1,9 @@
 """The copies at a destination: their records, their names and their expiry. All calls block.
 
+`primacy backup copy` keeps independent copies of an archive at a *destination*, each in a folder of
+its own (`copying.py` fills them). A *dated* copy has a name such as `20260301T120000Z` and expires.
+A *named* copy has a name that the user chose, and does not.
+
 Dated copies are named by the copying machine's clock, so nothing in the source decides what
 expires. A copy is complete once it has a record. See docs/contributors/formats/archive.md.
 """
@@ -36,7 +40,7 @@ _DAY, _MONTH = 8, 6
 
 
 class Copy(msgspec.Struct, frozen=True, kw_only=True):
-    """It is not encrypted, so that copies under different keys can be listed together."""
+    """The record of a copy. It is not encrypted, so copies can be listed without their keys."""
 
     format: int = FORMAT
     cluster: str
@@ -65,16 +69,20 @@ def is_same_day(one: str, other: str) -> bool:
 
 
 def expired(names: Collection[str], days: int, months: int) -> list[str]:
-    """Only days and months that have a copy count, so that a clock's jump uses up only one."""
+    """Return the dated copies to delete.
+
+    All copies of the last `days` days are kept, and the first of each of the last `months` months.
+    Only days and months that have a copy count, so that a clock's jump uses up only one.
+    """
     dated = sorted(filter(DATED.fullmatch, names))
     kept_days = sorted({each[:_DAY] for each in dated})[-max(days, 1) :]
-    firsts = sorted({each[:_MONTH]: each for each in reversed(dated)}.values())
-    kept = firsts[-months:] if months else []
-    return [each for each in dated if each[:_DAY] not in kept_days and each not in kept]
+    first_of_each_month = sorted({each[:_MONTH]: each for each in reversed(dated)}.values())
+    kept_monthly = first_of_each_month[-months:] if months else []
+    return [each for each in dated if each[:_DAY] not in kept_days and each not in kept_monthly]
 
 
 def copy_for(copies: Mapping[str, Copy], time_s: float | None) -> str:
-    """The newest copy that can restore a time. Without one, a dated copy is preferred."""
+    """Name the newest copy that can restore `time_s`, if given. Dated copies are preferred."""
     names = sorted(copies, key=lambda it: (bool(DATED.fullmatch(it)), copies[it].made_s, it))
     fit = [it for it in names if time_s is None or copies[it].from_s <= time_s <= copies[it].to_s]
     if not fit:

@@ -39,8 +39,18 @@ async def probe_server(  # noqa: PLR0913 - all but two are keywords.
 
     `data` is the data directory's state and its reason. `silent` builds an observation from the
     files if the server does not answer, and `lacks_processors` tells whether it is merely busy.
+
+    The cases, in order:
+
+    - The data is ABSENT or FOREIGN: that state.
+    - There is no server process: STOPPED.
+    - Its guard has long been silent: HUNG.
+    - `observe` succeeds: its result.
+    - It fails, and the server has exited or is still starting: STOPPED.
+    - It fails otherwise: HUNG.
     """
     state, reason = data
+    # For a directory, STOPPED only means that it holds this node's data.
     if state is not ServerState.STOPPED:
         return Observation(state=state, detail=reason)
     if not process.is_alive():

@@ -2,6 +2,11 @@
 
 The path of an upgrade's programs comes from the store, so it must not lead to anything that
 another user, or the cluster itself, can write. The administrator is root or the agent's user.
+
+`check_trusted` examines the programs, every place where the dynamic linker looks for their
+libraries, and the folders of plugins beside them. Each directory and link on the way must belong to
+the administrator, and nobody else may be able to write to it. A sticky directory such as /tmp may
+lie on the way, but may not itself hold one of the files.
 """
 
 import errno
@@ -124,6 +129,7 @@ class _Inspection:
         return current
 
     def _other_writer(self, path: Path, info: os.stat_result) -> str:
+        """Describe who besides the administrator can write to a path, or return an empty string."""
         if info.st_mode & stat.S_IWOTH:
             return "every user"
         if not info.st_mode & stat.S_IWGRP:  # With an ACL, this bit limits all named entries.

@@ -2,6 +2,11 @@
 
 A base backup is a stream of entries, such as tar members, that is stored in numbered parts. To
 continue, the entry that was in progress is parsed again, and the data already written is skipped.
+
+Entries and parts do not line up, and a download can begin only at a part. A `Mark` therefore names
+two parts: the one in which the current entry begins, and the first that is not yet written. If a
+large file begins in part 3 and the restore stopped in part 90, the next attempt reads the file's
+header from part 3, and then jumps to part 90.
 """
 
 import os
@@ -15,6 +20,8 @@ from primacy.runtime.files import PRIVATE, write_behind
 
 
 class PartStart(NamedTuple):
+    """A part's number, and the offset in the stream at which it begins."""
+
     number: int = 0
     offset: int = 0
 
@@ -23,6 +30,7 @@ class Mark(NamedTuple):
     """Everything before `done` has been written, and belongs to `entry` or an earlier one."""
 
     entry: int = 0
+    """The offset in the stream of the entry in progress."""
     entry_part: PartStart = PartStart()
     done: PartStart = PartStart()
 
@@ -102,7 +110,9 @@ class BaseReader:
             os.close(fd)
 
     def _next(self, count: int) -> memoryview:
+        """Return up to `count` bytes from the current position, or none at the stream's end."""
         done = self._start.done
+        # Jump over the parts that an earlier attempt has written.
         if self._piece_end < done.offset <= self._position:
             self._pieces = self._read_from(done)
             self._piece_end = done.offset

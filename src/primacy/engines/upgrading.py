@@ -2,6 +2,10 @@
 
 The methods follow the rules of `primacy.engines.api`. docs/contributors/protocols/upgrade.md gives
 their order.
+
+`Upgrader` is enough where the nodes can be upgraded one at a time. PostgreSQL's major versions also
+need a `Converter`. `bin_dir` is the directory of the new programs, and `attempt` the id of one run
+of an upgrade.
 """
 
 from collections.abc import Sequence

@@ -44,6 +44,7 @@ def activity(pid: int) -> Activity:
         pending += children(each := pending.pop())
         with suppress(OSError):
             fields = Path(f"/proc/{each}/stat").read_bytes().rpartition(b")")[2].split()
+            # The time in user and in kernel mode, and below, the bytes read and written.
             cpu_ticks += int(fields[11]) + int(fields[12])
             counters = Path(f"/proc/{each}/io").read_bytes().split()
             io_bytes += int(counters[1]) + int(counters[3])

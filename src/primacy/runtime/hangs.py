@@ -1,5 +1,10 @@
 """Tells a hung process from a busy one by the kernel's statistics, while it owes an answer.
 
+The caller asks a process for a sign of life once a second, and passes the outcome to `judge`.
+Silence alone proves nothing on a loaded host. A process counts as hung only if, for long enough, it
+is stopped by a signal, has no free descriptors, is blocked without doing any work, or uses the
+processor without answering.
+
 Checks are counted instead of seconds, so that a pause of the whole host, or of the process that
 checks, is not held against it.
 """
@@ -54,7 +59,7 @@ class Unanswered:
         self._cpu_s = 0.0
 
     def add(self, reply: Reply, usage: Usage) -> str:
-        """Count one check. Return the evidence if the process is hung."""
+        """Count one check. Return why the process counts as hung, or an empty string."""
         previous, self._previous = self._previous or usage, usage
         self._stopped = self._stopped + 1 if "T" in usage.states else 0
         self._dropped += reply is Reply.DROPPED
@@ -75,7 +80,7 @@ class Unanswered:
 
 
 def judge(unanswered: Unanswered, reply: Reply, pid: int) -> str:
-    """Count one check of a process. Return the evidence if it is hung."""
+    """Read a process's statistics from /proc, and return the result of `Unanswered.add`."""
     folder = Path(f"/proc/{pid}")
     try:
         fields = _stat(folder)

@@ -1,4 +1,8 @@
-"""Measure event loop stalls, which delay lease renewals."""
+"""Measure event loop stalls, which delay lease renewals.
+
+`StallMeter` sets a timer again and again, and reports an event whenever it runs late.
+`StallSummary` keeps those events from flooding the log.
+"""
 
 import asyncio
 import math
@@ -12,7 +16,7 @@ STALL_S = 0.020
 """Blocking the event loop for longer than this counts as a stall."""
 
 PERIOD_S = 0.050
-"""Sampling this often finds two in five stalls of STALL_S, and every one longer than both."""
+"""The time between samples after a stall. A short stall between two samples is missed."""
 
 CALM_AFTER_S = 10.0
 CALM_PERIOD_S = 0.25

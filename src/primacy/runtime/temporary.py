@@ -32,7 +32,7 @@ def large_files_directory() -> Path:
 
 
 def spare_variables(state_dir: Path) -> dict[str, str]:
-    """On a read-only root, create a node's own temporary directory and return it as `TMPDIR`."""
+    """If /tmp and /var/tmp are read-only, create a directory and return it as `TMPDIR`."""
     if any(os.access(each, os.W_OK | os.X_OK) for each in (_ON_DISK, _USUAL)):
         return {}
     spare = state_dir / SPARE_NAME
@@ -43,7 +43,7 @@ def spare_variables(state_dir: Path) -> dict[str, str]:
 
 
 def use_spare_directory(state_dir: Path) -> None:
-    """Give this process and its children that directory, unless their own `TMPDIR` works."""
+    """Apply `spare_variables` to this process and its children, unless their `TMPDIR` works."""
     if not os.access(_environment.get("TMPDIR", ""), os.W_OK | os.X_OK):
         with suppress(OSError):  # The check of the state directory explains this.
             _environment.update(spare_variables(state_dir))

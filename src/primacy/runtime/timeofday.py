@@ -40,6 +40,7 @@ class TimeOfDay:
         return max(self._times_s())
 
     def _times_s(self) -> tuple[float, float]:
+        """Return the wall clock's time, and the time that it would show without a recent step."""
         now_s = self._monotonic_s()
         wall_s = self._wall_s()
         if abs(wall_s - now_s - self._offset_s) > STEP_S:

@@ -17,6 +17,9 @@ atomically.
 With archiving on, a promotion renames the previous timeline's last segment to `.partial`. A standby
 that has missed two promotions within that segment still asks for it, so the agent keeps a copy
 under the plain name, which is marked as archived.
+
+The queue is PostgreSQL's own: `archive_status/NAME.ready` asks for a file to be archived, and
+`NAME.done` says that it was. This concerns the user's archiving tool, and not primacy's backups.
 """
 
 import asyncio
@@ -103,7 +106,10 @@ class ArchiveQueue:
             await asyncio.to_thread(self._write, record)
 
     async def maintain(self, flushed: int) -> list[Finding]:
-        """On a primary whose WAL was flushed up to `flushed` before this call."""
+        """On a primary, bring the queue and the record up to date, and report a failing command.
+
+        `flushed` is an LSN up to which the WAL was flushed before this call.
+        """
         server = self._server
         archiver = msgspec.json.decode(await server.sql.value(_ARCHIVER), type=Archiver)
         if archiver.mode == "off":
@@ -188,14 +194,19 @@ class ArchiveQueue:
     def _inherit(
         self, old: Record | None, history: History, *, is_always: bool
     ) -> tuple[Record, str]:
-        """Queue what earlier primaries may not have archived."""
+        """Queue what earlier primaries may not have archived.
+
+        Returns this primary's first record, and the range of such WAL that it lacks, if any. With
+        `archive_mode = always` (`is_always`), the standby has queued its segments itself.
+        """
         wal, gap = self._server.wal, ""
         size, (timeline, fork) = wal.segment_bytes, history.starts[-1]
         parent = history.starts[:-1][-1][0] if len(history.starts) > 1 else timeline
         floor = parent if old is None else min(old.timeline, parent)
         names = {history_name(each) for each in range(floor + 1, timeline)}
         # Without a record, imported data knows its own queue, but a former standby knows nothing.
-        start = old.lsn if old else 0 if parent in history.epochs else fork
+        default_start = 0 if parent in history.epochs else fork
+        start = old.lsn if old else default_start
         if not is_always:
             present = {
                 lsn
@@ -215,7 +226,11 @@ class ArchiveQueue:
         return record, gap
 
     def _requeue(self, inherited: set[str], archiver: Archiver) -> bool:
-        """Put an inherited file aside or give it up if it has failed, and queue others again."""
+        """Put an inherited file aside or give it up if it has failed, and queue others again.
+
+        A file that was put aside is queued again once any other has been archived. Returns whether
+        the queue has changed.
+        """
         name, is_changed = archiver.failing, False
         has_failed = archiver.failed != self._failed
         self._failed = archiver.failed

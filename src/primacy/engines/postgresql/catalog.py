@@ -1,5 +1,9 @@
 """The roles and the heartbeat table that primacy keeps in a server, and its view of sessions.
 
+There is one superuser for the agents, and one replication role for each node. Their passwords are
+derived from the cluster secret, and set as SCRAM *verifiers*, the hashed form that the server
+stores. This module mostly builds SQL, which `single_user.py`, `repairs.py` and `primary.py` run.
+
 No statement needs an extension, and those on the path of a failover read no table or view, because
 a user can lock any of them.
 """
@@ -70,8 +74,11 @@ SECURE_SUBSCRIPTIONS = (
     " WHERE lower(subsynccommit) NOT IN ('on', 'remote_apply') RETURNING subname)"
     " SELECT array_agg(subname::text) FROM changed"
 )
-"""A subscription confirms what it has committed, and its publisher never sends that again. The
-catalog is shared, whereas ALTER SUBSCRIPTION works only in the subscription's database."""
+"""Makes the commits of all subscriptions wait for standbys, and names those that it changed.
+
+A subscription confirms what it has committed, and its publisher never sends that again. The shared
+catalog is updated directly, because ALTER SUBSCRIPTION works only in the subscription's database.
+"""
 
 
 def heartbeat(level: str, *, has_table: bool) -> str:

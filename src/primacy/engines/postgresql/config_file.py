@@ -30,6 +30,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     """What a running server is configured to do. The default is a detached standby."""
 
     generation: int = 0
+    """Rises with each change, so that the agent can tell when a reload has taken effect."""
     epoch: Epoch = Epoch(0)
     upstream: NodeId | None = None
     acknowledges: bool = False
@@ -38,9 +39,11 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     """It streams only to become consistent after pg_rewind, without a slot."""
     is_primary: bool = False
     is_open: bool = False
+    """Whether a primary admits clients. See `primary.py`."""
     acks: int = 0
     ack_on: AckOn = "received"
     holds_commits: bool = False
+    """Makes all commits wait, while synchronous replication is being turned on."""
     excluded: frozenset[NodeId] = frozenset()
     locked_roles: frozenset[str] = frozenset()
     slots: frozenset[str] = frozenset()

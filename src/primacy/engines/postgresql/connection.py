@@ -2,6 +2,11 @@
 
 The agent's pools survive what an administrator does to roles and databases, and their deadlines
 hold even if the server is frozen.
+
+- `Pool` keeps a few connections to one server.
+- `AgentPool` also falls back to another role or database if the usual one is refused, and repeats a
+  statement that was interrupted. `local_pool` and `peer_pool` make one.
+- `connect_blocking` opens a single connection, for work in threads.
 """
 
 import asyncio

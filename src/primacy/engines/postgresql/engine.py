@@ -1,4 +1,11 @@
-"""The `Engine` implementation for PostgreSQL. `primacy.engines.api` documents its methods."""
+"""The `Engine` implementation for PostgreSQL. `primacy.engines.api` documents its methods.
+
+It builds the parts, and calls them in the right order. `server` runs the process, `_primary` and
+`_standby` do the work of each role, and `_seals` durably records the epochs that the node has
+refused, followed and led. Two properties of PostgreSQL shape the methods. A primary can become a
+standby only by a restart. And each epoch has a timeline of its own, so a standby that was heading
+for a timeline which it never reached is restarted before it takes another role.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
@@ -92,6 +99,7 @@ class PostgresEngine(ReleasedNames):
             self.server.close_connections()
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], every_s: float) -> None:
+        """Run a step regularly while the server is up. A repeated error is reported only once."""
         reported = ""
         while True:
             await self.server.clock.sleep(every_s)

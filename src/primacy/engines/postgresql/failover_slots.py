@@ -62,7 +62,10 @@ _HOLD = (
     "SELECT pg_copy_logical_replication_slot(%s::name,"
     f" ('{NODE_PREFIX}_' || md5(%s::text))::name, false)"
 )
-"""Its name is that of a slot which no node needs, so it is dropped after a minute."""
+"""Copies a logical slot, to retain its WAL and rows after the original is dropped.
+
+The copy is named like the slot of an unknown node, so `maintenance.py` drops it after a minute.
+"""
 
 
 def awaited_slots(
@@ -150,7 +153,10 @@ class FailoverSlots:
         return any(each.pid == slot.pid for each in (await self._server.sample()).senders)
 
     async def _mark(self, name: str, *, consumer_pid: int = 0) -> None:
-        """The server allows only lower-case letters, digits and underscores in `name`."""
+        """Turn a slot's failover option on, after disconnecting its consumer if one is given.
+
+        The server allows only lower-case letters, digits and underscores in `name`.
+        """
         with _replication_pool(self._server) as sql:
             own_pid = await sql.value("SELECT pg_backend_pid()")
             if consumer_pid:
@@ -162,10 +168,12 @@ class FailoverSlots:
                 raise
 
     async def drop_superseded(self, own: dict[str, Slot]) -> list[Finding]:
-        """On a standby, drop from the server and from `own` the originals that block their copies.
+        """On a former primary, drop the logical slots that the new primary has taken over.
 
-        A slot that the upstream lacks blocks nothing, and is the last copy. One that was never
-        marked is not the ancestor of the upstream's, so only its owner may drop it.
+        The server cannot synchronise a slot while it has an original of the same name. Dropped
+        slots are also removed from `own`. Two kinds stay. One that the upstream lacks blocks
+        nothing, and is the last copy. One that was never marked for failover is not the ancestor of
+        the upstream's, so it is only reported.
         """
         server = self._server
         originals = [n for n, slot in own.items() if _is_users(n, slot) and not slot.is_synced]

@@ -7,6 +7,12 @@ serving a slow standby. Nothing waits for that.
 A first checkpoint is written while clients still work. Once the routers have taken their sessions
 away, the remaining ones are ended and the shutdown begins. If the target fails in that moment, an
 election follows.
+
+1. `prepare` writes a checkpoint in advance.
+2. `close` disables writes, and waits until the successor has flushed them. A failure up to here
+   enables writes again.
+3. `shut_down` requests a fast shutdown, and returns the end of the WAL. The planner then offers the
+   primary role to the successor.
 """
 
 import asyncio

@@ -1,4 +1,10 @@
-"""Checks the settings that stop clients but not the agent, which overrides them."""
+"""Checks the settings that stop clients but not the agent, which overrides them.
+
+A preloaded library that is missing makes every login fail, and `default_transaction_read_only`
+makes writes fail. The agent's health checks notice neither, so `maintenance.py` runs this check. A
+missing library that ALTER SYSTEM has named is removed from the settings, because nobody could log
+in to do so. Everything else is reported as a finding.
+"""
 
 import asyncio
 import re
@@ -28,13 +34,13 @@ _EDIT_BY_HAND = (
 async def check_login_settings(server: Server) -> list[Finding]:
     altered = await asyncio.to_thread(overrides, server.layout.pgdata)
     values = {**altered, **server.settings.parameters}
-    found = []
+    findings = []
     for name in _LIBRARIES:
         if not (error := await _load_error(server, name, str(values.get(name, "")))):
             continue
         message = f"nobody can log in because of {name}: {error}"
         if name not in altered:
-            found.append(
+            findings.append(
                 Finding(
                     "database",
                     "critical",
@@ -45,7 +51,6 @@ async def check_login_settings(server: Server) -> list[Finding]:
                 )
             )
             continue
-        # Nobody could log in to reset it.
         removed = await asyncio.to_thread(
             reset_overrides, server.settings, server.layout.pgdata, name.__eq__
         )
@@ -56,7 +61,7 @@ async def check_login_settings(server: Server) -> list[Finding]:
         )
     if re.fullmatch("on|true|yes|1", str(values.get(_READ_ONLY)), re.IGNORECASE):
         remedy = f"On {server.settings.node}, run: ALTER SYSTEM RESET {_READ_ONLY}, and reload."
-        found.append(
+        findings.append(
             Finding(
                 "database",
                 "critical" if server.role.is_primary else "warning",
@@ -66,7 +71,7 @@ async def check_login_settings(server: Server) -> list[Finding]:
                 code=FindingCode.READ_ONLY_DEFAULT,
             )
         )
-    return found + (await _of_role_defaults(server) if server.role.is_primary else [])
+    return findings + (await _of_role_defaults(server) if server.role.is_primary else [])
 
 
 async def _of_role_defaults(server: Server) -> list[Finding]:

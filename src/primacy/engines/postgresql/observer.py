@@ -195,7 +195,10 @@ class Observer:
             yield Finding("database", "warning", "it needs WAL that is no longer kept", remedy)
 
     def _check_disk(self, sample: Sample) -> None:
-        """A server whose disk hangs still answers queries."""
+        """Raise `Unavailable` if a write of the WAL has been waiting for too long.
+
+        A server whose disk hangs still answers queries.
+        """
         now_s = self._server.clock.now_s()
         if not sample.is_syncing or sample.flushed != self._flushed:
             self._flushed = sample.flushed

@@ -1,4 +1,10 @@
-"""Creates a node's data directory: with initdb, from given files, or with pg_basebackup."""
+"""Creates a node's data directory: with initdb, from given files, or with pg_basebackup.
+
+`initialise` makes a cluster's first data, with initdb or from a *seed*, which is an existing
+directory. `reseed` and `replace_with` put restored or upgraded data in place of the present data.
+`clone` copies another node. Data from outside the cluster gets primacy's roles and table in
+single-user mode, before any server listens.
+"""
 
 import asyncio
 import os
@@ -101,6 +107,10 @@ class Provisioner:
         await to_its_end(self._adopt)
 
     async def _begin_history(self, epoch: Epoch) -> Path:
+        """Kill the server, and return an empty PGDATA for data that begins a new history.
+
+        A file beside it names the first unused timeline, so that no timeline's ID is given twice.
+        """
         await self._server.kill()
         pgdata = await to_its_end(self._make_incoming)
         with suppress(Corrupt):  # The discarded timelines may be in the user's own archive.

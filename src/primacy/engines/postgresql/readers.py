@@ -3,6 +3,9 @@
 The server runs functions of a table's owner while it plans a query, and such a function could undo
 a SET ROLE. Each ordinary owner therefore gets a login that is a member of it and has no password.
 These are created when they are first needed, and dropped some time after their owner.
+
+Such a login is a *reader*, and comparisons of data use it. If a table forces row security even on
+its owner, it is read by a second reader with BYPASSRLS, so that all rows are compared.
 """
 
 import asyncio
@@ -46,6 +49,7 @@ WHERE reader.rolname = {_NAME} || CASE WHEN reader.rolbypassrls THEN '{BYPASSING
   ) = ARRAY[to_regrole('"{READERS}"')::oid]"""
 """The readers that can log in, and have the rights of their owner and no others."""
 IN_ORDER = f"{_IN_ORDER} AND reader.rolname = %s"
+"""Returns a row if the reader with the given name is usable."""
 MISSING = f"""
 SELECT * FROM (SELECT DISTINCT {READER} AS name, owner.oid::int8 FROM pg_class JOIN {OWNER}
   WHERE relkind IN ('r', 'm') AND relpersistence = 'p' AND NOT owner.rolsuper) AS needed
@@ -54,6 +58,7 @@ WHERE name NOT IN ({_IN_ORDER})"""
 UNUSABLE = f"""
 SELECT rolname FROM pg_authid WHERE rolname ~ '^{READER_PREFIX}[0-9a-f]{{16}}({BYPASSING})?$'
   AND rolname NOT IN ({_IN_ORDER})"""
+"""The readers that must be dropped, because their owner is gone or their rights have changed."""
 EXPOSED_TABLE = """
 SELECT c.oid::regclass::text FROM pg_class c, pg_authid owner
 WHERE owner.oid = %s::oid AND NOT owner.rolbypassrls

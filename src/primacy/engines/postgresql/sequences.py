@@ -111,7 +111,11 @@ def _single_pages(directory: Path) -> Iterator[tuple[int, bytes]]:
 
 
 def may_be_behind(page: bytes, exact: int, replayed_again: int) -> bool:
-    """A page that is wholly or partly blank has its contents in the server's buffers."""
+    """Whether a page may be that of a sequence to advance. `find` explains the two LSNs.
+
+    A page that is wholly or partly blank counts too, since its contents are in the server's
+    buffers.
+    """
     high, low, special, pointer = _HEADER.unpack_from(page)
     if special != PAGE_BYTES - _SPECIAL.size:
         return not special

@@ -2,6 +2,12 @@
 
 The server always starts as a standby without an upstream. Only a promotion under the lease makes
 it writable, so a restart can never produce a second primary.
+
+A `Role` (`config_file.py`) is what the server is configured to do. `configure` changes it by
+rewriting the files and reloading. A `Sample` is one reading of the server, and `until` polls for a
+condition on samples. A standby is *detached* while it has no upstream, so that its WAL stands
+still. *Overrides* are the settings of ALTER SYSTEM. `Server` also holds the state that the engine's
+other parts share.
 """
 
 import asyncio
@@ -201,7 +207,11 @@ class Server:
             self.is_starting = False
 
     async def _start_without_overrides(self, role: Role | None) -> bool:
-        """Return whether ALTER SYSTEM was the obstacle. Only a running server could undo it."""
+        """Try to start without ALTER SYSTEM's settings, and return whether that worked.
+
+        A user could undo them only in a running server. If the start fails anyway, they are put
+        back.
+        """
         path = self.layout.pgdata / OVERRIDES_NAME
         if not (names := overrides(self.layout.pgdata)):
             return False
@@ -311,6 +321,11 @@ class Server:
         self.seals.note(starts=self.seals.notes.starts + 1, following_epoch=NO_EPOCH)
 
     async def _check_ready(self) -> None:
+        """Return if the start is complete, and otherwise raise `Unavailable`.
+
+        It is complete once the WAL is replayed, or replay is paused or delayed. A detached server
+        that refuses SQL also counts as started once its recovery stands still; see `lacks_sql`.
+        """
         try:
             if self.layout.status != "ready":
                 raise Unavailable("the server is starting", hint="Wait for recovery to finish.")

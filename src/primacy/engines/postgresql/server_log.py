@@ -1,4 +1,9 @@
-"""Reads a server's log, wherever its settings send it."""
+"""Reads a server's log, wherever its settings send it.
+
+PostgreSQL gives some reasons only there: why a start has failed, why a WAL receiver has ended, and
+why recovery cannot read on. This module finds those messages in the end of the log, in the plain,
+CSV and JSON formats. They are in English, because primacy sets `lc_messages`.
+"""
 
 import os
 import re

@@ -58,6 +58,7 @@ async def _run(
     attempts: Sequence[str],
     required: Sequence[str],
 ) -> None:
+    """Run one-line statements. Those in `attempts` may fail, and those in `required` may not."""
     lines = ["SET exit_on_error = off", *attempts, "SET exit_on_error = on", *required]
     with tempfile.TemporaryFile() as script:
         script.writelines(f"{line}\n".encode() for line in lines)

@@ -175,6 +175,8 @@ class CopySlots:
         await drop_slots(sql, "slot_name = %s", self.name)
 
     async def _on_others(self, lsn: int) -> None:
+        """Advance the slot on every node but the donor, or create it anew if `lsn` is 0."""
+
         async def update(node: NodeId) -> None:
             with suppress(Unavailable, TimeoutError), peer_pool(self._settings, node) as sql:
                 async with asyncio.timeout(PEER_S):

@@ -21,6 +21,7 @@ from primacy.model import ORIGIN, Epoch, Position
 EPOCH_COMMENT = re.compile(r"^# primacy: timeline (\d+) is epoch (\d+)\n", re.MULTILINE)
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 TIMELINE_CYCLE = 256
+"""The largest step between two timelines' IDs. Each ID that is skipped needs a history file."""
 PAGE_BYTES = 8192
 
 

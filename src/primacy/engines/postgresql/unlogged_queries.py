@@ -1,4 +1,10 @@
-"""The SQL with which the agent and the router find what unlogged relations would lose."""
+"""The SQL with which the agent and the router find what unlogged relations would lose.
+
+A change of primary empties unlogged tables and resets unlogged sequences. `RELATIONS` lists them,
+and judges by their size whether they have contents. Where that does not tell, `has_rows` reads the
+table. A user declares a relation *disposable* with a comment on it or on its schema. In the SQL,
+1259 is the OID of pg_class, and 2615 that of pg_namespace.
+"""
 
 from primacy.replication.records import DISPOSABLE
 

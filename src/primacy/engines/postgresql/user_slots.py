@@ -17,7 +17,10 @@ STALLED_AFTER_S = 300.0
 
 
 def _permanent(slots: Mapping[str, Slot]) -> dict[str, Slot]:
-    """A synchronised copy is temporary until it is ready, and a promotion drops it."""
+    """Return the slots that are neither a node's nor temporary.
+
+    A synchronised copy is temporary until it is ready, and a promotion drops it.
+    """
     return {
         name: slots[name]
         for name in sorted(slots)

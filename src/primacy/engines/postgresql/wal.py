@@ -188,7 +188,8 @@ class Wal:
     def end_after_shutdown(self) -> int:
         """Return the end of a primary's shutdown checkpoint if nothing follows it, or else 0.
 
-        This spares a switchover two programs. It leaves a record at the end of a page to them.
+        This saves a switchover the time of running pg_controldata and pg_waldump. The result is
+        also 0 if the record reaches the end of its page, and `end` then uses those programs.
         """
         if not self.is_shut_down or not (size := self.segment_bytes):
             return 0

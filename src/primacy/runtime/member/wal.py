@@ -4,6 +4,12 @@ Writes become durable in order. Recovery truncates a torn last record and refuse
 
 A failed write or sync is reported once as `Unavailable` and never retried, because the kernel may
 have dropped the pages. After `DiskFull` the log can be opened again.
+
+The log is one file, the *segment*. It begins with a *head*, which holds the whole state at its
+creation, and each group commit appends one *record*. Compaction and recovery write a new segment
+and delete the old one. A record's header is checksummed with the segment's random *salt*, so that
+bytes in an entry's data cannot pass for a record. `hard` is the consensus algorithm's durable
+state, such as its term and vote.
 """
 
 import os

@@ -2,6 +2,10 @@
 
 Its functions are declared as temporary ones, so that a live database is left as it was. amcheck
 runs the functions of an index as the table's owner, and nothing that they do counts as damage.
+
+`check` examines one restored database in single-user mode. That mode prints results as text, so
+each line of the result is one word: fields joined by `_`, with names and messages in hexadecimal.
+`look_up` repeats the check of each faulty object in the live database, for `backup/faults.py`.
 """
 
 from collections.abc import Sequence
@@ -51,9 +55,12 @@ EXCEPTION
   WHEN OTHERS OR query_canceled OR assert_failure THEN RETURN NULL;
 END $$;
 """
-"""The fault is NULL after an error that is no damage, such as a missing library or the lock of a
-prepared transaction. An error of a user's function has more than these two lines of context. With
-`exit_on_error`, no error could be caught, and a function's messages could pass for results.
+"""Defines `pg_temp.fault`, which returns a relation's damage, '' if it has none, or NULL.
+
+NULL means that it could not be checked, as with a missing library or the lock of a prepared
+transaction. So does an error with more than two lines of context, which a user's function raised.
+`exit_on_error` is off so that errors can be caught, and messages are hidden because those of a
+user's function could pass for results.
 
 COPY plans no query, which would run such functions as the superuser. It leaves out generated
 columns, so it cannot show that a table with those is intact."""

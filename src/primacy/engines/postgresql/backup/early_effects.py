@@ -2,6 +2,14 @@
 
 - DROP DATABASE marks the database as invalid in place, outside any transaction.
 - DROP INDEX CONCURRENTLY and DETACH PARTITION CONCURRENTLY commit preparatory steps.
+
+To undo such a statement, a restore must stop before its first effect, and not just before its
+commit. `summary.py` therefore reports each change of a catalog row that may be a first step. When
+it meets the last step, the matching method returns the LSN of the first:
+
+- `updated_in_place` is followed by `database_deleted`.
+- `index_updated` is followed by `index_dropped_concurrently`.
+- `detach_started` is followed by `detach_finished`.
 """
 
 import struct
@@ -15,6 +23,7 @@ PG_INDEX = 2610
 PG_INHERITS = 2611
 _CONNECTION_LIMIT = struct.Struct("=80xi")
 _INVALID = -2
+"""The value of `datconnlimit` that marks a database as being dropped."""
 _INDEX_STEPS = 2
 
 Relations = Set[tuple[int, int]]
@@ -31,7 +40,11 @@ class EarlyEffects:
         self._detaching: dict[tuple[int, int], int] = {}
 
     def updated_in_place(self, block: Block, item: int, lsn: int) -> None:
-        """A compressed page image cannot be read, so it counts until a later update follows."""
+        """Note the first update that marks a row of pg_database as invalid.
+
+        If the row cannot be read, as in a compressed page image, the update is assumed to be that
+        one until another follows.
+        """
         key = (block.number, item)
         row = block.data or image_row(block, item)
         if len(row) < _CONNECTION_LIMIT.size:

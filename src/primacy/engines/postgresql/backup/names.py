@@ -1,6 +1,10 @@
 """Finds table names for WAL records, which identify a table only by its file number.
 
 A base backup lists the rows of `pg_class`. Their later changes are followed in the WAL.
+
+`summary.py` passes each insert and update of `pg_class` and `pg_database` to `Names`, which decodes
+the row's OID, name, file number and kind. The WAL addresses a row by its page and its *item* number
+on that page, so the rows are also kept by that address.
 """
 
 import struct
@@ -49,6 +53,7 @@ class Names:
     def __init__(self, catalog: str, version: int, encodings: str = "{}") -> None:
         self._encodings = msgspec.json.decode(encodings, type=dict[int, int])
         self._columns = struct.Struct(f"=I64s20xI{27 if version >= 18 else 23}xc")
+        """The columns oid, relname, relfilenode and relkind in a row of pg_class."""
         self._rows: dict[tuple[int, int, int], Relation] = {}
         self._class_files: dict[int, int] = {}
         self.databases: dict[int, str] = {}
@@ -90,6 +95,7 @@ class Names:
             return
         prefix = struct.unpack_from("=H", block.data)[0] if flags & _SHARES_PREFIX else 0
         data = block.data[2 * shared.bit_count() :]
+        # Skip a header of five bytes, of which the last is the offset of the row's columns.
         changed = data[5 + data[4] - _ROW_HEADER_BYTES :]
         previous = b""
         if old is not None:
@@ -123,7 +129,10 @@ def _codec_of(encoding: int) -> str:
 
 
 def decoded_name(name: bytes, encoding: int) -> str:
-    """The names of databases have no recorded encoding, and neither has SQL_ASCII."""
+    """Decode a name from a server encoding, given by number, or else as `text.decoded` does.
+
+    The names of databases have no recorded encoding, and neither has SQL_ASCII.
+    """
     if (codec := _codec_of(encoding)) not in _UNCONVERTED:
         with suppress(UnicodeDecodeError):
             return name.decode(codec)

@@ -2,6 +2,11 @@
 
 pg_waldump needs whole segment files and does not print row data, which is where table names are.
 Record checksums are left to the server, which verifies them during a restore.
+
+The WAL is a series of pages, each with a header. A record begins at a multiple of eight bytes, and
+can continue over several pages. Its body has a header for each *block* that it changes, then each
+block's page image and data, and last the *main data*. A page image leaves out the *hole*, which is
+the page's free space. PostgreSQL's `xlogrecord.h` defines all this.
 """
 
 import struct
@@ -21,7 +26,9 @@ COMMITS, ABORTS = (0x00, 0x30), (0x20, 0x40)
 _SWITCH = 0x40
 _YEAR_2000_S = 946_684_800
 _PAGE = struct.Struct("=HHIQI")
+"""A page's magic number, flags, timeline and LSN, and what remains of a continued record."""
 _RECORD = struct.Struct("=II8xBB6x")
+"""A record's length, transaction ID, operation with flags, and resource manager."""
 _SHORT_HEADER_BYTES = 24
 _LONG_HEADER_BYTES = 40
 _HAS_IMAGE = 0x10
@@ -71,11 +78,11 @@ class Record(NamedTuple):
         """Return the record's blocks and its main data."""
         body = self.body
         at = 0
-        payload = 0
+        payload_bytes = 0
         database = 0
         file = 0
         headers = []
-        while len(body) - at > payload:
+        while len(body) - at > payload_bytes:
             kind = body[at]
             at = at + 1
             if kind in _MAIN_LENGTH_BYTES:
@@ -88,20 +95,20 @@ class Record(NamedTuple):
             at = at + 3
             image_size = 0
             hole = 0
-            form = 0
+            image_flags = 0
             if flags & _HAS_IMAGE:
-                image_size, hole, form = struct.unpack_from("=HHB", body, at)
-                at += 7 if form & _HAS_HOLE and form & _COMPRESSED else 5
+                image_size, hole, image_flags = struct.unpack_from("=HHB", body, at)
+                at += 7 if image_flags & _HAS_HOLE and image_flags & _COMPRESSED else 5
             if not flags & _SAME_RELATION:
                 database, file = struct.unpack_from("=4xII", body, at)
                 at += 12
             (number,) = struct.unpack_from("=I", body, at)
             at = at + 4
-            payload = payload + image_size + size
-            headers.append(((database, file, number), image_size, hole, form, size))
+            payload_bytes = payload_bytes + image_size + size
+            headers.append(((database, file, number), image_size, hole, image_flags, size))
         blocks = []
-        for page, image_size, hole, form, size in headers:
-            image = b"" if form & _COMPRESSED else body[at : at + image_size]
+        for page, image_size, hole, image_flags, size in headers:
+            image = b"" if image_flags & _COMPRESSED else body[at : at + image_size]
             if image:
                 image = image[:hole] + bytes(PAGE_BYTES - image_size) + image[hole:]
             at += image_size + size

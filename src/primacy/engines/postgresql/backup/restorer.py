@@ -3,6 +3,14 @@
 The WAL is cut at the target, and a server in single-user mode replays all of it. That server opens
 no socket and starts no subscriptions. It takes a damaged record for the end of the WAL, so the LSN
 at which it ended recovery is compared with the target afterwards.
+
+1. `_Segments` writes the archived chunks into `pg_wal`, and erases what follows the target.
+2. `_recover` replays them.
+3. The contents of tablespaces move into the data directory (`tablespaces.py`), and sequences that
+   the replay has left behind are advanced.
+
+Queries return names in hexadecimal, because they are read from the server's text output
+(`scratch.py`).
 """
 
 import itertools
@@ -220,7 +228,7 @@ class PostgresRestorer:
 
 
 def _owner(unix_user: str) -> Owner:
-    """The server refuses to run as root."""
+    """Under root, choose the user for the server, which refuses to run as root."""
     for name in (unix_user, "nobody") if os.geteuid() == 0 else ():
         with suppress(KeyError):
             account = pwd.getpwnam(name)

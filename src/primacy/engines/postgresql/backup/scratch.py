@@ -2,6 +2,10 @@
 
 The server normally runs in single-user mode, in which it opens no socket, starts no subscription or
 other worker, and ignores the settings of roles and databases.
+
+Each `query` starts such a server, and finds the values of the column `result` in what it prints. A
+value must be a single word, so other text is selected in hexadecimal and read with `names`.
+`serving` runs a normal server instead, for comparisons.
 """
 
 import io
@@ -122,6 +126,7 @@ class ScratchServer:
         return [*_OPTIONS, *recorded, *self._libraries]
 
     def _query(self, database: str, sql: str, options: Sequence[str]) -> list[str]:
+        """Run the SQL. If the data needs a library, try once more with the configured ones."""
         name = os.fsdecode(encoded(database))
         arguments = ("--single", "-D", DIRECTORY, *self.options(), *options, "--", name)
         try:

@@ -8,6 +8,11 @@ The slot `primacy_archive` retains unarchived WAL on every node, up to `max_slot
 Beyond that, the archive reports a gap and continues with a new base backup.
 
 `backup verify` checks the page checksums and reads every table.
+
+A base backup is the tar stream of the replication command `BASE_BACKUP`. The log is read straight
+from `pg_wal`, so `archive_command` stays free for the user, and the archive need not wait for a
+segment to fill. Each chunk ends with a complete record, and stays within one timeline.
+`engines/archiving.py` describes the public methods.
 """
 
 import asyncio
@@ -99,7 +104,11 @@ class PostgresBackupSource:
         self._heartbeat_file: tuple[int, int] | None = None
 
     def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
-        """Without `archived`, the server must retain all WAL until the end, and then sends it."""
+        """Write a base backup, with that part of its WAL which the archive will not have.
+
+        With `archived`, that is the WAL up to there, which is written first. Without it, a
+        temporary slot retains all WAL until the end, and the server then sends it.
+        """
         del scratch
         log_start = None
         with self._connect(replication="true") as holder, self._connect(replication="true") as link:
@@ -148,13 +157,14 @@ class PostgresBackupSource:
         """The server drops the slot when the connection ends."""
 
     def acknowledged(self) -> Position:
+        """Return the highest position that as many standbys have flushed as a commit needs."""
         with self._connect() as sql:
             history = self._wal.history()
-            [(encoded, own, standbys)] = sql.execute(_FLUSHED).fetchall()
+            [(encoded, own_lsn, standby_lsns)] = sql.execute(_FLUSHED).fetchall()
         role = msgspec.json.decode(encoded, type=Role)
-        if not role.is_open or role.epoch != history.epoch or len(standbys) < role.acks:
+        if not role.is_open or role.epoch != history.epoch or len(standby_lsns) < role.acks:
             raise Unavailable("the server is not acknowledging writes", hint="Check the replicas.")
-        return history.position(int([own, *standbys][role.acks]))
+        return history.position(int([own_lsn, *standby_lsns][role.acks]))
 
     def settings(self) -> Settings:
         with self._connect() as sql:
@@ -202,7 +212,10 @@ class PostgresBackupSource:
         return LogPoint(after)
 
     def has_only_heartbeats(self, chunk: Chunk) -> bool:
-        """Records outside transactions, such as checkpoints, change nothing that clients see."""
+        """Whether each transaction in the chunk changes the heartbeat table, and no other.
+
+        Records outside transactions, such as checkpoints, change nothing that clients see.
+        """
         records = [e for e in WalChunk.read(chunk).records() if e.xid or e.manager == TRANSACTION]
         changes = {
             (each.xid, (block.database, block.file))
@@ -289,6 +302,7 @@ def whole_records(wal: WalRange, start: int, history: History) -> WalChunk | Non
     commit = None
     lsn = wal.end
     distance = PAGE_BYTES
+    # Parse ever more of the end, until it includes a commit.
     while commit is None and lsn > start:
         lsn = max(start, wal.end - distance)
         distance = 16 * distance

@@ -34,6 +34,7 @@ _GATHER = (
     " format('ALTER %s ALL IN TABLESPACE %I SET TABLESPACE %I NOWAIT', kind, s.spcname, s.home);"
     " END LOOP; END LOOP; END $$"
 )
+"""Moves all relations of the current database into that database's own tablespace."""
 _DATABASES = "SELECT encode(textsend(datname), 'hex') AS result FROM pg_database"
 
 Query = Callable[[str | None, str], list[str]]
@@ -57,11 +58,12 @@ def redirections(wal: WalRange, until: int) -> Iterator[tuple[int, int]]:
 
 
 def _without_path(wal: WalRange, record: Record) -> Iterator[tuple[int, int]]:
-    path = len(record.body) - len(record.decode()[1]) + _OID_BYTES
-    body = record.body[:path] + b"\0" + record.body[path + 1 :]
+    """Yield the changes that empty a record's path and correct its checksum, byte by byte."""
+    path_offset = len(record.body) - len(record.decode()[1]) + _OID_BYTES
+    body = record.body[:path_offset] + b"\0" + record.body[path_offset + 1 :]
     checksum = crc32c(body + wal.read(record.start, _CHECKSUM_OFFSET)[0])
     changes = dict(enumerate(struct.pack("=I", checksum), _CHECKSUM_OFFSET))
-    for offset, value in (changes | {_HEADER_BYTES + path: 0}).items():
+    for offset, value in (changes | {_HEADER_BYTES + path_offset: 0}).items():
         yield wal.read(record.start, offset + 1)[1] - 1, value
 
 

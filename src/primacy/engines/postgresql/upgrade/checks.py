@@ -1,4 +1,10 @@
-"""Finds what blocks an upgrade, or would not survive it, besides what pg_upgrade itself checks."""
+"""Finds what blocks an upgrade, or would not survive it, besides what pg_upgrade itself checks.
+
+`VersionCheck` reads what the running server uses, such as settings, extensions, collations and
+views of the catalog. It then creates an empty cluster of the new version (`workspace.py`), and asks
+that in single-user mode whether it has each of them. A *blocker* is a sentence with a remedy, which
+stops the upgrade before it begins.
+"""
 
 import re
 from collections.abc import AsyncIterator, Iterable
@@ -105,7 +111,10 @@ class VersionCheck:
         return cluster
 
     async def minor(self) -> list[str]:
-        """Programs from another source can bring another version of ICU or the C library."""
+        """Return the blockers of a minor upgrade, which can only be collations.
+
+        Programs from another source can bring another version of ICU or the C library.
+        """
         await self._read()
         if not any(each.collations for each in self.databases.values()):
             return []
@@ -113,16 +122,17 @@ class VersionCheck:
         return [each async for each in self._of_collations(only_changed=True)]
 
     async def major(self, version: str, report: Report) -> Assessment:
+        """Run all checks, including the primary's rehearsal, and estimate the pause."""
         cluster = await self._read()
         await note_install_user(self.server)
         await self.workspace.create()
         blockers = list(self._of_cluster(cluster))
-        settings = [each async for each in self._of_settings(cluster)]
-        blockers += settings
+        setting_blockers = [each async for each in self._of_settings(cluster)]
+        blockers += setting_blockers
         blockers += [each async for each in self._of_databases()]
         blockers += [each async for each in self._of_collations(only_changed=False)]
         try:
-            if not settings:  # Otherwise the new server would not start.
+            if not setting_blockers:  # Otherwise the new server would not start.
                 await self.workspace.check()
         except Rejected as error:
             if "prepared transactions" not in error.what:  # Only old ones count, as above.

@@ -1,4 +1,14 @@
-"""The `Converter` of PostgreSQL: `pg_upgrade --link` on the primary, and links on the standbys."""
+"""The `Converter` of PostgreSQL: `pg_upgrade --link` on the primary, and links on the standbys.
+
+A standby cannot follow a primary of another major version, so all servers stop at the same
+checkpoint. The primary converts its data and writes a *bundle* (`bundle.py`), with which each
+standby converts its own files. `engines/upgrading.py` describes the public methods.
+
+An *attempt* is the id of one run of the upgrade. A `Note` beside the data says what that attempt
+has done to it, so every step can be repeated. Old and new data share their tables' files through
+hard links. Old data that has been replaced can therefore be put back only if its *fingerprint*
+shows that the new version has not written to them.
+"""
 
 import os
 import shutil
@@ -218,6 +228,7 @@ class PostgresConverter:
         return layout.old_data
 
     async def _replace(self, note: Note, fill: Fill) -> None:
+        """Replace the data with what `fill` builds, unless it has `note` already. Then seal."""
         await self._server.kill()
         if _read(self._layout.data) != note:
 

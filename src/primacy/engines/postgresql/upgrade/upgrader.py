@@ -1,4 +1,10 @@
-"""The `Upgrader` of PostgreSQL. The version of the data decides which programs are used."""
+"""The `Upgrader` of PostgreSQL. The version of the data decides which programs are used.
+
+`engines/upgrading.py` describes the public methods. For a minor upgrade, `switch` stops a standby
+and records the new directory of programs (`engines/installations.py`). For a major one, this class
+only checks and registers the programs, and `converter.py` changes the data. It also deals with
+packages that were replaced under a running server.
+"""
 
 import asyncio
 import math
@@ -150,10 +156,11 @@ class PostgresUpgrader:
         root = self._server.layout.root
         chosen = {series_name(version): bin_dir}
         installed = read_installations(root)
-        own = str(self._server.version)
-        if self._server.version and own not in chosen and own not in installed.directories:
+        current_series = str(self._server.version)
+        is_recorded = current_series in chosen or current_series in installed.directories
+        if self._server.version and not is_recorded:
             # Backups of this version must stay restorable when the configuration moves on.
-            chosen[own] = real_directory(self._server.programs.path("postgres"))
+            chosen[current_series] = real_directory(self._server.programs.path("postgres"))
         await to_its_end(
             write_installations, root, installed.adding(self._settings.bin_dir, chosen)
         )

@@ -1,4 +1,10 @@
-"""A directory with an empty cluster of the new version, and the runs of pg_upgrade into it."""
+"""A directory with an empty cluster of the new version, and the runs of pg_upgrade into it.
+
+After `create`, a workspace has three uses. `check` runs `pg_upgrade --check` beside the live
+server, `scratch_server` starts the new cluster for a rehearsal, and `upgrade` does the real
+conversion. The last two use the empty cluster up. "Cluster" has PostgreSQL's meaning here: one data
+directory.
+"""
 
 import asyncio
 import os
@@ -63,6 +69,7 @@ _SESSION = (
 """The tools must not be subject to the defaults that users have given to roles and databases."""
 _CAUSE = re.compile(r"(?:ERROR|FATAL):(?! +terminating).*|from TOC entry .*")
 _STAND_IN = "base global pg_multixact pg_subtrans pg_tblspc pg_twophase pg_wal pg_xact"
+"""The directories that pg_upgrade expects in the old data directory. See `check`."""
 
 
 def trusted_version(settings: PostgresSettings, bin_dir: str, *, is_major: bool = False) -> str:
@@ -244,6 +251,7 @@ class Workspace:
         for folder in folders:
             folder.mkdir(mode=0o700)
         lines = (pgdata / "postmaster.pid").read_text().splitlines()
+        # This line names the directory of the server's socket.
         lines[4] = str(sockets / "live")
         (stand_in / "postmaster.pid").write_text("\n".join([*lines, ""]))
         for name in ("PG_VERSION", "global/pg_control"):
