@@ -62,6 +62,7 @@ class ReasonCode(StrEnum):
     RELAY_LOG_UNUSABLE = "relay-log-unusable"
     REPLICA_CANNOT_START = "replica-cannot-start"
     DATA_TORN = "data-torn"
+    DATA_TOO_OLD = "data-too-old"
     DATA_WRONG = "data-wrong"
 
     # An action is repeated.

@@ -412,6 +412,14 @@ SECTIONS = (
                 suspended_by="A pause, except for the stop",
             ),
             Row(
+                ReasonCode.DATA_TOO_OLD,
+                "The node returns from before the oldest epoch that the cluster remembers.",
+                "cluster.retention:BEFORE_HORIZON",
+                effect="Its old data is kept until an operator dismisses it.",
+                suspended_by=PAUSE,
+                is_sent=True,
+            ),
+            Row(
                 ReasonCode.DIVERGED,
                 "The node has transactions that the primary lacks.",
                 f"{_REPLICA}:_run_as_replica {_REJOIN}:plan_diverged",

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from primacy.backup.catalog import Catalog, Head
 from primacy.backup.state import PREFIX
-from primacy.coordination.api import Put, Store, Txn, absent
+from primacy.coordination.api import TXN_PARTS_MAX, Delete, Put, Store, Txn, absent
 from primacy.coordination.pagination import read_snapshot
 from primacy.model import Epoch
 
@@ -69,6 +69,18 @@ async def claim_epoch(store: Store, cluster_id: str, epoch: Epoch) -> dict[Epoch
     put = put_claim(epoch, f"{cluster_id}:{secrets.token_hex(8)}")
     await store.txn(Txn((absent(put.key),), (put,)))
     return await read_claims(store)
+
+
+async def forget_claims(store: Store, claims: Claims, *, head_epoch: Epoch, kept: int) -> None:
+    """Delete all but `kept` of the claims before `head_epoch`, whose head must be in the archive.
+
+    Only the claim of the newest head is ever compared. The others serve an archive that has lost
+    its newest objects, or to which the cluster returns after using another.
+    """
+    expired = sorted(epoch for epoch in claims.by_epoch if epoch < head_epoch)[:-kept]
+    for start in range(0, len(expired), TXN_PARTS_MAX):
+        batch = expired[start : start + TXN_PARTS_MAX]
+        await store.txn(Txn(then=tuple(Delete(f"{CLAIMS_PREFIX}{epoch}") for epoch in batch)))
 
 
 def put_claim(epoch: Epoch, claim: str) -> Put:

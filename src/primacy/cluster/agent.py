@@ -45,6 +45,7 @@ from primacy.cluster.planner.plan_drain import departures_left_s
 from primacy.cluster.planner.plan_step_down import write_failure
 from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
+from primacy.cluster.pruner import Pruner
 from primacy.cluster.publisher import Activity, Publisher
 from primacy.cluster.roles import RoleSeen, role_of
 from primacy.cluster.snapshot import AgentSnapshot
@@ -154,6 +155,7 @@ class Agent:
         self._publisher = Publisher(
             node=node, store=store, clock=clock, events=events, stalls=self._stalls
         )
+        self._pruner = Pruner(store, self._records, clock, events)
         self._wake = asyncio.Event()
         self._poll_now = asyncio.Event()
         self._poll_lock = asyncio.Lock()
@@ -194,6 +196,7 @@ class Agent:
                 name="agent-publish",
             )
             tasks.create_task(self._plan_and_act(), name="agent-think")
+            tasks.create_task(self._pruner.run(lambda: (self._view(), self._policy)), name="prune")
 
     def set_policy(self, policy: Policy) -> None:
         """Plan with another node list from now on."""
@@ -212,6 +215,7 @@ class Agent:
                 )
                 self._log_unreadable(unreadable)
                 self._is_loaded = True
+                self._pruner.note_changes(self._records.growing, self._policy)
                 self._wake.set()
                 await self._follow_changes(Revision(listing.revision + 1))
             except Compacted as gap:
@@ -235,6 +239,7 @@ class Agent:
                 if any(change.key not in own_keys for change in batch.changes):
                     self._wake.set()
                 keys = {change.key: change.after for change in batch.changes}
+                self._pruner.note_changes(keys, self._policy)
                 if had_primary and PRIMARY_KEY in keys and keys[PRIMARY_KEY] is None:
                     unobserved_s = now_s - self._observed_at_s
                     age_s = self._builder.engine.heartbeat_age_s + unobserved_s

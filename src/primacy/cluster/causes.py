@@ -21,10 +21,9 @@ from primacy.codes import FindingCode, ReasonCode
 from primacy.coordination.api import Put, Store, Txn, absent
 from primacy.errors import PrimacyError
 from primacy.model import Epoch, NodeId
-from primacy.replication.records import EndReport, HistoryRecord, encoded, epoch_key
+from primacy.replication.records import CAUSES_PREFIX, EndReport, HistoryRecord, encoded, epoch_key
 from primacy.telemetry import Event, Sink
 
-CAUSES_PREFIX = "cluster/causes/"
 REPORTS_WAITING_MAX = 100
 DELAYS_KEPT = 500
 RETRY_AFTER_S = 1.0

@@ -14,6 +14,7 @@ from primacy.cluster import actions as do
 from primacy.cluster import suspects
 from primacy.cluster.planner.plan_rejoin import keeps_failing
 from primacy.cluster.policy import Policy
+from primacy.cluster.retention import BEFORE_HORIZON, is_before_horizon
 from primacy.cluster.view import View, has_pending_reinit
 from primacy.cluster.view_builder import ViewBuilder
 from primacy.coordination.api import Put, Store, Txn
@@ -206,7 +207,9 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
     store, incarnation = view.store, view.incarnation or Incarnation("")
     mark, donor_mark = store.suspects.get(view.node), store.suspects.get(donor)
     lacks_change = mark is not None and mark.seen_on and not (mark.is_origin or mark.is_vote)
-    if not incarnation or lacks_change:
+    if is_before_horizon(view):
+        why_kept = BEFORE_HORIZON.text
+    elif not incarnation or lacks_change:
         why_kept = ""
     elif mark is not None and not mark.is_wrong and has_pending_reinit(view, view.node):
         why_kept = f"its data is discarded, since {BY_OPERATOR}: {mark.detail}"

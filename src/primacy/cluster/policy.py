@@ -17,6 +17,10 @@ DEGRADE_ADVICE = (
 )
 """The remedy wherever writes lack replicas. With `--acks 0`, a failover could lose them too."""
 
+EPOCHS_KEPT = 1000
+EPOCHS_KEPT_IN_ONE_OBJECT = 100
+"""The limit on Consul, ZooKeeper and Kubernetes, where all keys share one small object."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
@@ -58,6 +62,8 @@ class Policy:
     refuses_stranding: bool = False
     """Whether a switchover is refused if something would stay behind on the former primary."""
 
+    epochs_kept: int = EPOCHS_KEPT
+    """For how many changes of primary the store keeps the records."""
     epoch_floor: int = 0
     """A restored cluster counts its epochs from here."""
     failovers_before_back_off: int = 3

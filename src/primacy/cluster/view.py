@@ -17,6 +17,7 @@ from primacy.replication.records import (
     DurabilityPolicy,
     DurabilityRecord,
     FailoverRequest,
+    Forgotten,
     Handover,
     NodeStatus,
     NodeTask,
@@ -64,6 +65,8 @@ class StoreView:
     """Each node's phi from the failure detector."""
     unfit_for_s: Mapping[NodeId, float] = field(default_factory=dict)
     """The time since each node was last a healthy receiver. Healthy ones have no entry."""
+    forgotten: Forgotten = field(default_factory=Forgotten)
+    forgotten_mod: Revision = Revision(0)
     branches: Mapping[Epoch, BranchRecord] = field(default_factory=dict)
     switchover: SwitchoverRequest | None = None
     switchover_mod: Revision = Revision(0)

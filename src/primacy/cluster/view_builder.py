@@ -19,6 +19,7 @@ from primacy.cluster.following import FollowingWatch
 from primacy.cluster.members import unexpected_count
 from primacy.cluster.policy import BACK_OFF_WINDOW_S
 from primacy.cluster.progress import ProgressTracker
+from primacy.cluster.retention import GROWING_PREFIXES
 from primacy.cluster.upstreams import FailedUpstreams
 from primacy.cluster.view import (
     DamageView,
@@ -39,6 +40,7 @@ from primacy.replication.records import (
     DURABILITY_KEY,
     EPOCH_KEY,
     FAILOVER_KEY,
+    FORGOTTEN_KEY,
     HANDOVER_KEY,
     HISTORY_PREFIX,
     NODES_PREFIX,
@@ -54,6 +56,7 @@ from primacy.replication.records import (
     DurabilityPolicy,
     DurabilityRecord,
     FailoverRequest,
+    Forgotten,
     Handover,
     HistoryRecord,
     NodeStatus,
@@ -90,6 +93,7 @@ SINGLE_KEYS: dict[str, tuple[str, type]] = {
     FIRST_EPOCH_KEY: ("first_epoch", int),
     UPGRADE_KEY: ("upgrade", UpgradeRecord),
     LEVEL_KEY: ("level", int),
+    FORGOTTEN_KEY: ("forgotten", Forgotten),
     STOPPED_KEY: ("stopped_epoch", int),
 }
 """The `StoreView` field and the type of each singleton key."""
@@ -109,6 +113,8 @@ class Records:
         self._drained: dict[NodeId, int] = {}
         self._damage = damage_records.DamageRecords(now_s)
         self.history: dict[Epoch, tuple[HistoryRecord, Revision]] = {}
+        self.growing: dict[str, KeyValue] = {}
+        """The items under `GROWING_PREFIXES`, by key."""
         self.revision = Revision(0)
         self._detector = FailureDetector(now_s)
         self._unfit_since_s: dict[NodeId, float] = {}
@@ -127,7 +133,7 @@ class Records:
         gone += [f"{SEALS_PREFIX}{node}" for node in self._seals]
         gone += [f"{NODES_PREFIX}{node}" for node in self._nodes]
         gone += [f"{TASKS_PREFIX}{node}" for node in self._tasks]
-        gone += [f"{DIVERGED_PREFIX}{ident}" for ident in self._diverged]
+        gone += self.growing.keys()
         gone += self._damage.keys()
         missing = [Change(key, None) for key in gone if key not in listed]
         changes = [*missing, *(Change(key, item) for key, item in listed.items())]
@@ -145,6 +151,8 @@ class Records:
             self._detector.arrived(now_s)  # A store that cannot commit still sends empty batches.
             try:
                 self._apply_one(change, now_s)
+                if change.key.startswith(GROWING_PREFIXES):
+                    _put(self.growing, change.key, change.after, lambda item: item)
             except msgspec.DecodeError:  # This includes `ValidationError`.
                 unreadable.append(change.key)
         self.revision = max(self.revision, revision)

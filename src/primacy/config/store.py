@@ -24,6 +24,11 @@ class StoreSection(Section):
         return self.url.partition(":")[0]
 
     @property
+    def is_one_object(self) -> bool:
+        """Whether the store keeps all keys in one small object."""
+        return self.service not in ("", "etcd")
+
+    @property
     def default_lease_s(self) -> float | None:
         return parse_url(self.url).require_store() if self.url else None
 

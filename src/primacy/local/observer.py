@@ -12,6 +12,7 @@ from primacy.cluster.view_builder import Records
 from primacy.config import load
 from primacy.coordination.api import Change, Store
 from primacy.coordination.embedded.client import StoreClient
+from primacy.coordination.pagination import read_all
 from primacy.errors import PrimacyError, Unavailable
 from primacy.local.nodes import LocalCluster
 from primacy.model import NodeId, Revision
@@ -59,7 +60,7 @@ class ClusterObserver:
         async with external_store(config) if config.store.url else self._client as self.store:
             while True:
                 try:
-                    found = await self.store.range(PREFIX, is_prefix=True)
+                    found = await read_all(self.store, PREFIX)
                     self._records.load(found.items, found.revision, self._clock.now_s())
                     self._note_primary(self.view().primary)
                     self._changed.set()

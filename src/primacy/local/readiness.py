@@ -10,6 +10,7 @@ from primacy.cluster.view_builder import Records
 from primacy.codes import ReasonCode
 from primacy.config import Config
 from primacy.coordination.api import Store
+from primacy.coordination.pagination import read_all
 from primacy.model import NodeId
 from primacy.replication.records import PREFIX
 from primacy.runtime.ports import is_listening
@@ -17,7 +18,7 @@ from primacy.runtime.ports import is_listening
 
 async def read_view(store: Store, clock: Clock) -> StoreView:
     """Read the cluster's current records."""
-    found = await store.range(PREFIX, is_prefix=True)
+    found = await read_all(store, PREFIX)
     records = Records(NodeId(""), clock.now_s())
     records.load(found.items, found.revision, clock.now_s())
     return records.view(clock.now_s(), clock.wall_s())

@@ -1,6 +1,6 @@
 """Derives the planner's policy, and which copies are compared, from the configuration."""
 
-from primacy.cluster.policy import Policy
+from primacy.cluster.policy import EPOCHS_KEPT, EPOCHS_KEPT_IN_ONE_OBJECT, Policy
 from primacy.config import Config
 from primacy.model import NodeId
 
@@ -25,6 +25,7 @@ def policy(config: Config) -> Policy:
         defaults = WAN_POLICY
     return Policy(
         data_nodes=data_nodes,
+        epochs_kept=EPOCHS_KEPT_IN_ONE_OBJECT if config.store.is_one_object else EPOCHS_KEPT,
         epoch_floor=config.cluster.epoch_floor,
         acks=config.acks,
         ack_on=config.durability.ack_on,

@@ -6,6 +6,8 @@
     durability             DurabilityRecord   the primary
     branches/EPOCH         BranchRecord       the primary, after its epoch row
     history/EPOCH          HistoryRecord      the primary, when it enables writes
+    causes/EPOCH/NODE      EndReport          the primary of that epoch, and its successor
+    forgotten              Forgotten          any node that removes records of old epochs
     handover               Handover           the primary, during a switchover
     outcomes/ID            RequestOutcome     the node that completed a request
     seals/NODE             SealNote           that node, once the seal is durable
@@ -30,6 +32,7 @@ Switchover, failover and task requests are bound to a lease, so they expire afte
 """
 
 from collections import Counter
+from collections.abc import Iterable
 from typing import Literal, TypeVar
 
 import msgspec
@@ -56,6 +59,8 @@ TASKS_PREFIX = "cluster/tasks/"
 CONFIG_KEY = "cluster/config"
 CONFIG_SEEN_PREFIX = "cluster/configs/"
 HISTORY_PREFIX = "cluster/history/"
+CAUSES_PREFIX = "cluster/causes/"
+FORGOTTEN_KEY = "cluster/forgotten"
 POLICY_KEY = "cluster/policy"
 SITE_KEY = "cluster/links/site"
 DIVERGED_PREFIX = "cluster/diverged/"
@@ -491,6 +496,36 @@ class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True):
         is_known = self.kind in ("failover", "restart", "start") and "claiming" in self.steps_s
         is_safe = is_known and not self.accepted_loss and not self.may_have_lost
         return is_safe or self.kind in ("switchover", "upgrade")
+
+
+class HistoryTotals(msgspec.Struct, frozen=True, kw_only=True):
+    """Sums over history records."""
+
+    changes: dict[str, int] = {}
+    """The number of changes of primary of each kind."""
+    steps: dict[str, tuple[int, float]] = {}
+    """By "KIND/STEP", how often the step was measured and how many seconds it took in all."""
+    lost_count: int = 0
+
+    def including(self, history: Iterable[HistoryRecord]) -> "HistoryTotals":
+        changes, steps, lost_count = dict(self.changes), dict(self.steps), self.lost_count
+        for record in history:
+            changes[record.kind] = changes.get(record.kind, 0) + 1
+            lost_count += record.lost_count
+            for step, taken_s in record.steps_s.items():
+                key = f"{record.kind}/{step}"
+                count, total_s = steps.get(key, (0, 0.0))
+                steps[key] = (count + 1, total_s + taken_s)
+        return HistoryTotals(changes=changes, steps=steps, lost_count=lost_count)
+
+
+class Forgotten(msgspec.Struct, frozen=True, kw_only=True):
+    """What remains of the records that `cluster.retention` has removed. From feature level 9."""
+
+    horizon: Epoch = Epoch(0)
+    """The branches of earlier epochs may be missing."""
+    totals: HistoryTotals = HistoryTotals()
+    """Those of the removed history, so that no counter among the metrics decreases."""
 
 
 class SessionCounts(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,7 +19,7 @@ from primacy.engines.api import ServerState
 from primacy.model import Role
 from primacy.multiprimary.records import STATES
 from primacy.multiprimary.status import SiteStatus
-from primacy.replication.records import HistoryRecord
+from primacy.replication.records import HistoryRecord, HistoryTotals
 from primacy.routing.moving.reasons import Ended, Moved
 from primacy.routing.status_socket import RouterStatus
 from primacy.web.facts import Facts
@@ -67,7 +67,7 @@ def families(facts: Facts) -> Iterator[Metric]:
     # Before the first read of the store, zeros would look like a counter reset.
     if view.is_store_current or view.store.epoch:
         yield from _of_view(make, view)
-        yield from _of_history(make, facts.snapshot.history)
+        yield from _of_history(make, facts.snapshot.history, view.store.forgotten.totals)
         yield from _of_backup(make, facts.backup)
         yield from _of_comparison(make, facts, view)
         yield from _of_objectives(make, facts, view, facts.snapshot.history)
@@ -432,32 +432,27 @@ def _of_links(make: _MetricFactory, site: SiteStatus) -> Iterator[Metric]:
     yield make.gauge("site_withheld_rows", "Rows withheld after a conflict.", site.withheld)
 
 
-def _of_history(make: _MetricFactory, history: Sequence[HistoryRecord]) -> Iterator[Metric]:
-    counts: dict[tuple[str], int] = {(kind,): 0 for kind in CHANGE_KINDS}
-    step_counts: dict[tuple[str, str], int] = {}
-    step_totals_s: dict[tuple[str, str], float] = {}
-    for record in history:
-        counts[(record.kind,)] = counts.get((record.kind,), 0) + 1
-        for step, taken_s in record.steps_s.items():
-            key = (record.kind, step)
-            step_counts[key] = step_counts.get(key, 0) + 1
-            step_totals_s[key] = step_totals_s.get(key, 0.0) + taken_s
+def _of_history(
+    make: _MetricFactory, history: Sequence[HistoryRecord], forgotten: HistoryTotals
+) -> Iterator[Metric]:
+    totals = forgotten.including(history)
+    counts = dict.fromkeys(CHANGE_KINDS, 0) | totals.changes
     yield make.counters(
         "changes_of_primary",
         "Changes of primary, by kind: bootstrap, failover, switchover, restart.",
         ("kind",),
-        [(kind, float(count)) for kind, count in sorted(counts.items())],
+        [((kind,), float(count)) for kind, count in sorted(counts.items())],
     )
     yield make.summaries(
         "change_step_seconds",
         "Seconds of each step of the changes of primary.",
         ("kind", "step"),
-        [(key, count, step_totals_s[key]) for key, count in sorted(step_counts.items())],
+        [(tuple(key.split("/")), *sums) for key, sums in sorted(totals.steps.items())],
     )
     yield make.counter(
         "lost_transactions",
         "Transactions of a former primary that its successor lacks.",
-        sum(record.lost_count for record in history),
+        totals.lost_count,
     )
     if not history:
         return

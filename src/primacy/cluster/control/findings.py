@@ -22,6 +22,7 @@ from primacy.cluster.control.node_health import (
 from primacy.cluster.control.objectives import describe, measure
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.earlier_codes import code_of
+from primacy.cluster.retention import BEFORE_HORIZON
 from primacy.cluster.view import StoreView
 from primacy.codes import FindingCode
 from primacy.model import Epoch, Finding, NodeId, Role, Severity
@@ -213,7 +214,8 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
         remedy = f"Reapply what you need, then run `primacy diverged dismiss {record.ident}`."
         line = diverged_line(diverged_answer(record))
         if record.why_replaced:
-            is_sound = any(each in record.why_replaced for each in (BY_OPERATOR, SUSPECTED_DONOR))
+            harmless = (BY_OPERATOR, SUSPECTED_DONOR, BEFORE_HORIZON.text)
+            is_sound = any(each in record.why_replaced for each in harmless)
             first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
             remedy = (
                 f"{first}. Then run `primacy diverged dismiss"

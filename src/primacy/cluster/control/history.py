@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-from primacy.cluster.causes import CAUSES_PREFIX, cause_of
+from primacy.cluster.causes import cause_of
 from primacy.cluster.control.answers import (
     DecisionsAnswer,
     HistoryAnswer,
@@ -17,6 +17,7 @@ from primacy.coordination.pagination import read_all
 from primacy.coordination.records import read_prefix
 from primacy.model import NodeId
 from primacy.replication.records import (
+    CAUSES_PREFIX,
     DECISIONS_PREFIX,
     HISTORY_PREFIX,
     SESSIONS_PREFIX,

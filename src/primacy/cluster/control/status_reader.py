@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from primacy.clock import Clock
-from primacy.cluster.causes import CAUSES_PREFIX
 from primacy.cluster.control.answers import ClusterAnswer
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.roster import Roster
@@ -17,6 +16,7 @@ from primacy.errors import OutcomeUnknown, Unavailable, Untrusted
 from primacy.model import NodeId
 from primacy.replication.backup_proofs import PROOF_KEY
 from primacy.replication.records import (
+    CAUSES_PREFIX,
     DIVERGED_PREFIX,
     DURABILITY_KEY,
     EPOCH_KEY,

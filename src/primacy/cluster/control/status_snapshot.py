@@ -6,7 +6,7 @@ from typing import TypeVar
 
 import msgspec
 
-from primacy.cluster.causes import CAUSES_PREFIX, Cause, cause_of
+from primacy.cluster.causes import Cause, cause_of
 from primacy.cluster.control.objectives import Objectives
 from primacy.cluster.control.roster import Placement
 from primacy.coordination.api import NO_LEASE, KeyValue, LeaseId, StoreStatus
@@ -15,6 +15,7 @@ from primacy.errors import Rejected
 from primacy.model import Epoch, NodeId, Revision
 from primacy.replication.backup_proofs import PROOF_KEY, Proofs
 from primacy.replication.records import (
+    CAUSES_PREFIX,
     DIVERGED_PREFIX,
     DURABILITY_KEY,
     EPOCH_KEY,

@@ -50,6 +50,7 @@ from primacy.cluster.planner.plan_rejoin import (
 from primacy.cluster.planner.plan_step_down import describe_hang
 from primacy.cluster.planner.plan_task import plan_task
 from primacy.cluster.policy import Policy
+from primacy.cluster.retention import BEFORE_HORIZON, is_before_horizon
 from primacy.cluster.upstreams import upstream_of
 from primacy.cluster.versions import is_due, series
 from primacy.cluster.view import DISK_FULL, View, has_pending_reinit, is_silent
@@ -80,13 +81,23 @@ def plan_replica(view: View, policy: Policy) -> Plan:
         return wait(f"{DISK_FULL}: it follows {record.node} again once there is space")
     if view.host.disk.error and view.engine.state is ServerState.STOPPED:
         return wait(f"the server stays down: {view.host.disk.error}", policy.lease_ttl_s)
-    step = plan_replacement(view, policy, record) or _next_step(view, policy, record)
+    step = (
+        _replace_if_too_old(view, policy, record)
+        or plan_replacement(view, policy, record)
+        or _next_step(view, policy, record)
+    )
     step = _unless_paused(view, unless_unreplicated(view, step))
     is_failing = type(step.action).__name__ in view.failures
     task = plan_task(view, policy) if step.action is None or is_failing else None
     if step.action is not None and not (task and isinstance(task.action, RestartAgent | EndTask)):
         return step
     return task or step
+
+
+def _replace_if_too_old(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:
+    if is_before_horizon(view) and view.engine.state in (ServerState.STOPPED, ServerState.RUNNING):
+        return plan_clone(view, policy, record, BEFORE_HORIZON)
+    return None
 
 
 def _next_step(view: View, policy: Policy, record: PrimaryRecord) -> Plan:

@@ -20,7 +20,7 @@ import msgspec
 
 from primacy.backup.archive import LABEL, Archive
 from primacy.backup.catalog import BASE_AHEAD_MAX_S, KEYS, SPARE
-from primacy.backup.claims import Claims, claim_epoch
+from primacy.backup.claims import Claims, claim_epoch, forget_claims
 from primacy.backup.clock_steps import ClockWatch
 from primacy.backup.keys import StoreCopy, is_backed_up
 from primacy.backup.state import AWAITED_KEY
@@ -35,6 +35,7 @@ from primacy.engines.archiving import BackupSource, LogPurged
 from primacy.errors import Compacted, Conflict, PrimacyError, Unavailable
 from primacy.model import Position, Revision
 from primacy.node.components import Components
+from primacy.node.policy import policy
 from primacy.operations.backup.access import in_thread, own_archive
 from primacy.operations.backup.engines import backup_adapter
 from primacy.operations.backup.idling import Idling
@@ -126,6 +127,8 @@ class Archiver:
             self._head_saved_s = self._clock.now_s()
             self._busy_count = 0
             self._publisher.update(archived=log.head.end, newest_log="")
+            kept = policy(config).epochs_kept
+            await forget_claims(self._store, claims, head_epoch=self._epoch, kept=kept)
             await self._run_duties(archive, source, log)
         finally:
             archive.storage.close()
