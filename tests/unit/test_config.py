@@ -439,3 +439,31 @@ def test_each_default_section_equals_an_empty_one_that_was_validated():
     defaults = [f.default for f in Config.model_fields.values() if isinstance(f.default, Section)]
     assert len(defaults) > 10
     assert defaults == [type(each)() for each in defaults]
+
+
+def test_choices_are_read_in_any_letter_case():
+    text = THREE_NODES + '[durability]\nacks = "Quorum"\non_timeout = "DEGRADE"\n'
+    text = text.replace('"mariadb"', '"PostgreSQL"\nstate_dir = "/Data"')
+    assert accepted(text) == accepted(text.lower().replace("/data", "/Data"))
+    assert accepted(text).cluster.state_dir == "/Data"
+
+
+def test_quoted_number_is_reported_once():
+    text = THREE_NODES.replace('0.0.2"', '0.0.1"\nbase_port = "9000"') + '[durability]\nacks = "1"'
+    _, problems = parse(tomllib.loads(text), Path())
+    assert [each.rule for each in problems] == ["must be a number, without quotes"] * 2
+    assert "'quorum' or 'all'" in mistakes(text.replace('"1"', '"most"'))["durability.acks"]
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        pytest.param(f"```toml{THREE_NODES}```", "Markdown", id="fences"),
+        pytest.param(f"{THREE_NODES}~~~\n", "Markdown", id="closing fence"),
+        pytest.param("a." * 2000 + "a = 1", "more than 32 parts", id="dotted key"),
+    ],
+)
+def test_unreadable_file_is_refused_with_its_cause(folder, text, cause):
+    (folder / "primacy.toml").write_text(text)
+    with pytest.raises(ConfigRejected, match=cause):
+        load(folder / "primacy.toml")

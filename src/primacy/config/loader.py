@@ -7,6 +7,7 @@ import tomllib
 import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -29,6 +30,10 @@ FIRST_MEMBER = "default"
 """In a directory with several local clusters, a link to the one that commands use."""
 LOCAL_DIRECTORY = ".primacy"
 CONFIG_VARIABLE = "PRIMACY_CONFIG"
+KEY_PARTS_MAX = 32
+_LONG_KEY = re.compile(
+    rf"""[\s\[]*+(?:(?:[\w-]++|"[^"]*+"|'[^']*+')\s*+\.\s*+){{{KEY_PARTS_MAX}}}"""
+)
 CONFIG_BYTES_MAX = 1 << 20
 
 HOST_DIRECTORY = Path("/etc/primacy")
@@ -64,12 +69,23 @@ def read_config_text(path: Path, *, bytes_max: int = CONFIG_BYTES_MAX) -> str:
         raise ConfigUnreadable(error.what, hint=hint) from error
 
 
+def parse_toml(text: str) -> dict[str, Any]:
+    """Raises `ValueError` or `RecursionError`. A dotted key takes the parser quadratic memory."""
+    for number, line in enumerate(text.split("\n"), 1):
+        if _LONG_KEY.match(line):
+            raise ValueError(f"the key in line {number} has more than {KEY_PARTS_MAX} parts")
+    return tomllib.loads(text)
+
+
 def syntax_problem(text: str, error: Exception) -> Problem:
     """Describe a TOML error. Curly quotes and no-break spaces are named, being hard to see."""
     rule = f"not TOML: {error}"
     if place := re.search(r"at line (\d+), column (\d+)\)$", rule):
-        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
-        if not found.isascii():
+        line = text.split("\n")[int(place[1]) - 1]
+        found = line[int(place[2]) - 1 :][:1]
+        if line.lstrip().startswith(("```", "~~~")):
+            rule += ". Remove this line, which is the fence of a Markdown code block"
+        elif not found.isascii():
             rule += f". Replace the character U+{ord(found):04X} {unicodedata.name(found, '')}"
     return Problem("file", "", rule)
 
@@ -78,7 +94,7 @@ def load(path: Path) -> Config:
     """Read and validate the file, including the permissions of its secret file."""
     text = read_config_text(path)
     try:
-        tree: dict[str, object] = tomllib.loads(text)
+        tree = parse_toml(text)
     except (ValueError, RecursionError) as error:
         raise ConfigRejected(str(path), (syntax_problem(text, error),)) from error
     config, problems = parse(tree, path.absolute().parent)
@@ -109,13 +125,16 @@ def parse(tree: dict[str, object], directory: Path) -> tuple[Config | None, list
                 found = _problem(each["loc"], each["type"], each["msg"], each["input"])
                 if is_retry and each["type"] == "too_short":
                     continue  # Only because the invalid nodes were left out.
-                if found not in problems and found.key not in bad_hosts:
+                if all(found.key != known.key for known in problems):
                     problems.append(found)
             rest = _without_invalid_keys(rest, [each["loc"] for each in error.errors()])
         else:
-            others = list(cross_problems(config))
+            invalid = {each.key for each in problems}
+            others = [each for each in cross_problems(config) if each.key not in invalid]
             if bad_hosts:  # Whether a malformed host is loopback cannot be known.
                 others = [each for each in others if each.key != "cluster.insecure"]
+            if any(key.endswith("_port") for key in invalid):  # Their defaults may collide.
+                others = [each for each in others if not each.key.endswith("_port")]
             return config, problems + others
     return None, problems
 
@@ -139,6 +158,7 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
         place = place[:3]
         message = "must be a string, a whole number, true or false"
     key = ".".join(place)
+    is_word = key == "durability.acks" and not str(value).isdigit()
     match kind:
         case "extra_forbidden":
             return Problem(key, _shown(value), f"unknown key{_suggestion(place)}")
@@ -146,7 +166,7 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
             return Problem(key, "", "is required")
         case "string_pattern_mismatch" | "literal_error" if str(value) != str(value).strip():
             return Problem(key, _shown(value), "has a space: remove it")
-        case "int_type" | "float_type" | "bool_type" if isinstance(value, str):
+        case "int_type" | "float_type" | "bool_type" if isinstance(value, str) and not is_word:
             wanted = "true or false" if kind == "bool_type" else "a number"
             return Problem(key, _shown(value), f"must be {wanted}, without quotes")
         case "string_pattern_mismatch" if place[-1] in ("site", "preferred_site", "dr_site"):
