@@ -178,9 +178,41 @@ async def test_worker_waits_for_its_name_to_become_free(store):
         with pytest.raises(Conflict, match="already exists"):
             await recipes.Group(store, "x", ttl_s=1).work("a", 1, None)
         task = await start(group.work("a", 1, lambda partition, _: started.put(partition)))
+        async with group.join("a0"):  # Its name begins with the awaited one.
+            await settle()
         assert not task.done()
     assert await started.get() == 0
     await stop(task)
+
+
+@in_loop
+async def test_member_that_stops_during_a_handover_lets_its_workers_clean_up(store):
+    group, may_finish, finished = recipes.Group(store, "x"), asyncio.Event(), []
+
+    async def worker(partition, _token):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await may_finish.wait()
+            finished.append(partition)
+
+    task = await start(group.work("a", 4, worker))
+    async with group.join("b", b"partitions=4"):
+        await settle()
+        task.cancel()
+        await settle()
+        may_finish.set()
+        await asyncio.wait([task])
+    assert task.cancelled()
+    assert sorted(finished) == [0, 1, 2, 3]
+
+
+@in_loop
+async def test_text_in_place_of_bytes_is_named(store):
+    with pytest.raises(Rejected, match="must be bytes, not str"):
+        await recipes.WorkQueue(store, "x").put("text")
+    with pytest.raises(Rejected, match="must be bytes, not str"):
+        await recipes.WatchedConfig(store, "c/").publish({"name": "text"})
 
 
 @in_loop
@@ -371,8 +403,8 @@ def test_dns_answers():
     many = [recipes.Instance("many", "127.0.0.1", port) for port in range(1, 100)]
     zone.load(web + many, {"localhost": {"127.0.0.2"}})
 
-    def ask(name, kind, *, is_udp=True):
-        wire = dns.message.make_query(name, kind).to_wire()
+    def ask(name, kind, *, is_udp=True, **options):
+        wire = dns.message.make_query(name, kind, **options).to_wire()
         return dns.message.from_wire(zone.answer(wire, is_udp=is_udp))
 
     assert set(map(str, ask("WEB.primacy", "A").answer[0])) == {"127.0.0.1", "127.0.0.2"}
@@ -380,6 +412,8 @@ def test_dns_answers():
     assert ask("many.primacy", "SRV").flags & dns.flags.TC
     assert len(ask("many.primacy", "SRV", is_udp=False).answer[0]) == 99
     assert ask("many.primacy", "AAAA").rcode() == dns.rcode.NOERROR
+    assert ask("web.primacy", "ANY").answer == ask("web.primacy", "A").answer
+    assert ask("web.primacy", "A", use_edns=1).rcode() == dns.rcode.BADVERS
     assert ask("none.primacy", "A").rcode() == dns.rcode.NXDOMAIN
     assert ask("other.test", "A").rcode() == dns.rcode.REFUSED
     rng = random.Random(1)

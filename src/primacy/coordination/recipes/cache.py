@@ -7,7 +7,7 @@ from typing import Self
 
 from primacy.coordination.api import KeyValue, Put, RangeResult, Store, Txn
 from primacy.coordination.pagination import read_snapshot
-from primacy.coordination.recipes.operations import background, retried
+from primacy.coordination.recipes.operations import background, checked_bytes, retried
 from primacy.errors import Compacted, Rejected
 from primacy.model import Revision
 
@@ -78,7 +78,9 @@ class WatchedConfig(Mapping[str, bytes]):
 
     async def publish(self, values: Mapping[str, bytes]) -> None:
         """Write the values in one transaction. All caches, this one too, see them shortly after."""
-        puts = tuple(Put(self._prefix + name, value) for name, value in values.items())
+        puts = tuple(
+            Put(self._prefix + name, checked_bytes(value)) for name, value in values.items()
+        )
         await self._store.txn(Txn(then=puts))
 
     async def updates(self) -> AsyncIterator[dict[str, bytes]]:

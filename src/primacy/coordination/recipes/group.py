@@ -8,7 +8,7 @@ import asyncio
 import hashlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 
 from primacy.coordination.api import Compare, Delete, Field, KeyValue, Store, Test, Txn
@@ -16,7 +16,7 @@ from primacy.coordination.contention import line_prefix
 from primacy.coordination.pagination import read_all
 from primacy.coordination.recipes.cache import WatchedConfig, snapshots
 from primacy.coordination.recipes.keys import DEFAULT_TTL_S, HeldKey, create, ephemeral_key, lost
-from primacy.coordination.recipes.operations import background, change_within, next_change, retried
+from primacy.coordination.recipes.operations import background, next_change, retried
 from primacy.errors import Conflict, Rejected
 
 PARTITIONS_MAX = 512
@@ -70,15 +70,21 @@ class Group:
         if not 1 <= partitions <= PARTITIONS_MAX:
             hint = f"Use 1 to {PARTITIONS_MAX}."
             raise Rejected(f"a group cannot have {partitions} partitions", hint=hint)
-        # The lease of a killed process with this name ends within one TTL, which a store can delay.
-        if (found := await self._store.range(self._members + member)).items:
-            await change_within(self._store, found.items[0].key, found.revision, 2 * self._ttl_s)
+        await self._wait_for_name(member)
         async with self.join(member, b"partitions=%d" % partitions) as own:
             try:
                 # In a task of its own: before Python 3.13, a failed TaskGroup breaks timeouts.
                 await asyncio.get_running_loop().create_task(self._run(own, partitions, worker))
             except ExceptionGroup as group:
                 raise group.exceptions[0] from None
+
+    async def _wait_for_name(self, member: str) -> None:
+        """A killed process's lease on this name ends within one TTL, which a store can delay."""
+        key = self._members + member
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2 * self._ttl_s):
+                while (found := await self._store.range(key)).items:
+                    await next_change(self._store, key, found.revision, is_prefix=False)
 
     async def _run(self, own: HeldKey, partitions: int, worker: Worker) -> None:
         running: dict[int, asyncio.Task[None]] = {}
@@ -107,9 +113,25 @@ class Group:
                 finally:  # The key's deletion must not overtake its creation.
                     await asyncio.wait([creation], timeout=self._ttl_s)
             if held is not None:
-                return await worker(partition, held.token)
+                return await _cancelled_once(partial(worker, partition, held.token))
             if (found := await retried(partial(store.range, key))).items:
                 await next_change(store, key, found.revision)
+
+
+async def _cancelled_once(work: Callable[[], Awaitable[None]]) -> None:
+    """Pass on only the first cancellation, so that a second does not interrupt the clean-up."""
+
+    async def run() -> None:
+        await work()
+
+    task = asyncio.get_running_loop().create_task(run())
+    was_cancelled = False
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            was_cancelled = was_cancelled or task.cancel()
+    task.result()
 
 
 def _share(items: dict[str, KeyValue], own: HeldKey, partitions: int) -> set[int]:

@@ -8,7 +8,7 @@ from typing import TypeVar
 from primacy.clock import SystemClock
 from primacy.coordination.api import KeyValue, Store
 from primacy.coordination.cleanup import in_background
-from primacy.errors import Compacted, OutcomeUnknown, Unavailable
+from primacy.errors import Compacted, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Revision
 
 T = TypeVar("T")
@@ -17,6 +17,12 @@ CLOCK = SystemClock()
 RETRY_S = 0.2
 
 background = in_background
+
+
+def checked_bytes(value: bytes) -> bytes:
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise Rejected(f"a value must be bytes, not {type(value).__name__}", hint="Encode it.")
+    return value
 
 
 async def get(store: Store, key: str) -> KeyValue | None:

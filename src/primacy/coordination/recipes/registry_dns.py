@@ -92,6 +92,8 @@ class Zone:
     def _fill(self, query: message.Message, response: message.Message) -> rcode.Rcode:
         if query.opcode() != opcode.QUERY or len(query.question) != 1:
             return rcode.NOTIMP
+        if query.edns > 0:
+            return rcode.BADVERS
         question = query.question[0]
         if not question.name.is_subdomain(self._origin) or question.rdclass != rdataclass.IN:
             return rcode.REFUSED
@@ -105,6 +107,8 @@ class Zone:
         return rcode.NOERROR if question.name in self._records else rcode.NXDOMAIN
 
     def _find(self, owner: name.Name, wanted: str) -> list[rrset.RRset]:
+        if wanted == "ANY":  # RFC 8482 allows an answer with the records of one type.
+            wanted = min((kind for kind, _ in self._records.get(owner, ())), default=wanted)
         texts = [text for kind, text in self._records.get(owner, ()) if kind == wanted]
         texts = random.sample(texts, min(len(texts), RECORDS_MAX))
         return [rrset.from_text_list(owner, RECORD_TTL_S, "IN", wanted, texts)] if texts else []

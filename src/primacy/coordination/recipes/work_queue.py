@@ -15,7 +15,7 @@ from primacy.coordination.contention import line_prefix
 from primacy.coordination.contexts import owned_context
 from primacy.coordination.pagination import read_all
 from primacy.coordination.recipes.keys import DEFAULT_TTL_S, HeldKey
-from primacy.coordination.recipes.operations import get, next_change, retried
+from primacy.coordination.recipes.operations import checked_bytes, get, next_change, retried
 from primacy.coordination.recipes.shared_locks import in_turn
 
 
@@ -82,7 +82,8 @@ class WorkQueue:
     async def put(self, payload: bytes) -> str:
         """Add an item of up to 1 MiB and return its id."""
         item_id = uuid.uuid4().hex
-        await self._store.txn(Txn(then=(Put(f"{self._prefix}items/{item_id}", payload),)))
+        put = Put(f"{self._prefix}items/{item_id}", checked_bytes(payload))
+        await self._store.txn(Txn(then=(put,)))
         return item_id
 
     async def size(self) -> int:
