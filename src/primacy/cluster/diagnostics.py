@@ -1,5 +1,6 @@
 """The store records of `primacy doctor` and `primacy drill`. No failover depends on them."""
 
+import re
 from typing import ClassVar, Literal
 
 import msgspec
@@ -17,6 +18,9 @@ DRILLED_EPOCH_KEY = "cluster/drilled-epoch"
 DRILLS_KEY = "cluster/drills"
 LEASE_RAISED_KEY = "cluster/lease-raised"
 """When `config apply` last raised the lease, in seconds since 1970."""
+
+DRILL_TABLE = re.compile(r"(.*\.)?\W?drill_[0-9a-f]{8}\W?")
+"""The table of a drill's test writes, with or without its schema and quotes."""
 
 DrillFault = Literal["host", "crash", "switchover"]
 

@@ -10,6 +10,7 @@ import msgspec
 
 from primacy.clock import Clock
 from primacy.cluster import actions as do
+from primacy.cluster.diagnostics import DRILL_TABLE
 from primacy.cluster.transactions import diverged_ended_txn, diverged_txn, loss_txn
 from primacy.cluster.view import View
 from primacy.cluster.view_builder import Records, ViewBuilder
@@ -49,7 +50,7 @@ class DivergenceHandler:
             await self._store.txn(
                 diverged_txn(diverged_record(view.node, found, self._clock.wall_s()))
             )
-            if not found.is_errant:  # Errant transactions were not lost in a failover.
+            if is_loss_by_failover(found):
                 await self._note_in_history(view.node, found)
         self._builder.diverged[action.epoch] = found
 
@@ -90,6 +91,13 @@ class DivergenceHandler:
             record, lost_count=lost_count, lost_path=f"{node}:{found.path}"
         )
         await self._store.txn(loss_txn(updated, mod))
+
+
+def is_loss_by_failover(found: Diverged) -> bool:
+    """Errant transactions are no such loss, and a drill reports on its own test writes."""
+    is_one_table = found.is_certain and len(found.tables) == 1
+    is_of_drill = is_one_table and DRILL_TABLE.fullmatch(found.tables[0])
+    return not found.is_errant and not is_of_drill
 
 
 def diverged_record(node: NodeId, found: Diverged, wall_s: float) -> DivergedRecord:

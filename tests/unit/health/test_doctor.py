@@ -19,6 +19,8 @@ from primacy.cli.commands.status import finding_lines
 from primacy.cluster.control.objectives import Objectives, measure
 from primacy.cluster.control.status import answer_of
 from primacy.cluster.diagnostics import Outdated
+from primacy.cluster.divergence import is_loss_by_failover
+from primacy.engines.api import Diverged
 from primacy.errors import Rejected
 from primacy.health.doctor.checks import CHECKS, GIB, examine, findings, results
 from primacy.health.doctor.results import DAY_S
@@ -240,3 +242,39 @@ def test_certificate_is_a_problem_for_its_last_two_weeks(holder, days, is_proble
     given = replace(given, admin_expires_s=end_s if holder == "admin" else 0)
     (result,) = [each for each in examine(given) if each.status != "ok"]
     assert (result.name, result.is_problem) == ("tls", is_problem)
+
+
+def test_node_that_was_down_during_a_comparison_is_named():
+    summary = compared(result="incomplete", reason="it did not take part", incarnation=None)
+    given = evidence(settings={"verify": {"every_s": DAY_S}}, comparison=summary)
+    (result,) = (each for each in examine(given) if each.name == "copies")
+    assert result.status == "unknown"
+    assert (
+        "b: not compared in full, because it did not take part; `primacy verify`" in result.message
+    )
+
+
+def test_replicas_that_lack_only_their_primary_need_no_repair():
+    nodes = {node: changed(report, is_receiving=False) for node, report in reports().items()}
+    stores = {node: each for node, each in evidence().status.stores.items() if node != A}
+    given = evidence(nodes=nodes, stores=stores)
+    answer = answer_of(given.status, findings(results(given)))
+    assert is_data_safe(answer).advice == "Start or repair a before another node fails."
+    remedies = [each.remedy for each in answer.findings if each.node in (B, C)]
+    assert [each.startswith("It waits for a ") for each in remedies] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("tables", "is_certain", "is_loss"),
+    [
+        (("drill_0123abcd",), True, False),
+        (("`app`.`drill_0123abcd`",), True, False),
+        (("app.public.drill_0123abcd",), True, False),
+        (("drill_0123abcd",), False, True),
+        (("drill_0123abcd", "orders"), True, True),
+        (("drill_bits",), True, True),
+        ((), True, True),
+    ],
+)
+def test_writes_of_a_drill_do_not_count_as_lost(tables, is_certain, is_loss):
+    assert is_loss_by_failover(Diverged(count=1, tables=tables, is_certain=is_certain)) == is_loss

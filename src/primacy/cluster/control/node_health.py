@@ -350,9 +350,15 @@ def _of_mismatch(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
     return NodeProblem(FindingCode.DATA_MISMATCH, status.mismatch, remedy)
 
 
+def _is_serving(snapshot: ClusterStatus, node: NodeId) -> bool:
+    return is_reporting(snapshot, node) and snapshot.nodes[node].state == "running"
+
+
 def _of_detached(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
     if snapshot.primary is None:
         remedy = f"It waits for a primary to be elected. {_SEE_WHY}"
+    elif not _is_serving(snapshot, snapshot.primary.node):
+        remedy = f"It waits for {snapshot.primary.node} to return or to be replaced. {_SEE_WHY}"
     elif cause := finding_of(status, FindingCode.CANNOT_STREAM):
         remedy = cause.remedy
     elif status.sealed_epoch > status.following_epoch:

@@ -10,7 +10,7 @@ from primacy.codes import FindingCode
 from primacy.health.doctor.results import DAY_S, critical, ok, unknown, warning
 from primacy.model import Finding
 from primacy.operations.evidence import Evidence
-from primacy.verification.display import unchecked_names
+from primacy.verification.display import in_words, unchecked_names
 from primacy.verification.records import JOB_KIND, Summary
 
 AGE_MAX_S = 30 * DAY_S
@@ -43,8 +43,13 @@ def check_copies(evidence: Evidence) -> Iterator[Finding]:
 
 def _agreement(summary: Summary) -> Finding:
     at = f"at {when(summary.finished_at_s)} UTC"
-    if any(each.result != "equal" for each in summary.nodes.values()):
-        return unknown(f"the comparison {at} did not find all present copies equal")
+    others = [
+        f"{node}: {in_words(each)}"
+        for node, each in summary.nodes.items()
+        if each.result != "equal"
+    ]
+    if others:
+        return unknown(f"in the comparison {at}, {'; '.join(others)}; `primacy verify` repeats it")
     but = f", but {names} cannot be compared" if (names := unchecked_names(summary)) else ""
     return ok(f"all copies were equal {at}{but}")
 

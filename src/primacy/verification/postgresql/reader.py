@@ -109,6 +109,8 @@ class PostgresReader:
                 if not is_open:
                     raise Unavailable("the database does not allow connections", hint="")
                 listed = self._query(_TABLES, database=database)
+            except TableGone:
+                continue
             except Unavailable as error:
                 tables.append(Table(TableName(database, "", ""), obstacle=error.what))
                 continue

@@ -9,6 +9,7 @@ from primacy.engines.postgresql.connection import BlockingConnection
 from primacy.engines.postgresql.readers import Access
 from primacy.engines.postgresql.text import encoded
 from primacy.errors import Corrupt, PrimacyError, Unavailable
+from primacy.verification.model import TableGone
 
 BEGIN = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 OPTIONS = (
@@ -20,6 +21,8 @@ OPTIONS = (
 )
 """They are given at login, so that RESET ALL returns to them."""
 
+_DATABASES = "SELECT datname FROM pg_database WHERE datconnlimit <> -2"
+"""A failed login has no error code. The limit is -2 while the database is being dropped."""
 _ONLY_ON_REQUEST = 1 << 30
 _DAMAGE = ("XX001", "XX002")
 _UNREADABLE = ("58P01", "58030", "XX000")
@@ -49,6 +52,8 @@ class Session:
                     pass
                 return cursor.fetchall() if cursor.description else []
         except (psycopg.Error, OSError, UnicodeError) as error:
+            if database and self._connection is None and (database,) not in self.rows(_DATABASES):
+                raise TableGone(f"in the dropped database {database}") from error
             raise translated(error) from error
 
     def exported_snapshot(self) -> str:

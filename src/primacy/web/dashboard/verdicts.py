@@ -11,6 +11,7 @@ import msgspec
 from primacy.cluster.control.answers import ClusterAnswer, NodeAnswer
 from primacy.cluster.control.display import when
 from primacy.cluster.control.findings import degraded_remedy
+from primacy.codes import FindingCode
 from primacy.model import Finding
 
 
@@ -100,9 +101,15 @@ def _replicated(status: ClusterAnswer, acks: int) -> Verdict:
     if "disputed" in _comparison_results(status):
         reason = "The copies of the data differ, and no vote can decide."
         return Verdict("warn", "Review needed", reason, "Run `primacy verify`.")
-    unhealthy = [node.node for node in status.nodes if not node.is_healthy]
-    if unhealthy:
+    if unhealthy := [node.node for node in status.nodes if not node.is_healthy]:
+        if status.primary is None or status.primary in unhealthy:
+            detached = {
+                each.node for each in status.findings if each.code == FindingCode.NOT_RECEIVING
+            }
+            unhealthy = [node for node in unhealthy if node not in detached]
         advice = f"Start or repair {', '.join(unhealthy)} before another node fails."
+        if not unhealthy:
+            advice = "The replicas are waiting for a primary."
         return Verdict("warn", "Yes, with less redundancy", reason, advice)
     if missing := _missing_backups(status):
         reason += " Replicas also copy mistakes, such as a dropped table."
