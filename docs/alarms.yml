@@ -73,6 +73,7 @@ groups:
       - alert: PrimacyDivergedTransactions
         expr: >-
           max by (cluster, peer) (primacy_diverged_transactions) > 0
+        for: 2m
         labels:
           severity: warning
         annotations:
@@ -93,8 +94,26 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "the primacy agent at {{ $labels.instance }} does not answer"
           runbook: docs/manual/troubleshooting.md#primacyagentdown
+      - alert: PrimacyStoreFilling
+        expr: >-
+          max by (cluster, resource) (primacy_store_quota_used_ratio) >= 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the store of {{ $labels.cluster }} is running out of {{ $labels.resource }}"
+          runbook: docs/manual/troubleshooting.md#primacystorefilling
+      - alert: PrimacyIdsRunningOut
+        expr: >-
+          max by (cluster, kind) (primacy_database_unfrozen_ids) > 1000000000
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "PostgreSQL in {{ $labels.cluster }} is running out of {{ $labels.kind }} IDs"
+          runbook: docs/manual/troubleshooting.md#primacyidsrunningout
       - alert: PrimacyStoreNoMajority
         expr: >-
           primacy_store_is_current == 0
@@ -207,7 +226,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the doctor has a critical finding in {{ $labels.cluster }}"
+          summary: "the doctor has a critical finding about {{ $labels.check }} in {{ $labels.cluster }}"
           runbook: docs/manual/troubleshooting.md#primacydoctorcritical
       - alert: PrimacyDoctorWarning
         expr: >-
@@ -216,7 +235,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "the doctor has a warning for {{ $labels.cluster }}"
+          summary: "the doctor has a warning about {{ $labels.check }} for {{ $labels.cluster }}"
           runbook: docs/manual/troubleshooting.md#primacydoctorwarning
       - alert: PrimacyPaused
         expr: >-

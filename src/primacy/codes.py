@@ -82,6 +82,7 @@ class FindingCode(StrEnum):
     # The cluster as a whole.
     NO_MAJORITY = "no-majority"
     STORE_UNREADABLE = "store-unreadable"
+    STORE_FILLING = "store-filling"
     NO_PRIMARY = "no-primary"
     PAUSED = "paused"
     DEGRADED = "degraded"
@@ -139,6 +140,7 @@ class FindingCode(StrEnum):
     UNSUPPORTED_TABLES = "unsupported-tables"
     UNSUPPORTED_TABLESPACES = "unsupported-tablespaces"
     UNLOGGED_TABLES = "unlogged-tables"
+    IDS_RUNNING_OUT = "ids-running-out"
     SLOTS_LOST = "slots-lost"
 
     # The data.

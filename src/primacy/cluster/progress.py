@@ -22,6 +22,7 @@ _MAY_STOP_THE_SERVER = (
 _ENDS_A_CRASH_LOOP = (do.Clone, do.Reseed, do.Relink, do.Open)
 """The crashes of a primary cause failovers, which have their own back-off."""
 
+ERROR_CHARS_MAX = 300
 _HOST_ERRORS = (
     "no space",
     *(os.strerror(code).lower() for code in (*DISK_ERRORS, errno.EMFILE, errno.EFBIG)),
@@ -36,7 +37,7 @@ class ProgressTracker:
     def __init__(self, now_s: float) -> None:
         self._heartbeat = 0
         self._heartbeat_at_s = now_s
-        self._write_error = ""
+        self._heartbeat_error = self._write_error = ""
         self._write_error_since_s = now_s
         self._positions: dict[NodeId, tuple[object, float]] = {}
         self._started_at_s: float | None = None
@@ -44,6 +45,7 @@ class ProgressTracker:
 
     def note_heartbeat(self, error: str, now_s: float) -> None:
         """Record the result of a heartbeat. `error` is empty if it succeeded."""
+        self._heartbeat_error = error[:ERROR_CHARS_MAX]
         if not self._write_error:
             self._write_error_since_s = now_s
         is_of_the_host = any(text in error.lower() for text in _HOST_ERRORS)
@@ -65,7 +67,7 @@ class ProgressTracker:
             self._heartbeat = seen.heartbeat
             self._heartbeat_at_s = asked_at_s
         if seen.is_read_only:
-            self._write_error = ""
+            self._heartbeat_error = self._write_error = ""
         if self._started_at_s is None or asked_at_s < self._started_at_s:
             return None
         if asked_at_s - self._started_at_s >= EARLY_EXIT_S:
@@ -85,6 +87,7 @@ class ProgressTracker:
             self._positions[node] = (state, since_s if known == state else now_s)
         return ProgressView(
             heartbeat_age_s=now_s - self._heartbeat_at_s,
+            heartbeat_error=self._heartbeat_error,
             write_error=self._write_error,
             write_error_for_s=now_s - self._write_error_since_s if self._write_error else 0.0,
             unmoved_for_s={node: now_s - at_s for node, (_, at_s) in self._positions.items()},

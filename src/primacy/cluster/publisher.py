@@ -26,7 +26,7 @@ from primacy.coordination.records import read_prefix
 from primacy.engines.api import ServerState
 from primacy.errors import PrimacyError
 from primacy.model import ORIGIN, NodeId, Position, Revision
-from primacy.replication.records import DECISIONS_PREFIX, Decision, NodeStatus
+from primacy.replication.records import DECISIONS_PREFIX, Decision, DivergedRecord, NodeStatus
 from primacy.runtime.features import Level
 from primacy.telemetry import Event, Sink
 
@@ -189,8 +189,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
     acted on.
     """
     engine = view.engine
-    diverged = [each for each in view.store.diverged.values() if each.node == view.node]
-    undismissed = [each for each in diverged if not each.dismissed_wall_s]
+    undismissed = _undismissed(view)
     members = view.store.durability.members if view.store.durability else ()
     # Under load, some commit is always waiting briefly for its acknowledgement.
     waiting = engine.sending.waiting_commits if view.blocked_for_s >= BLOCKED_SHOWN_AFTER_S else 0
@@ -222,6 +221,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         waiting_commits=waiting,
         ack_on=engine.sending.ack_on,
         heartbeat=engine.heartbeat,
+        heartbeat_error=view.progress.heartbeat_error,
         heartbeat_age_s=round(engine.heartbeat_age_s, 3),
         lease_left_s=round(view.lease.left_s, 3) if view.lease else None,
         diverged_count=sum(each.count for each in undismissed),
@@ -248,6 +248,11 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         bad_donors=tuple(sorted(view.damage.bad_donors)),
         wall_s=view.wall_s,
     )
+
+
+def _undismissed(view: View) -> list[DivergedRecord]:
+    own = (each for each in view.store.diverged.values() if each.node == view.node)
+    return [each for each in own if not each.dismissed_wall_s]
 
 
 def _rounded_suspicion(view: View) -> dict[NodeId, float]:
@@ -278,6 +283,7 @@ def _without_volatile_fields(status: NodeStatus) -> NodeStatus:
         is_lag_growing=False,
         path=(),
         heartbeat=0,
+        heartbeat_error="",
         heartbeat_age_s=0.0,
         lease_left_s=None,
         waiting_commits=min(status.waiting_commits, 1),

@@ -209,6 +209,8 @@ class ProgressView:
 
     heartbeat_age_s: float = 0.0
     """Unlike the observation's figure, it also grows while the server cannot be observed."""
+    heartbeat_error: str = ""
+    """The error of the last heartbeat, whatever its cause."""
     write_error: str = ""
     """The error of this host with which heartbeats fail."""
     write_error_for_s: float = 0.0

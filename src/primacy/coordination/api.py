@@ -26,6 +26,8 @@ TXN_PARTS_MAX = 128
 RANGE_ITEMS_MAX = 10_000
 """The limits of one request. Exceeding one raises `Rejected`, but a long result is truncated."""
 
+NEARLY_USED_SHARE = 0.8
+
 LEASE_TTL_MAX_S = 86_400.0
 """The longest lease: one day."""
 
@@ -153,6 +155,23 @@ class WatchBatch(msgspec.Struct, frozen=True):
     changes: tuple[Change, ...]
 
 
+class Quota(msgspec.Struct, frozen=True):
+    """The use of something that the store refuses to applications at `limit`."""
+
+    used: int
+    limit: int
+    largest_prefix: str = ""
+    """Set for a quota on keys or their size that is nearly used."""
+
+    @property
+    def share(self) -> float:
+        return self.used / max(1, self.limit)
+
+    @property
+    def is_nearly_used(self) -> bool:
+        return self.share >= NEARLY_USED_SHARE
+
+
 class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One member's view of the store."""
 
@@ -168,6 +187,8 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why this member may not vote, if its peers refuse it."""
     membership: Membership | None = None
     """The last Raft configuration applied here. None until the members have been changed."""
+    quotas: dict[str, Quota] = {}
+    """Those of bytes, keys, leases, connections and watches, as far as the store has them."""
 
 
 class Store(Protocol):

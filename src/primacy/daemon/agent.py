@@ -214,7 +214,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
 
 
 def _start_upkeep(
-    parts: Components, lifecycle: ProcessLifecycle, store: Store, tasks: asyncio.TaskGroup
+    parts: Components, lifecycle: ProcessLifecycle, store: DeclaredStore, tasks: asyncio.TaskGroup
 ) -> None:
     state_dir = parts.config.state_dir(parts.node)
     tasks.create_task(sync_feature_level(parts, store, lifecycle.name), name="feature-level")

@@ -24,6 +24,8 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
     """Those of applications, without replicas and the agent."""
     long_transactions: tuple[OpenTransaction, ...] = ()
     """The oldest first."""
+    id_ages: dict[str, int] = {}
+    """On PostgreSQL, the ages of the oldest unfrozen "transaction" and "multixact" IDs."""
 
 
 @runtime_checkable

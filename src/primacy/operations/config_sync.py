@@ -13,7 +13,6 @@ import fcntl
 import math
 import os
 import threading
-import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from itertools import product
@@ -25,7 +24,7 @@ from primacy.clock import Clock
 from primacy.config import Config, Problem, parse
 from primacy.config.changes import changes, digest, is_moved, refusals
 from primacy.config.live import adopt_live_settings, adopt_nodes, adopt_sites
-from primacy.config.loader import syntax_problem
+from primacy.config.loader import parse_toml, syntax_problem
 from primacy.coordination.api import Put, Store, Txn
 from primacy.engines.trust import check_loadable
 from primacy.errors import PrimacyError, Rejected
@@ -308,7 +307,7 @@ async def adopted_node_changes(
 
 def parsed(text: str, directory: Path) -> tuple[Config | None, list[Problem]]:
     try:
-        return parse(tomllib.loads(text), directory)
+        return parse(parse_toml(text), directory)
     except (ValueError, RecursionError) as error:
         return None, [syntax_problem(text, error)]
 

@@ -233,6 +233,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a write counts as acknowledged once received or once applied."""
     heartbeat: int = 0
     heartbeat_age_s: float = 0.0
+    heartbeat_error: str = ""
+    """Why the last heartbeat failed, on a primary."""
     lease_left_s: float | None = None
     """Set only while the node holds the primary record."""
     diverged_count: int = 0

@@ -180,6 +180,12 @@ def _of_usage(make: _MetricFactory, vitals: Vitals | None) -> Iterator[Metric]:
         ),
     ):
         yield make.gauge(name, text, value)
+    yield make.gauges(
+        "database_unfrozen_ids",
+        "Age of PostgreSQL's oldest unfrozen transaction or multixact ID.",
+        ("kind",),
+        [((kind,), age) for kind, age in activity.id_ages.items()] if activity else [],
+    )
 
 
 def _of_member(make: _MetricFactory, facts: Facts) -> Iterator[Metric]:
@@ -198,6 +204,12 @@ def _of_member(make: _MetricFactory, facts: Facts) -> Iterator[Metric]:
         "store_has_leader",
         "1 if this member knows a leader of the store.",
         float(store.leader is not None),
+    )
+    yield make.gauges(
+        "store_quota_used_ratio",
+        "The used share of each of the store's quotas.",
+        ("resource",),
+        [((resource,), quota.share) for resource, quota in store.quotas.items()],
     )
     yield make.gauge("store_term", "Raft's term: grows with each election.", store.term)
     yield make.gauge(

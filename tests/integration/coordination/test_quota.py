@@ -4,11 +4,14 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 
 import pytest
+from tests.unit.operations.evidences import evidence
 
 import primacy
 from primacy.coordination.api import Delete, Put, Txn
-from primacy.coordination.embedded import quota
+from primacy.coordination.embedded import listener, quota
 from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.health.doctor.store_space import check_store_space
+from primacy.recipes import WorkQueue
 from primacy.replication.records import PRIMARY_KEY
 
 pytestmark = pytest.mark.integration
@@ -38,6 +41,67 @@ async def test_cluster_keeps_working_when_the_quota_is_used_up(cluster, monkeypa
         ahead = await agent.txn(put("cluster/y"))
         monkeypatch.undo()
         assert (await queued).revision > ahead.revision
+
+
+async def test_queue_that_has_filled_the_store_can_be_drained(cluster, monkeypatch):
+    monkeypatch.setattr(quota, "STORE_BYTES_MAX", 100_000)
+    async with cluster.running(), cluster.client() as app:
+        queue = WorkQueue(app, "mail")
+        with suppress(Rejected):
+            while True:
+                await queue.put(bytes(30_000))
+        async with queue.lead() as leader:
+            for _ in range(await queue.size()):
+                await leader.finish(await leader.take())
+        await queue.put(b"fits again")
+        assert await queue.size() == 1
+
+
+async def test_each_quota_is_announced_until_its_remedy_is_followed(cluster, monkeypatch):
+    monkeypatch.setattr(quota, "STORE_BYTES_MAX", 10_000)
+    monkeypatch.setattr(quota, "KEYS_MAX", 10)
+    monkeypatch.setattr(quota, "LEASES_MAX", 2)
+
+    async def announced():
+        members = []
+        async with asyncio.timeout(60):
+            while len({each.applied_index for each in members}) != 1:
+                members = [await app.status(node) for node in cluster.nodes]
+        found = check_store_space(evidence(stores={each.node: each for each in members}))
+        return {each.item: each for each in found if each.status != "ok"}
+
+    async with cluster.running(), cluster.client() as app:
+        await app.txn(put("primacy/queues/mail/items/1", 7300))
+        for number in range(7):
+            await app.txn(put(f"flags/{number}/on"))
+        lease = await app.grant(600)
+        found = await announced()
+        assert {name: each.is_problem for name, each in found.items()} == {
+            "bytes": True,
+            "keys": False,
+            "leases": True,
+        }
+        assert found["bytes"].message.endswith("the largest prefix is 'primacy/queues/mail/'")
+        assert found["keys"].message.endswith("8 of 9, and the largest prefix is 'flags/'")
+        await app.txn(Txn(then=(Delete("primacy/queues/mail/items/1"),)))
+        await app.revoke(lease.lease)
+        assert not await announced()
+
+        async with app.watch("flags/0/on", from_revision=1) as batches:
+            await anext(batches)
+            monkeypatch.setattr(listener, "CONNECTIONS_MAX", 1)
+            assert list(await announced()) == ["connections"]
+        async with asyncio.timeout(60):
+            while await announced():  # The watch ends on a connection of its own.
+                pass
+
+        monkeypatch.setattr(listener, "CONNECTIONS_MAX", 0)
+        monkeypatch.setattr(listener.Connection, "is_idle", False)
+        async with cluster.client() as late:
+            with pytest.raises(Unavailable, match=r"limit of connections\. Stop clients"):
+                await late.status()
+            monkeypatch.undo()
+            assert (await late.txn(put("again"))).is_success
 
 
 @pytest.mark.soak

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 
 import psycopg
 import pytest
@@ -19,6 +19,8 @@ from tests.integration.postgresql.conftest import (
 )
 
 from primacy.engines.postgresql.programs import find_bin_dir
+from primacy.operations.verify.copies import reader_for
+from primacy.verification.model import Range, TableGone
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 soak = pytest.mark.soak
@@ -64,6 +66,15 @@ def test_a_switchover_needs_no_crash_recovery(cluster):
     assert "database system was shut down at" in text
     assert "interrupted" not in text
     assert write_is_replicated(cluster)
+
+
+def test_tables_of_a_database_that_is_dropped_during_a_comparison_are_gone(cluster):
+    in_postgres(cluster, "CREATE DATABASE brief")
+    with closing(reader_for(cluster.config, cluster.primary)) as reader:
+        table = next(each.name for each in reader.tables() if each.name.database == "brief")
+        in_postgres(cluster, "DROP DATABASE brief")
+        with pytest.raises(TableGone):
+            reader.digest(Range(table))
 
 
 def test_locks_and_reports_do_not_hold_up_a_failover(cluster):

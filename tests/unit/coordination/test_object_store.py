@@ -10,6 +10,7 @@ from tests.unit.coordination.virtual_time import VirtualTime
 from primacy.coordination.api import Delete, Put, Range, Txn, absent
 from primacy.coordination.backends import object_log, object_store
 from primacy.errors import LeaseLost, OutcomeUnknown, Rejected, Unavailable
+from primacy.recipes import WorkQueue
 
 
 class Register:
@@ -132,12 +133,32 @@ def test_full_store_still_serves_the_cluster_and_can_be_emptied():
             assert (await store.txn(Txn(then=(Put(f"cluster/{key}", b"7"),)))).is_success
         with pytest.raises(Rejected, match="full"):
             await store.txn(Txn(then=(Put("cluster/epoch", b"8"), Put("app/more", b""))))
+        quota = (await store.status()).quotas["bytes"]
+        assert quota.share > 1
+        assert quota.largest_prefix == "app/"
         stored = register.data
         page = await store.txn(Txn(then=(Range("app/", is_prefix=True, limit=1, after="app/0"),)))
         assert [each.key for each in page.results[0].items] == ["app/1"]
         assert register.data == stored
         await store.txn(Txn(then=(Delete("", is_prefix=True),)))
         assert (await store.txn(Txn(then=(Put("app/again", b""),)))).is_success
+
+    register.run(client)
+
+
+def test_queue_that_has_filled_the_store_can_be_drained():
+    register = Register()
+
+    async def client(store):
+        queue = WorkQueue(store, "mail")
+        with suppress(Rejected):
+            while True:
+                await queue.put(register.random.randbytes(30_000))
+        async with queue.lead() as leader:
+            for _ in range(await queue.size()):
+                await leader.finish(await leader.take())
+        await queue.put(b"fits again")
+        assert await queue.size() == 1
 
     register.run(client)
 

@@ -20,6 +20,7 @@ from primacy.cluster.control.objectives import Objectives, measure
 from primacy.cluster.control.status import answer_of
 from primacy.cluster.diagnostics import Outdated
 from primacy.cluster.divergence import is_loss_by_failover
+from primacy.coordination.api import Quota
 from primacy.engines.api import Diverged
 from primacy.errors import Rejected
 from primacy.health.doctor.checks import CHECKS, GIB, examine, findings, results
@@ -51,8 +52,17 @@ def with_clocks(*errors_s):
     }
 
 
+def with_quota(percent):
+    members = evidence().status.stores
+    return members | {B: changed(members[B], quotas={"keys": Quota(percent, 100)})}
+
+
 def with_rule(rule):
-    return {"cluster": {"engine": "postgresql"}, "postgresql": {"hba": [rule]}}
+    return {
+        "cluster": {"engine": "postgresql"},
+        "postgresql": {"hba": [rule]},
+        "router": {"interrupted_commits": "wait"},
+    }
 
 
 SUBSCRIPTION = Finding("writers", "critical", "s does not wait", "Alter s.", is_problem=True)
@@ -113,6 +123,9 @@ CASES = [
     ("processes", {"vitals": {"saturated_router": (2, 8)}}),
     ("processes", {"vitals": {"failed_tasks": ["repair (KeyError: 'slot')"]}}),
     ("notifications", {"settings": {"notify": {"webhook_file": ""}}}),
+    ("retries", {"settings": {"cluster": {"engine": "postgresql"}}}),
+    ("store-space", {"stores": with_quota(80)}),
+    ("", {"stores": with_quota(79)}),
     ("disk-space", {"vitals": {"free_bytes": 5 * GIB}}),
     ("availability disk-space", {"nodes": reports(is_disk_full=True)}),
 ]

@@ -11,6 +11,7 @@ from primacy.backup.state import BackupState
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.diagnostics import Drill, Vitals
 from primacy.config import parse
+from primacy.coordination.api import Quota
 from primacy.coordination.jobs import Job
 from primacy.health.doctor.checks import GIB
 from primacy.health.doctor.results import DAY_S
@@ -75,7 +76,9 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=N
         durability=durability(),
         nodes=reports(),
         comparison=compared(),
-        stores={name: member(name) for name in config.members},
+        stores={
+            name: changed(member(name), quotas={"keys": Quota(1, 100)}) for name in config.members
+        },
         objectives=roster(config).objectives,
     )
     good = Vitals(

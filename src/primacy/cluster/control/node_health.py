@@ -258,11 +258,12 @@ def _of_primary(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | No
         status, FindingCode.OPEN_TRANSACTION, FindingCode.DISK_FAILED, FindingCode.WRITES_FAIL
     )
     if silent_s >= NO_HEARTBEAT_AFTER_S and not is_explained:
-        return NodeProblem(
-            FindingCode.NO_HEARTBEAT,
-            f"has written no heartbeat for {silent_s:.0f} s: does a session lock its tables?",
-            "End the session or transaction that blocks writes on the primary.",
-        )
+        message = f"has written no heartbeat for {silent_s:.0f} s"
+        remedy = "Look for a session or transaction that blocks writes on the primary, and end it."
+        if status.heartbeat_error:
+            message += f": {status.heartbeat_error}"
+            remedy = "Remove the cause of this error on the primary."
+        return NodeProblem(FindingCode.NO_HEARTBEAT, message, remedy)
     return None
 
 

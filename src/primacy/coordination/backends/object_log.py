@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from primacy.coordination.api import Put
+from primacy.coordination.api import Put, Quota
 from primacy.coordination.embedded.access import CLUSTER_PREFIX
 from primacy.coordination.embedded.commands import (
     Body,
@@ -23,6 +23,8 @@ from primacy.coordination.embedded.commands import (
     encoded,
 )
 from primacy.coordination.embedded.kv import Kv
+from primacy.coordination.embedded.quota import CONSUMER_KEY
+from primacy.coordination.embedded.usage import key_quota
 from primacy.errors import Corrupt, Rejected
 from primacy.model import LogIndex, Term
 from primacy.runtime.decoding import from_msgpack
@@ -124,11 +126,17 @@ class ObjectLog:
         keys = [
             op.key for op in ops if isinstance(op, Put) and not ALWAYS_ADMITTED.fullmatch(op.key)
         ]
-        is_cluster = all(key.startswith(CLUSTER_PREFIX) for key in keys)
-        limit = CLUSTER_BYTES_MAX if is_cluster else APPLICATION_BYTES_MAX
+        has_reserve = all(
+            key.startswith(CLUSTER_PREFIX) or CONSUMER_KEY.search(key) for key in keys
+        )
+        limit = CLUSTER_BYTES_MAX if has_reserve else APPLICATION_BYTES_MAX
         if keys and len(self._snapshot) > limit and self._snapshot_index < self.kv.index:
             self._take_snapshot()  # Keys may have been deleted since the last one.
         return not keys or len(self._snapshot) <= limit
+
+    def quota(self) -> Quota:
+        """The size is that of the last snapshot, which a running cluster renews within a minute."""
+        return key_quota(self.kv, len(self._snapshot), APPLICATION_BYTES_MAX)
 
     def extended(self, requests: Sequence[tuple[bytes, Request]]) -> bytes:
         """Return the value to store so that these requests take effect next."""

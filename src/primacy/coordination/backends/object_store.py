@@ -125,7 +125,8 @@ class ObjectStore:
                 await self._call(None)
                 found = self._log.kv.range(page)
                 return TxnResult(is_success=True, revision=found.revision, results=(found,))
-        return cast(Committed, await self._call(Commit(txn))).result
+            case _:
+                return cast(Committed, await self._call(Commit(txn))).result
 
     async def grant(self, ttl_s: float) -> Lease:
         check_request(Grant(ttl_s))
@@ -139,7 +140,8 @@ class ObjectStore:
 
     async def status(self) -> StoreStatus:
         await self._call(None)
-        return external_status(self._service, self._log.kv.revision)
+        status = external_status(self._service, self._log.kv.revision)
+        return msgspec.structs.replace(status, quotas={"bytes": self._log.quota()})
 
     def watch(
         self, key: str, *, is_prefix: bool = False, from_revision: Revision

@@ -45,7 +45,7 @@ from primacy.coordination.embedded.commands import (
     Write,
 )
 from primacy.coordination.embedded.connection import BEHIND, Connection, Credentials, connected
-from primacy.coordination.embedded.failures import raised_by
+from primacy.coordination.embedded.failures import NO_CONNECTIONS, raised_by
 from primacy.coordination.embedded.protocol import WatchKeys
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease, RequestBody
 from primacy.coordination.guarantees import ALL, Guarantee
@@ -244,6 +244,8 @@ class StoreClient:
                 last = error.what
             else:
                 return _accepted(answer)
+        if last == NO_CONNECTIONS.what:
+            raise raised_by(NO_CONNECTIONS)
         raise self._tls_failure() or Unavailable(
             f"no member of the store answers: {last}", hint=CUT_OFF
         )
@@ -429,6 +431,9 @@ class StoreClient:
             self._try_next(node)  # The caller may have timed out because of this member.
             raise
         self._untrusted.pop(node, None)
+        if answer == NO_CONNECTIONS:  # Another member may have room.
+            connection.close()
+            raise raised_by(NO_CONNECTIONS)
         return answer
 
     async def _ask_patiently(
@@ -495,6 +500,8 @@ class StoreClient:
 
     def _gave_up(self, last: PrimacyError | None) -> Unavailable:
         why = "no attempt was made" if last is None else last.what
+        if why == NO_CONNECTIONS.what:
+            return Unavailable(why, hint=NO_CONNECTIONS.hint)
         is_connected = any(not each.is_lost for each in self._connections.values())
         return self._tls_failure() or Unavailable(
             f"the store did not answer within {self._within_s:.1f} s ({why})",

@@ -14,6 +14,12 @@ from primacy.errors import (
     Unavailable,
 )
 
+NO_CONNECTIONS = Failure(
+    Refusal.UNAVAILABLE,
+    "the store's member has reached its limit of connections",
+    "Stop clients that are not needed, and share one client within each process.",
+)
+
 
 def raised_by(failure: Failure) -> PrimacyError:
     """Return the exception for a failure. Retry logic should inspect `failure.refusal`."""

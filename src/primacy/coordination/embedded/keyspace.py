@@ -117,6 +117,10 @@ class KeySpace:
             return list(self._keys_with(key))
         return [key] if key in self._items else []
 
+    def sample(self, count: int) -> list[KeyValue]:
+        """Return at most `count` items, evenly spread over the keys."""
+        return [self._items[key] for key in self._order[:: len(self._order) // count + 1]]
+
     def load(self, items: Iterable[KeyValue]) -> None:
         """Add items in the order in which `frozen` returned them."""
         for item in items:

@@ -112,6 +112,9 @@ class Kv:
     def get(self, key: str) -> KeyValue | None:
         return self._keys.get(key)
 
+    def sample(self, count: int) -> list[KeyValue]:
+        return self._keys.sample(count)
+
     def range(self, op: Range) -> RangeResult:
         """Read the applied state. The caller must validate `op` with `problem_with_range`."""
         return self._keys.range(op, self.revision)

@@ -13,11 +13,14 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import cast
 
+from msgspec.structs import replace
+
 from primacy.clock import Clock
-from primacy.coordination.api import WatchBatch
+from primacy.coordination.api import Quota, WatchBatch
 from primacy.coordination.embedded import quota
 from primacy.coordination.embedded.access import CLUSTER_PREFIX, NO_CERTIFICATE, UserAccess
-from primacy.coordination.embedded.commands import Failure, Refusal, Write, rejected
+from primacy.coordination.embedded.commands import Failure, Refusal, StatusRead, Write, rejected
+from primacy.coordination.embedded.failures import NO_CONNECTIONS
 from primacy.coordination.embedded.keyspace import matches
 from primacy.coordination.embedded.member import BUSY, StoreMember
 from primacy.coordination.embedded.protocol import (
@@ -57,7 +60,7 @@ At the limit, the longest idle connection is closed, and its client reconnects w
 is idle, the new one is refused.
 """
 
-ANONYMOUS_S = 2.0
+REFUSED_S = 2.0
 
 WATCHES_MAX = 4000
 """The watch limit of one member. A client that is refused tries another member."""
@@ -117,9 +120,9 @@ class Connection(asyncio.Protocol):
         if holder is not None and holder.kind is Kind.USER:
             self.user = self._listener.access_of(holder.name)
         if holder is None and self._listener.network.requires_tls:
-            transport.set_protocol(_Anonymous(transport))
+            transport.set_protocol(_Refused(transport, NO_CERTIFICATE))
         elif not self._listener.admit(self):
-            transport.abort()
+            transport.set_protocol(_Refused(transport, NO_CONNECTIONS))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.watches.clear()
@@ -159,15 +162,16 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
 
-class _Anonymous(asyncio.Protocol):
-    """Tells a client without a certificate why it is refused. It takes no connection slot."""
+class _Refused(asyncio.Protocol):
+    """Tells a client why it is refused. It takes no connection slot."""
 
-    def __init__(self, transport: asyncio.Transport) -> None:
+    def __init__(self, transport: asyncio.Transport, refusal: Failure) -> None:
         self._transport = transport
-        self._timer = asyncio.get_running_loop().call_later(ANONYMOUS_S, transport.abort)
+        self._refusal = refusal
+        self._timer = asyncio.get_running_loop().call_later(REFUSED_S, transport.abort)
 
     def data_received(self, _data: bytes) -> None:
-        self._transport.write(encode_frame(payload_of(Response(1, NO_CERTIFICATE))))
+        self._transport.write(encode_frame(payload_of(Response(1, self._refusal))))
         self._transport.close()
 
     def connection_lost(self, _error: Exception | None) -> None:
@@ -247,7 +251,18 @@ class StoreListener:
             asyncio.get_running_loop().call_soon(self._start_queued)
         connection.outstanding_count -= 1
         tickets = connection.user.tickets_for(reply.body) if connection.user else {}
-        connection.send(Response(number, reply.body, tickets))
+        body = reply.body
+        if isinstance(body, StatusRead) and connection.user is None:  # Users may not see all keys.
+            body = StatusRead(replace(body.status, quotas=self._quotas()))
+        connection.send(Response(number, body, tickets))
+
+    def _quotas(self) -> dict[str, Quota]:
+        """Idle connections do not count, because they make way for new ones."""
+        busy = [each for each in self._connections if not each.is_idle]
+        return quota.quotas_of(self._member.kv) | {
+            "connections": Quota(len(busy), CONNECTIONS_MAX),
+            "watches": Quota(sum(len(each.watches) for each in busy), WATCHES_MAX),
+        }
 
     def on_changes(self, batch: WatchBatch) -> None:
         for connection in self._connections:

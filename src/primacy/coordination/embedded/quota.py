@@ -5,20 +5,25 @@ renewals and requests for `cluster/` keys bypass the queue. A tenth of the store
 leases is reserved for the cluster. All checks happen before a request enters the log.
 """
 
+import re
 from collections import deque
 from typing import Generic, TypeVar
 
-from primacy.coordination.api import Put
+from primacy.coordination.api import Put, Quota
 from primacy.coordination.embedded.access import CLUSTER_PREFIX
 from primacy.coordination.embedded.commands import Commit, Failure, Grant, Refusal, Write, rejected
 from primacy.coordination.embedded.keyspace import KEYS_MAX, STORE_BYTES_MAX
 from primacy.coordination.embedded.kv import Kv
 from primacy.coordination.embedded.leases import LEASES_MAX
 from primacy.coordination.embedded.requests import Read, RequestBody
+from primacy.coordination.embedded.usage import key_quota
 
 T = TypeVar("T")
 
 APPLICATION_SHARE = 0.9
+CONSUMER_SHARE = 0.92
+CONSUMER_KEY = re.compile(r"primacy/queues/[^/]+/(leaders|attempts)/")
+"""A queue's consumer writes these before it can delete an item, so they get a little more room."""
 RESERVED_WATCHES = 400
 
 # Work is measured in bytes written. The constants convert other work to that unit.
@@ -67,13 +72,25 @@ def exhausted(body: RequestBody, kv: Kv) -> Failure | None:
         case Grant() if len(kv.leases) >= APPLICATION_SHARE * LEASES_MAX:
             refusal = NO_LEASES
         case Commit(txn):
-            is_full = max(len(kv) / KEYS_MAX, kv.size_bytes / STORE_BYTES_MAX) >= APPLICATION_SHARE
-            if is_full and any(isinstance(op, Put) for op in txn.then + txn.otherwise):
+            used = max(len(kv) / KEYS_MAX, kv.size_bytes / STORE_BYTES_MAX)
+            puts = (op for op in txn.then + txn.otherwise if isinstance(op, Put))
+            if used >= APPLICATION_SHARE and any(
+                used >= CONSUMER_SHARE or not CONSUMER_KEY.search(put.key) for put in puts
+            ):
                 refusal = NO_SPACE
         case _:
             pass
     # A resent write that was applied must get its original answer.
     return None if refusal is None or kv.has_applied(body) else refusal
+
+
+def quotas_of(kv: Kv) -> dict[str, Quota]:
+    """Describe the limits that `exhausted` enforces."""
+    return {
+        "bytes": key_quota(kv, kv.size_bytes, int(APPLICATION_SHARE * STORE_BYTES_MAX)),
+        "keys": key_quota(kv, len(kv), int(APPLICATION_SHARE * KEYS_MAX), weight=lambda _: 1),
+        "leases": Quota(len(kv.leases), int(APPLICATION_SHARE * LEASES_MAX)),
+    }
 
 
 class WorkQueue(Generic[T]):

@@ -8,7 +8,7 @@ Start at `engine`. By subject, the modules are:
 - The server's process: server, backends, programs, config_file, parameters, initial_settings,
   connection, driver, text, server_log, single_user, shutdown.
 - Observation: observer, sample, activity, risks, collations, login_settings, log_checks, damage,
-  commit_log.
+  commit_log, wraparound.
 - The primary: primary, handover, catalog, archive_queue, sequences.
 - Standbys: standby, upstream, timelines, wal.
 - Replication slots: slots, user_slots, failover_slots.

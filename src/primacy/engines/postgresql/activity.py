@@ -17,6 +17,9 @@ WITH clients AS (
 SELECT json_build_object(
     'version', 'PostgreSQL ' || split_part(current_setting('server_version'), ' ', 1),
     'connections', (SELECT count(*) FROM clients),
+    'id_ages', (SELECT json_build_object(
+        'transaction', max(age(datfrozenxid)), 'multixact', max(mxid_age(datminmxid)))
+        FROM pg_database WHERE datconnlimit <> -2),
     'long_transactions', (SELECT coalesce(json_agg(oldest ORDER BY age_s DESC), '[]') FROM oldest)
 )::text
 """

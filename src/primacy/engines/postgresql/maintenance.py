@@ -19,6 +19,7 @@ from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import DATABASES, node_role
 from primacy.engines.postgresql.unlogged_survey import survey_unlogged
+from primacy.engines.postgresql.wraparound import check_id_ages
 from primacy.errors import PrimacyError
 from primacy.model import Finding
 from primacy.replication.records import SYSTEM_SETTING, UNLOGGED_CONTENTS, LocalObject
@@ -112,6 +113,7 @@ class Maintenance:
             "restore the database postgres": (repairs.database, 2),
             "restore primacy.heartbeat": (repairs.heartbeat_table, 2),
             "check role defaults": (lambda: risks.in_shared_catalogs(sql), 2),
+            "check the age of transaction IDs": (lambda: check_id_ages(sql), 10),
             "look for unlogged tables": (self.read_unlogged, 10),
         }
 

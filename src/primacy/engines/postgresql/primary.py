@@ -253,11 +253,12 @@ class Primary:
             except Unavailable as error:
                 if not has_table or self._is_closing:
                     raise
+                self._server.has_heartbeat_table = False  # Until upkeep has looked at it.
+                lsn = await self._beat(level, has_table=False)
+                # The table is to blame only now that a commit without it has succeeded.
                 cause = error.__cause__
                 if isinstance(cause, psycopg.Error) and not _is_transient(cause):
                     self._server.heartbeat_error = cause.diag.message_primary or error.what
-                self._server.has_heartbeat_table = False  # Until upkeep has looked at it.
-                lsn = await self._beat(level, has_table=False)
             self.heartbeat = lsn
 
     async def _beat(self, level: str, *, has_table: bool) -> int:

@@ -133,7 +133,10 @@ class Repairs:
                     raise
         if state == "altered" or (state == "present" and self._server.heartbeat_error):
             remedy = "In the database postgres, run: DROP SCHEMA primacy CASCADE"
-            return [Finding("database", "warning", "primacy.heartbeat was altered", remedy)]
+            message = "primacy.heartbeat was altered"
+            if self._server.heartbeat_error:
+                message += f": {self._server.heartbeat_error}"
+            return [Finding("database", "warning", message, remedy)]
         return []
 
     async def subscriptions(self) -> list[Finding]:

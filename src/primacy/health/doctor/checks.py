@@ -33,6 +33,7 @@ from primacy.health.doctor.processes import check_processes
 from primacy.health.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, unknown, warning
 from primacy.health.doctor.retries import check_retries
 from primacy.health.doctor.sessions import check_sessions
+from primacy.health.doctor.store_space import check_store_space
 from primacy.health.doctor.tls import check_tls
 from primacy.health.doctor.versions import check_versions
 from primacy.model import Finding
@@ -396,5 +397,6 @@ CHECKS = (
     Check("jobs", check_jobs, is_about_data=False),
     Check("drill", _drill),
     Check("notifications", check_notifications, "configuration", is_about_data=False),
+    Check("store-space", check_store_space, is_about_data=False),
     Check("disk-space", _disk_space, "vitals", is_about_data=False),
 )

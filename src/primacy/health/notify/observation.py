@@ -34,6 +34,7 @@ EPOCHS_MAX = 20
 
 _BETWEEN_DIFFERENCES = re.compile(r'("; (?=the (?:rows|definition) of )|"$)')
 _RISKS = (
+    FindingCode.STORE_FILLING,
     FindingCode.DISK_LOW,
     FindingCode.DISK_FULL,
     FindingCode.CERTIFICATE_EXPIRING,

@@ -206,6 +206,8 @@ def test_primary_without_heartbeats_is_unhealthy() -> None:
     at = primary().received
     nodes = {A: primary(), B: replica(B, applied=at, heartbeat_age_s=21.0)}
     assert health(well(nodes=nodes), A).startswith("has written no heartbeat for 21 s")
+    failing = nodes | {A: primary(heartbeat_error="no more IDs")}
+    assert health(well(nodes=failing), A) == "has written no heartbeat for 21 s: no more IDs"
     last = HistoryRecord(epoch=4, node=A, kind="failover", reason="", steps_s={}, wall_s=NOW_S - 2)
     assert health(well(nodes=nodes, last=last), A) == "ok"
     busy = replica(B, applied=Position(at.epoch, at.sequence - 1), heartbeat_age_s=21.0)
