@@ -68,6 +68,7 @@ nav:
       - reference/notifications.md
       - reference/interventions.md
       - reference/operations.md
+      - reference/growth.md
       - reference/hosts.md
       - reference/security.md
       - reference/sessions.md
