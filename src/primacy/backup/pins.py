@@ -4,10 +4,33 @@ A new backup uses its parent's blocks long before its own manifest says so. A *p
 that names them meanwhile. A *collection* deletes the blocks that no pin and no manifest needs.
 There is no lock, and any process may stall or die between two requests.
 
-A backup writes its pin, deletes the collection's *token*, and then checks that its parent still
-exists. A collection writes the token, reads the pins and then the manifests, and deletes only if
-its token is still there. So it either sees the pin, or gives up, or has finished reading before the
-backup checks for its parent. docs/contributors/formats/archive.md has the full argument.
+A listing need only show the objects that exist throughout it. An uploader takes these steps:
+
+1. It writes `pins/ID`, which lists its parent's objects in the form of a manifest's `shared`, and
+   also protects its own.
+2. It deletes `pins/collection.token`, which stops any collection that might have missed the pin.
+3. It checks that its parent's manifest still exists. If not, it shares nothing.
+4. It writes its layers, its index and its manifest. Meanwhile it rewrites `pins/ID.alive` every
+   hour.
+5. It checks that its pin still exists. If so, it writes `verified/ID.shareable` and deletes the
+   pin. If not, it deletes its manifest and fails.
+
+A pruner first writes `pins/collection.due`, so that a later one finishes its work. It then deletes
+the expired manifests, and the pins that have shown no progress for a day. After that it collects
+the garbage:
+
+1. It writes a random value to `pins/collection.token`.
+2. It reads all pins, and then all manifests of all histories. It stops if one is damaged.
+3. It lists the objects in `blocks/` that none of them needs.
+4. If the token still has its value, it deletes those objects.
+
+A collection thus either sees a pin, or gives up, or has finished reading before that backup checks
+for its parent.
+
+No later backup can come to need the deleted objects, because a backup uses only what its parent
+uses. The deletion is therefore harmless however late it arrives, as from a deposed primary. An
+uploader that loses its pin and dies in step 5 can leave a manifest with missing objects. That
+backup was never reported as taken, is no one's parent, and is reported as damaged.
 """
 
 import secrets

@@ -1,12 +1,25 @@
 """Prevents a member whose disk was wiped from voting twice.
 
-Every message carries the incarnation of its sender's disk. In the initial configuration, members
-durably record each other's incarnations and refuse any other. An empty disk takes part only after
-every voter has accepted it, and until it sees a leader commit it supports no candidate whose log is
-shorter than theirs. A member records its admission by storing its own incarnation.
+Each store directory has a random *incarnation*, which every message carries. A voter that lost its
+disk could vote twice, so until a configuration is stored these rules apply:
 
-Once a configuration is stored in the log, it names each member's disk, and only a leader can admit
-a new one. docs/contributors/protocols/raft.md gives the reasons for these rules.
+1. A member durably records each peer's incarnation before it replies.
+2. A message with another incarnation gets a `Refusal`, and its sender stays out until it is
+   replaced. A member that is not yet admitted records the new incarnation instead, so disks may be
+   wiped before the group first forms.
+3. A member with an empty disk sends `Hello` and takes part only when *every* other voter has
+   accepted it.
+4. Each `HelloReply` gives the end of the sender's log. The new member supports no candidate with a
+   shorter log until it sees a leader commit in its own term. Otherwise two nodes added to a stopped
+   group of one could overwrite its log.
+
+A majority would not be enough in rule 3. If a and b lose their disks while c is away, they would
+admit each other and overwrite what a and c had committed. As a result, the first start of a cluster
+needs all voters. Since there can be no leader yet, the members then campaign within 0.3 s instead
+of an election timeout.
+
+A member records its admission by storing its own incarnation. Once a configuration is stored in the
+log, it names each member's disk, and only a leader can admit a new one.
 """
 
 import math

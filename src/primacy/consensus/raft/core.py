@@ -7,6 +7,18 @@ busy with entries does not make a follower look dead. `send` does not wait.
 The *hard state* is what is stored besides the log, such as the term and the vote. Entries are
 *stable* once this member's disk has confirmed them. Writes are numbered, and a held message waits
 for the number of the last write on which it depends.
+
+Each kind of message is sent as follows:
+
+- Vote requests, granted votes and acknowledgements wait for all writes. If a vote request did not,
+  its candidate could crash, campaign in the same term with a shorter log, and count the earlier
+  votes.
+- Replies to heartbeats and pre-votes, refused votes, `HelloReply` and `Refusal` use `reply_soon`.
+- Appends, heartbeats, pre-vote requests, `Invite` and `Join` do not wait, so the leader writes in
+  parallel with its followers.
+
+After a truncation, no earlier write makes the replacement entries stable. An entry is applied only
+when it is committed and locally durable, so a snapshot is never ahead of its log.
 """
 
 import math

@@ -1,11 +1,29 @@
 """The leader's side of a membership change, by joint consensus.
 
-    store the initial configuration -> invite -> add as learner -> joint -> new configuration
+A group starts with the members in the configuration file. The first change stores that
+configuration in the log. From then on the log and the snapshots decide, and the file supplies only
+addresses. A cluster whose members have never changed therefore writes nothing beyond feature
+level 1.
 
-A configuration takes effect when it is appended. The leader appends the next one only after the
-previous one and an entry of its own term are committed. It enters joint consensus only when the
-new voters have caught up and a majority of them is responding. A leader that has removed itself
-hands over once the removal is committed.
+The leader reads the wanted voters and learners from the key `cluster/membership/target` and
+approaches them in steps:
+
+1. It sends `Invite` to each missing node, which answers `Join` with its incarnation.
+2. It appends a configuration with that disk as a learner. Its heartbeats name the disk, which
+   admits it.
+3. When the new voters have caught up and a majority of them responds, it appends a joint
+   configuration. Elections, commits and reads now need majorities of both the old and the new
+   voters.
+4. When that is committed, it appends the new configuration. If it is no longer a voter, it hands
+   over after the commit.
+
+A configuration applies as soon as it is appended, and truncation restores the previous one. The
+next is appended only after it, and an entry of the leader's term, are committed.
+
+A member's configuration may be out of date. It therefore follows any leader and answers any
+candidate, even as a learner, and it may campaign until its own removal is committed. The leader or
+candidate counts only the disks that its own configuration names. Replacing a disk is a removal
+followed by an addition.
 """
 
 from collections.abc import Iterable

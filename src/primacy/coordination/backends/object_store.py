@@ -5,6 +5,10 @@ A request is proposed only on top of a log that does not contain its id, so it i
 
 Any client may end a lease after seeing the same renewal for a whole TTL on its own clock. It saw
 that renewal after the holder sent it, so the holder's deadline has passed by then.
+
+Leases do not expire while no client is running. If a reply is lost and the log has moved on too far
+to show the request's id, the outcome is unknown. A watch polls every 0.2 s, and raises `Compacted`
+if it falls behind the log.
 """
 
 import asyncio

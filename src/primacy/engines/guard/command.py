@@ -16,6 +16,19 @@ closes, and then stops the command at once.
 The *job* is primacy's own process group, as a shell sees it. With `joins_job`, the command stays in
 that group. *Leftovers* are the processes that remain when the command's first one has exited. The
 *witness* (`witness.py`) tells which processes have already had a signal from elsewhere.
+
+The guard blocks all signals. With a terminal, the command stays in primacy's process group. Without
+one, it is in a new group in the guard's session. It never leads its group, so it can call `setsid`
+and `setpgrp`.
+
+The first line on the socket also has the command's environment, its grace period and what to do
+with leftovers. `term_at_s` and `kill_at_s` are the lease's deadline on CLOCK_BOOTTIME, less 35% and
+5% of the TTL. SIGKILL comes sooner if the grace period ends first.
+
+The guard reports `started`, `exited`, the processes that it has `stopped` or `killed`, any
+`unreachable` ones that it may not signal, and, once no descendant is left, `exit_code`. Only then
+does primacy release the lock. primacy is a subreaper too, and kills the command if the guard dies
+or is late.
 """
 
 import errno

@@ -5,6 +5,15 @@ from the guard would interrupt the cleanup that the first signal began. No proce
 another has received, so the guard keeps an idle process in the command's process group. It blocks
 all signals, and /proc lists those that were sent to it.
 
+That process, the *witness*, is a `cat`. A signal that has reached it was sent to the group. If it
+has reached the guard as well, it was sent to every process, as systemd does. A process gets no
+SIGTERM from the guard if SIGTERM, SIGINT or SIGQUIT has reached it in the last two seconds, unless
+it ignores that signal.
+
+Without a terminal, a second witness stays in primacy's process group, and the guard passes a signal
+that this group has received on to the command's group. The guard of a nested primacy, and the
+command below it, are left to that primacy until it is time for SIGKILL.
+
 This module is part of the guard. It needs Linux and uses only the standard library.
 """
 

@@ -11,6 +11,12 @@ outcomes:
 - Both succeed: a receiver that bypasses the relay is due to *return* to it.
 - The second times out `SILENT_LOGINS_MAX` times in a row: the relay is hung.
 - The second is refused: it is tried again after a longer pause.
+
+The logins are a few seconds apart, and after refusals the pause doubles, up to five minutes. A
+receiver returns as soon as its applier keeps up. With a hung relay the replica counts as hung, and
+after 10 s more its server and relay are restarted.
+
+A relay that a signal has stopped counts as hung at once while the replica depends on it.
 """
 
 import asyncio

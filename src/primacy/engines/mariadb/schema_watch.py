@@ -8,6 +8,13 @@ A *volatile default* is one such as `UUID()`. If a column with one is added to a
 rows, each node computes other values. `LogScanner` collects such tables in `unreported`, and the
 objects to compare in `unrecorded`, where the key None stands for all definitions and accounts.
 `watch_schema_changes` passes both on. An event is *own* if this server wrote it as the primary.
+
+Each agent reads its own binary log twice a second. For each object that a schema change of its own
+server names, it writes a key under `cluster/verify/due/`, and a second one if the rows may have
+changed. It saves its place in the log only afterwards. A new primary also writes the keys for the
+last 15 s of the former primary's log, since that node may have died first. A log file that ends
+with the node's own transaction, and not with a rotation or a stop, shows a crash as the primary.
+All definitions and accounts are then due, as they are after a statement whose names cannot be read.
 """
 
 import asyncio

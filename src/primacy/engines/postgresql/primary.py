@@ -2,6 +2,11 @@
 
 PostgreSQL has no read-only switch that clients cannot override. A closed primary instead refuses
 client logins, has no client sessions, and has no standby that could acknowledge a commit.
+
+Backends learn from the checkpointer whether commits must wait, and it may process a reload late.
+Standbys therefore always have a non-empty `synchronous_standby_names`. When an open primary goes
+from `acks = 0` to more, the agent holds all commits until it has seen one wait, and only then names
+the real standbys.
 """
 
 import asyncio

@@ -9,6 +9,15 @@ Each replica *reports* how far it has the log, and a report covers all earlier r
 required acknowledgements, everything up to the k-th highest report is therefore on k replicas. If
 they report 7, 9 and 12, k is 2, and the primary has synced 10, then commits up to 9 are *released*,
 which means that their clients may be answered.
+
+Only a replica's latest report counts, since it may have lost its disk, and nothing carries over to
+another epoch. The requirement can rise at any time.
+
+A report without the flag `acknowledges` withdraws the earlier ones, except if the primary is still
+syncing the acknowledged records and the replica still has them. This is as safe as a report that
+the network delays. It matters when no replica can apply a record: a new copy includes that record
+only once the primary has committed it. If such a record is never acknowledged, as with `ack_on =
+"applied"`, writes wait until its cause is removed or an operator sets `acks` to 0.
 """
 
 from collections import deque

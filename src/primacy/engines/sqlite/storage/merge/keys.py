@@ -8,6 +8,16 @@ An *origin* is the number under which a site writes, and forms the upper bits of
 example, `INSERT INTO t (a) VALUES (1)` becomes:
 
     INSERT INTO t ("a", "id") VALUES(1, primacy_key('t'))
+
+These rules apply:
+
+- All tables of a site share one sequence, and keys are not reused.
+- The range follows from the site's origin id, which a new or restored site draws from those of the
+  4,095 that it has not seen. If two sites draw the same one before they hear of each other, their
+  link is refused or stops, and one of them must start again from a copy.
+- In a table into which one of the statement's triggers inserts, a supplied key of -1 is replaced by
+  a generated one.
+- In a table with another kind of primary key, `rowid` differs between sites.
 """
 
 from collections import Counter

@@ -11,6 +11,11 @@ whatever the order in which changes arrived. After a change, only the rows that 
 decided again, earliest first.
 
 SQLite itself finds the collisions, so every kind of unique index behaves as it does locally.
+
+In detail, rows are ordered by the number of their table's ancestors through foreign keys, then by
+the stamp of their oldest instance, and then by primary key. Only references to a primary key count.
+A row cannot be stored if, for example, an indexed expression fails. A withheld row notes which row
+caused its verdict. The writer decides after each batch, and before each schema change.
 """
 
 from collections.abc import Iterator, Sequence
