@@ -1,4 +1,10 @@
-"""Periodic upkeep of a running server. A step that fails does not hold up the others."""
+"""Periodic upkeep of a running server. A step that fails does not hold up the others.
+
+The engine calls `run_once` every second, and `_steps` lists what it does. Each step repairs what it
+can and returns findings for the rest, which stand as the node's *conditions* until its next run.
+The steps also collect the *local objects*, which a change of primary may leave behind: users'
+slots, the contents of unlogged tables, and ALTER SYSTEM's settings.
+"""
 
 import asyncio
 import zlib
@@ -40,6 +46,7 @@ THEN EXISTS (SELECT FROM pg_lock_status() JOIN pg_database d ON d.oid = objid
   AND mode IN ('ShareLock', 'AccessExclusiveLock'))
 ELSE false END
 """
+"""Whether a session holds or awaits the lock with which a database is dropped or copied."""
 
 Step = Callable[[], Awaitable[list[Finding]]]
 
@@ -228,6 +235,7 @@ class Maintenance:
         return risks.of_unlogged(relations)
 
     async def _tidy_slots(self, sample: Sample) -> list[Finding]:
+        """Drop the node slots that have long been unused, and report users' stuck slots."""
         settings = self._settings
         now_s = self._server.clock.now_s()
         present = await self.read_slots()

@@ -27,6 +27,7 @@ SELECT json_object_agg(rolname, CASE
   THEN rolpassword END)
 FROM pg_authid a WHERE rolname ~ '^({AGENT_ROLE}|{NODE_PREFIX}[a-z0-9_]+)$'
 """
+"""Maps each of primacy's roles to its password verifier, or to null if it was altered."""
 _IS_ORPHAN = f"""
 backend_type = 'walsender' AND application_name ~ ':ack:'
 AND NOT starts_with(pg_get_userbyid(usesysid), '{NODE_PREFIX}')
@@ -44,6 +45,7 @@ SELECT coalesce((SELECT 'altered' WHERE {catalog.IS_HEARTBEAT_FOREIGN}), (SELECT
   FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
   WHERE (nspname, relname) = ('primacy', 'heartbeat')), 'missing')
 """
+"""The table's state: missing, altered, present, or loading if it has no key yet."""
 _ADD_ROW = f"SET LOCAL lock_timeout = '50ms'; {catalog.ADD_HEARTBEAT_ROW}"
 _LEAVE = "Nothing is needed. Leave primacy's own objects out of such changes."
 
@@ -60,7 +62,7 @@ class Repairs:
         self._left_over: set[str] = set()
 
     async def roles(self) -> list[Finding]:
-        """Also create the roles of new nodes, and drop those of removed ones."""
+        """Restore changed and dropped roles, create those of new nodes, and drop removed ones."""
         present = await self._sql.value(_ROLES) or {}
         wanted = await self._renew_passwords(present)
         # A dump creates a role soon after it has dropped it, so wait for one round.
