@@ -1,6 +1,10 @@
 """`primacy sql --admin`: opens the database's own client as superuser, on the primary's socket.
 
 The client always runs on this machine, so its commands read and write this machine's files.
+
+For a deployed cluster, the socket is relayed over SSH (`deploy/socket_relay.py`), and this process
+stays to serve the relay. Otherwise the primary must be on this host, and the client replaces this
+process.
 """
 
 import asyncio
@@ -68,6 +72,7 @@ def admin_socket(config: Config) -> Iterator[Path]:
             await asyncio.wrap_future(is_over)
 
     relaying = spawn(lambda: run_to_end(relay()))
+    # If the relay ends before it has a socket, its result raises the reason.
     either: list[Future[Any]] = [entrance, relaying]
     wait(either, return_when=FIRST_COMPLETED)
     try:

@@ -75,7 +75,7 @@ class Opened:
         return backup_adapter(config.cluster.engine).backup_source(config, node).look_up
 
     def feature_level(self) -> int:
-        """Without a node on this host, the cluster may be at any level."""
+        """Return the level that a node on this host has recorded, or without one the lowest."""
         config, node = self.config, self._local_node()
         return FeatureGate(config.state_dir(node)).level if config and node else FIRST_LEVEL
 

@@ -2,6 +2,11 @@
 
 The guard stops the command in time even if this process is killed or suspended. If the guard is
 killed or suspended instead, this process does. See docs/contributors/protocols/guard.md.
+
+The two processes exchange lines of JSON over a socket pair. This one sends an *order* with the
+command, and then new times for SIGTERM and SIGKILL whenever the lease is extended. The guard
+reports the command's start and its exit code. *Leftovers* are the processes that are still running
+when the command's first one has exited.
 """
 
 import asyncio
@@ -128,6 +133,11 @@ class Command:
         guard: "subprocess.Popen[bytes]",
         variables: Mapping[str, str | None],
     ) -> int | None:
+        """Send the order and read the guard's reports until it exits.
+
+        Return the command's exit code, or None if the guard had to stop it. If the guard dies
+        first, kill the command and return `-SIGKILL`.
+        """
         loop = asyncio.get_running_loop()
         buffer = b""
         outcome: dict[str, Any] = {}

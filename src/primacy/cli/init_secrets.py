@@ -82,6 +82,7 @@ class GivenFiles:
         self.names[option.key] = self._add(path, option.name, text)
 
     def _add(self, source: Path, name: str, text: str) -> str:
+        """Note a file for `write`, and return its name in the directory."""
         is_here = source.resolve().parent == self.directory.resolve()
         is_hidden = source.resolve().name.startswith(".")  # No host would get it.
         if is_here and not is_hidden and text == read_text(source):

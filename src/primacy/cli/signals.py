@@ -30,10 +30,7 @@ def run_until_terminated(
     numbers -= {each for each in numbers - {signal.SIGTERM} if _is_ignored(each)}
     polled_signals = set()
     if child_has_keyboard and has_terminal() and hasattr(signal, "sigtimedwait"):
-        polled_signals = numbers & {
-            signal.SIGINT,
-            signal.SIGQUIT,
-        }  # A handler cannot tell who sent them.
+        polled_signals = numbers & {signal.SIGINT, signal.SIGQUIT}
     stop_signals: list[int] = []
     typed_signals: set[int] = set()
 
@@ -71,7 +68,7 @@ def run_until_terminated(
 
 
 def _die_of_ctrl_c() -> int:
-    """A calling shell script stops only if its command died of the signal."""
+    """End this process by SIGINT, since a calling shell script stops only if its command did so."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     os.kill(os.getpid(), signal.SIGINT)
     return 128 + signal.SIGINT

@@ -2,6 +2,10 @@
 
 Anything not listed here is refused. In particular, a file distributed through the store cannot
 change a program that a node runs.
+
+`changes` lists the differences by dotted key, such as `durability.acks`. `refusals` picks those
+that cannot be applied. For the others, `needs_server_restart`, `is_reload` and
+`live.needs_no_restart` say how much has to restart.
 """
 
 import hashlib
@@ -110,6 +114,7 @@ def is_moved(before: Config, after: Config, node: str) -> bool:
 
 
 def _is_node_change(key: str, before: Config, after: Config) -> bool:
+    """Whether `primacy node` may change this key."""
     if not key.startswith("nodes."):
         return key == "cluster.nodes_version"
     _, name, field = key.split(".", 2)
@@ -141,28 +146,28 @@ def _why_refused(key: str, before: Config, after: Config) -> str:
 
 def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> list[Problem]:
     """The changes that a running cluster cannot apply. `allow_nodes` is for `primacy node`."""
-    found = [
+    problems = [
         Problem(each.key, each.after, _why_refused(each.key, before, after))
         for each in changes(before, after)
         if not (allow_nodes and _is_node_change(each.key, before, after))
         and not TAKEN_OVER.fullmatch(each.key)
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
     ]
-    found += [
+    problems += [
         Problem(
             each.key, each.after, (_OF_LIBRARIES if each.key == PRELOAD_KEY else "") + ON_EACH_HOST
         )
         for each in changes(before, after)
         if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
     ]
-    found += [
+    problems += [
         Problem(each.key, each.after, ALL_AT_ONCE)
         for each in changes(before, after)
         if each.key.startswith("mysql.settings.")
         and is_one_of(each.key.split(".", 2)[2], _DECIDE_GENERATED)
     ]
-    found += _security_refusals(before, after)
-    found += [
+    problems += _security_refusals(before, after)
+    problems += [
         Problem(f"nodes.{name}.delay_s", str(delay_s), DELAY_IN_TWO_STEPS)
         for name, delay_s in after.delays_s.items()
         if name in before.active_nodes and not allow_nodes
@@ -171,8 +176,8 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
     new_s = after.lease_ttl_s
     if max(old_s, new_s) > LEASE_FACTOR_MAX * min(old_s, new_s):
         rule = f"from {old_s} s: the lease can change at most threefold at once. Use two steps"
-        found.append(Problem("cluster.lease_ttl_s", f"{new_s}", rule))
-    return found
+        problems.append(Problem("cluster.lease_ttl_s", f"{new_s}", rule))
+    return problems
 
 
 def _security_refusals(before: Config, after: Config) -> Iterator[Problem]:
@@ -195,7 +200,10 @@ def _security_refusals(before: Config, after: Config) -> Iterator[Problem]:
 
 
 def _other_libraries(config: Config) -> list[str]:
-    """A name that is quoted or has a path counts as another library."""
+    """Return the preloaded libraries that may not be changed through the store.
+
+    A name that is quoted or has a path is among them.
+    """
     listed = str(config.postgresql.settings.get(PRELOAD, "")).split(",")
     return [name for name in map(str.strip, listed) if name and name not in PRELOADABLE]
 

@@ -3,6 +3,8 @@
 When nodes are added, removed or moved, agents and routers call `adopt_nodes` on the `Config` that
 they started with. Long-lived code must therefore not copy the node list. It reads `config.nodes`
 when it needs it, or holds a `NodeMap`.
+
+A `Config` is frozen, so the `adopt_` functions write to it through `vars`.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -57,7 +59,8 @@ def adopt_sites(config: Config, newer: Config) -> None:
 def adopt_live_settings(config: Config, newer: Config) -> bool:
     """Take the settings of `newer` and return True, unless one of them needs a restart.
 
-    A new delay is taken in any case, since a mistake may be waiting to be applied.
+    A replica's new delay is taken in any case, since the operator may be raising it to keep a
+    mistaken transaction from being applied.
     """
     is_live = needs_no_restart(changes(config, newer))
     if delays := changed_delays(config, newer):
@@ -73,6 +76,7 @@ def needs_no_restart(changed: Sequence[Changed]) -> bool:
 
 
 def _is_live(change: Changed) -> bool:
+    """Whether a change needs no restart. A delay can change, but cannot be turned on or off."""
     if change.key.endswith(".delay_s"):
         return all(each.isdigit() and int(each) for each in (change.before, change.after))
     return change.key.startswith(("backup.", "notify.")) or change.key == "router.allow"

@@ -90,18 +90,18 @@ def _address_problems(config: Config) -> Iterator[Problem]:
         node = config.nodes[name]
         host = "127.0.0.1" if node.host == "localhost" else node.host.lower()
         for key, port in config.ports(name).items():
-            full = f"nodes.{name}.{key}"
-            other = taken.setdefault((host, port), full)
-            if other != full:
-                yield Problem(full, str(port), f"{node.host}:{port} is already used by {other}")
-    beyond = [str(name) for name in config.members if not is_loopback(config.nodes[name].host)]
+            full_key = f"nodes.{name}.{key}"
+            other = taken.setdefault((host, port), full_key)
+            if other != full_key:
+                yield Problem(full_key, str(port), f"{node.host}:{port} is already used by {other}")
+    exposed = [str(name) for name in config.members if not is_loopback(config.nodes[name].host)]
     listens = {node.listen for node in config.nodes.values() if node.listen}
-    beyond += [f"listen = {each}" for each in sorted(listens) if not is_loopback(each)]
+    exposed += [f"listen = {each}" for each in sorted(listens) if not is_loopback(each)]
     if config.api.enabled and config.api.listen and not is_loopback(config.api.listen):
-        beyond.append(f"api.listen {config.api.listen}")
-    if beyond and not config.cluster.insecure and config.tls.mode != "require":
+        exposed.append(f"api.listen {config.api.listen}")
+    if exposed and not config.cluster.insecure and config.tls.mode != "require":
         rule = (
-            f"{', '.join(beyond)} would listen beyond loopback without requiring TLS."
+            f"{', '.join(exposed)} would listen beyond loopback without requiring TLS."
             ' Set tls.mode = "require" or, on a network that you trust, set insecure = true'
         )
         yield Problem("cluster.insecure", "false", rule)
@@ -240,9 +240,9 @@ def _durability_warnings(config: Config) -> Iterator[str]:
             f"acks = {acks} of {data - 1} replicas: while any one of them is down, writes are"
             " blocked."
         )
-    able = sum(not config.nodes[name].never_promote for name in config.data_nodes)
-    if is_strict and data > able == acks + 1:
-        number = "two" if able == 2 else able
+    promotable_count = sum(not config.nodes[name].never_promote for name in config.data_nodes)
+    if is_strict and data > promotable_count == acks + 1:
+        number = "two" if promotable_count == 2 else promotable_count
         yield (
             f"{number} nodes may be primary, and what a never_promote node holds does not count:"
             f" while one of the {number} is down, the others' writes are blocked."

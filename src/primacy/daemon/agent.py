@@ -3,6 +3,11 @@
 SIGTERM and SIGINT leave the database, guard and router running, so the agent can be upgraded
 without an outage. If a primary's agent does not return within the lease, the guard kills the
 database.
+
+`run_node` sets up the process, and restarts it with `exec` if that is asked for. `_node` starts all
+its tasks in one task group, so an unhandled error in any of them ends the agent. The failover loop
+itself is the `Agent` of the package `cluster`. It leaves its latest view in `window`, where the
+other tasks and the HTTP API read it.
 """
 
 import asyncio
@@ -157,6 +162,7 @@ def _exit_if_removed(config: Config, node: str) -> None:
 
 
 async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
+    # Each event passes through the monitor, the recorder of causes and the counter to the log.
     counted = Counted(parts.events)
     window = SnapshotSlot()
     causes = CauseRecorder(

@@ -94,22 +94,22 @@ def settle(
     `present` lists the rows on the new primary. A write is late if the node that acknowledged it
     did not hold the newest primary record at any time between sending and acknowledgement.
     """
-    held = set(present)
-    since = sorted(owners, key=lambda each: each.since_s)
-    moments = [each.since_s for each in since]
+    present_rows = set(present)
+    owners_by_time = sorted(owners, key=lambda each: each.since_s)
+    moments = [each.since_s for each in owners_by_time]
 
     def is_late(line: LedgerLine) -> bool:
         newest = bisect_left(moments, line.sent_s)
         if newest == 0 or line.acked_s < from_s:
             return False
         later = bisect_left(moments, line.acked_s)
-        return line.node not in {each.node for each in since[newest - 1 : later]}
+        return line.node not in {each.node for each in owners_by_time[newest - 1 : later]}
 
     late = [line for line in lines if is_late(line)]
     outage_s, outage_from_s = outage(lines, from_s=from_s, until_s=until_s)
     return Account(
         acknowledged=len(lines),
-        lost=sum(1 for line in lines if line.row not in held),
+        lost=sum(1 for line in lines if line.row not in present_rows),
         late=len(late),
         late_direct=sum(1 for line in late if line.endpoint != RW_ENDPOINT),
         outage_s=outage_s,

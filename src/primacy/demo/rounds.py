@@ -90,27 +90,27 @@ class Rounds:
     async def _inject_paired(self, fault: Fault, primary: NodeId, *, after_s: float) -> None:
         """Run one fault of a pair, tolerating errors: the other may have removed its target."""
         await self._context.pause(after_s)
-        now = self._context.observer.primary or primary
-        self._context.narrate("demo", f"injecting {fault.name} (the primary is {now})")
+        target = self._context.observer.primary or primary
+        self._context.narrate("demo", f"injecting {fault.name} (the primary is {target})")
         try:
-            await fault.run(self._context, now)
+            await fault.run(self._context, target)
         except PrimacyError as error:
             self._context.narrate("demo", f"{fault.name}: {error.what}")
 
     async def _written_after(self, wall_s: float) -> float:
         """Return when the first write sent through a router after `wall_s` was acknowledged."""
-        found: list[float] = []
+        acked_s: list[float] = []
 
         def is_written() -> bool:
-            found.extend(
+            acked_s.extend(
                 line.acked_s
                 for line in self._ledger.lines()
                 if line.sent_s > wall_s and line.endpoint == "rw"
             )
-            return bool(found)
+            return bool(acked_s)
 
         await self._until(is_written, "a write through the router after the repair")
-        return min(found)
+        return min(acked_s)
 
     async def _healed(self) -> bool:
         try:

@@ -135,6 +135,7 @@ class Writer:
         self._pause_s = pause_s
         self._retry_s = RETRY_S if spec.endpoint == RW_ENDPOINT else pause_s
         self._clock = SystemClock()
+        # The writer's number in the high bits keeps the ids of different writers apart.
         self._next_row = (spec.number << 40) + 1
 
     def run(self, stop: threading.Event) -> None:

@@ -207,9 +207,8 @@ class Postgresql(Server):
         options = f"{SESSION['options']} -c synchronous_commit=on"
         with superuser(config, primary, options=options) as admin:
             has_role = admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [name]).rowcount
-            if (
-                resets or not has_role
-            ):  # The server may log the statement, so it carries only a hash.
+            if resets or not has_role:
+                # The server may log the statement, so it carries only a hash.
                 hashed = admin.pgconn.encrypt_password(password.encode(), name.encode()).decode()
                 statement = SQL(
                     "ALTER ROLE {} PASSWORD {}" if has_role else "CREATE ROLE {} LOGIN PASSWORD {}"

@@ -176,9 +176,8 @@ class Session:
                 continue
             if not line.endswith(b"\n"):
                 raise Unavailable(await self._last_words(), hint=AGAIN)
-            _, mark, text = line.partition(
-                remote_commands.MARK.encode()
-            )  # A login may print anything.
+            # A login may print anything before an answer.
+            _, mark, text = line.partition(remote_commands.MARK.encode())
             if not (mark or self.python):
                 self._login_output.append(line.decode(errors="replace").rstrip())
             message = json.loads(text) if mark else {}

@@ -162,7 +162,11 @@ class ConfigSync:
         return reason
 
     async def _report(self, problem: str, *, version: int) -> ConfigSeen:
-        """The router matters only to `config apply`, so it is not asked before the first one."""
+        """Publish which file this host has, and with which one its agent runs.
+
+        Only `config apply` needs the router's state, so the router is not asked while `version` is
+        0.
+        """
         is_current = self.is_router_current if version else None
         seen = ConfigSeen(
             node=self._node,
@@ -181,7 +185,10 @@ class ConfigSync:
 
 
 def _needs_check(path: Path, text: str) -> bool:
-    """Unreadable files and changes of nodes are left to `take_over`."""
+    """Whether `text` must be checked on this host before it replaces the file at `path`.
+
+    Unreadable files and changes of nodes are left to `take_over`.
+    """
     with contextlib.suppress(Rejected):
         before, after = (parsed(each, path.parent)[0] for each in (read_text(path), text))
         if before is not None and after is not None:
@@ -306,6 +313,7 @@ async def adopted_node_changes(
 
 
 def parsed(text: str, directory: Path) -> tuple[Config | None, list[Problem]]:
+    """Return the configuration in `text`, or None if there is none, and all its problems."""
     try:
         return parse(parse_toml(text), directory)
     except (ValueError, RecursionError) as error:

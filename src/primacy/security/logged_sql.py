@@ -2,6 +2,10 @@
 
 Any literal may be a password, so none is kept. Servers quote statements without escaping them.
 Where that leaves the end of a literal in doubt, the rest of the message is removed.
+
+For example, `ALTER ROLE app PASSWORD 'x'` becomes `ALTER ROLE app PASSWORD [removed]`. An error
+message can also repeat a piece of a literal from its statement. In PostgreSQL's log, such an *echo*
+is removed too.
 """
 
 import re
@@ -13,7 +17,7 @@ from primacy.sqlwire import lexer
 ECHO_CHARS_MIN = 4
 """A shorter literal is not looked for in the error message, where it would match ordinary words."""
 ECHOES_MAX = 100
-"""Of one statement. With more literals, its error message loses every quoted part instead."""
+"""If a statement has more literals than this, its error message loses every quoted part."""
 
 _VERBS = (
     "ALTER|CALL|CHANGE|COMMENT|COPY|CREATE|DELETE|DO|EXECUTE|GRANT|INSERT|LOAD|MERGE|PRAGMA|PREPARE"
@@ -67,7 +71,11 @@ def clean_server_log(text: str, engine: str, *, is_cut: bool) -> str:
 
 
 def _literals(sql: str, engine: str) -> Iterator[lexer.Token]:
-    """The log does not say whether backslashes escaped quotes, so both readings count."""
+    """Yield the strings, comments and unclosed quotes of a statement.
+
+    The log does not say whether backslashes escaped quotes, so the tokens of both readings are
+    yielded, and may overlap.
+    """
     for escapes in (False, True) if "\\" in sql else (None,):
         for token in lexer.enclosed_tokens(sql, lexer.syntax(engine, backslash_escapes=escapes)):
             if token.kind in ("string", "comment", "unclosed"):
@@ -84,7 +92,11 @@ def _clean_statement(sql: str, engine: str) -> str:
 
 
 def _clean_postgresql(records: list[str]) -> list[str]:
-    """Each record is one field of a message. The statement is the last, after the error."""
+    """Clean PostgreSQL's records, each of which is one field of a message, such as `ERROR:`.
+
+    The statement is a message's last field, so the earlier ones lose their echoes when it is
+    reached.
+    """
     cleaned: list[str] = []
     message_start = 0
     unparsed = ""
@@ -110,7 +122,10 @@ def _clean_postgresql(records: list[str]) -> list[str]:
 
 
 def _clean_prose(text: str) -> str:
-    """PostgreSQL's own words have no single quotes, so one always comes from a user's text."""
+    """Clean a field that is not a statement, by cutting it where a user's text begins.
+
+    PostgreSQL's own words have no single quotes, so one always comes from a user's text.
+    """
     if data := _POSTGRESQL_DATA.search(text):
         text = text[: data.start()] + REMOVED
     return _VALUES.sub(rf"\1{REMOVED}", text)

@@ -1,4 +1,9 @@
-"""A node's part in a rotation of certificates: it makes the key and installs what is issued."""
+"""A node's part in a rotation of certificates: it makes the key and installs what is issued.
+
+The node keeps its next keys in memory, and publishes their public halves in its report.
+`rotation.py` certifies those, and sends the certificates in a request. A request without
+certificates only changes the trusted CAs. A database server other than SQLite has a key of its own.
+"""
 
 import os
 from pathlib import Path
@@ -35,6 +40,7 @@ class NodeCertificates:
         self._request = self._problem = ""
 
     def advance(self) -> None:
+        """Switch to the successors of the certificates, if that is due; see `authority.py`."""
         advance(Path(self._tls.cert_file))
         advance(self._database_file)
 

@@ -1,4 +1,8 @@
-"""The agent's task that applies users, tokens and certificate requests on its node."""
+"""The agent's task that applies users, tokens and certificate requests on its node.
+
+Users and tokens are copied from the store into files, so that they work without a majority. If a
+file has a higher version than the store, it is copied back instead.
+"""
 
 import asyncio
 import contextlib
@@ -90,6 +94,7 @@ class NodeSync:
         return request is None or request.ident == report.request
 
     async def _apply_users(self) -> int:
+        """Bring the file and the store in line, and return the version that the store had."""
         records = self._records
         path = self._config.state_dir(self._node) / CHANGES_FILE
         stored, mod = await records.get(USERS_KEY, UserChanges)

@@ -16,16 +16,20 @@ _WORDS = "passw(?:or)?d|passphrase|secret|token|api_?key|private_?key"
 _NAMES = rf"[\w.-]*(?:{_WORDS})[\w.-]*"
 _DOUBLE, _SINGLE = r'"(?:[^"\\\n]|\\.|"")*"', r"'(?:[^'\\\n]|\\.|'')*'"
 _VALUE = rf"""(?:{_DOUBLE}|{_SINGLE}|[^\s,;}}\]]+)"""
+# password = VALUE, or "api_key": VALUE
 _KEYED = re.compile(rf"(?i)(\b{_NAMES}[\"']?\s*[=:]\s*)(?!\s*$){_VALUE}")
+# --password VALUE, also as two items of a list, but not --password-file PATH
 _ARGUMENT = re.compile(
     rf"""(?i)((?<![\w-])--?(?!{_NAMES}[_-]file\b){_NAMES}(?:["']\s*,\s*|\s+))(?!-)({_VALUE})"""
 )
+# Bearer TOKEN, or Authorization: SCHEME TOKEN
 _SCHEME = re.compile(r"""(?i)\b(Bearer\s+|Authorization:\s*\w+\s+)[\w.~+/=-]{6,}""")
 _SQL = re.compile(
     r"(?i)\b(IDENTIFIED\s+BY(?:\s+PASSWORD)?\s+|PASSWORD\s*\(\s*"
     rf"|IDENTIFIED\s+(?:VIA|WITH)\s+\w+\s+(?:USING|AS|BY)\s+)({_SINGLE}|{_DOUBLE})"
 )
 _OPTION = re.compile(rf"(?i)\s*({_NAMES})\s*=\s*(.+)$")
+# scheme://user:PASSWORD@
 _URL = re.compile(r"(?i)\b([a-z][a-z0-9+.-]*://[^\s/:@]+:)[^\s/@]+(@)")
 
 _HARMLESS = re.compile(

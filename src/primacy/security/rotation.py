@@ -97,7 +97,10 @@ class Rotation:
         bundles.write_file(config.directory / bundles.CA_KEY_FILE, authority.pem())
 
     async def _new_authority(self, previous: Authority | None) -> Authority:
-        """A node of an earlier release would give its new key to its database server again."""
+        """Create a CA, marked as having separate database keys if all nodes offer such a key.
+
+        A node of an earlier release would give its new key to its database server again.
+        """
         members = self.config.members
         able = await self.records.reports(members, lambda each: bool(each.database_key), 0)
         is_separate = len(able) == len(members)
@@ -121,14 +124,14 @@ class Rotation:
             sent = await records.store.txn(Txn(tuple(absent(put.key) for put in puts), puts))
             if not sent.is_success:
                 raise Conflict("another rotation is in progress", hint="Try again in a minute.")
-            found = await records.reports(chains, lambda r: r.request == ident, self.timeout_s)
+            reports = await records.reports(chains, lambda r: r.request == ident, self.timeout_s)
         finally:
             await records.store.revoke(lease)
-        problems = [f"{node}: {each.problem}" for node, each in found.items() if each.problem]
-        problems += [f"{node} did not confirm in time" for node in chains if node not in found]
+        problems = [f"{node}: {each.problem}" for node, each in reports.items() if each.problem]
+        problems += [f"{node} did not confirm in time" for node in chains if node not in reports]
         if problems:
             raise Unavailable(
                 "; ".join(problems),
                 hint="The current certificates still work. Check `primacy status`, then try again.",
             )
-        return found
+        return reports

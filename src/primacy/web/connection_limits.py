@@ -26,6 +26,8 @@ READ_WITHIN_S = 5.0
 
 
 class LimitedProtocol(H11Protocol):
+    """One connection. `_late` is its timer for the headers, and `_stuck` that for unread output."""
+
     _late: asyncio.TimerHandle | None = None
     _stuck: asyncio.TimerHandle | None = None
     quiet_since_s = 0.0
@@ -54,6 +56,7 @@ class LimitedProtocol(H11Protocol):
         self._arm()
 
     def _free_slot(self) -> bool:
+        """Close the connection that has been idle longest. Return False if none is idle."""
         others = (each for each in self.connections if isinstance(each, LimitedProtocol))
         quiet = [each for each in others if each is not self and each.is_quiet]
         if quiet:

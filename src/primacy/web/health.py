@@ -227,7 +227,11 @@ def _not_alive(facts: Facts) -> str:
 
 
 def _not_voting(facts: Facts) -> str:
-    """A rolling update stops the next node once this one is ready, and then needs its vote."""
+    """Return why the node cannot vote in the store, or an empty string.
+
+    Readiness includes this because a rolling update stops the next node once this one is ready, and
+    then needs its vote.
+    """
     if facts.store is None:
         return "the store's member does not answer"
     if facts.store.excluded_reason is not None:

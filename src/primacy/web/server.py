@@ -84,6 +84,7 @@ class ApiServer:
             await self._clock.sleep(RESTART_AFTER_S)
 
     async def _serve_once(self, listener: socket.socket | None) -> str:
+        """Run the server in a new thread, and return why it has ended."""
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[str] = loop.create_future()
 
@@ -212,7 +213,10 @@ class RateLimited:
 
 
 def _oversized(scope: Scope) -> Response | None:
-    """h11 limits only incomplete request heads, and accepts any that arrives in one read."""
+    """Return a refusal if the URL and the headers are too long.
+
+    h11 limits only incomplete request heads, and accepts any that arrives in one read.
+    """
     size = len(scope["raw_path"]) + len(scope["query_string"])
     size += sum(len(name) + len(value) + len(": \r\n") for name, value in scope["headers"])
     if size <= HEAD_BYTES_MAX:

@@ -1,6 +1,9 @@
 """The operator request for the sessions of all routers. See `cluster.control.operations`.
 
 The routers are asked through the store, which also reaches those on application hosts.
+
+The question is a *survey*. Each router answers it with one or more *pages* of sessions, and marks
+the last one.
 """
 
 import secrets
@@ -76,15 +79,17 @@ async def read_sessions(context: ControlContext) -> SessionsAnswer:
     primary = (await read(store, PRIMARY_KEY, PrimaryRecord))[0]
     sessions = [
         SessionAnswer(router=router, **structs.asdict(session))
-        for router, own in pages.items()
-        for page in own
+        for router, router_pages in pages.items()
+        for page in router_pages
         for session in page.sessions
     ]
     return SessionsAnswer(
         primary=primary.node if primary else None,
         sessions=sorted(sessions, key=lambda s: (s.router, s.user, s.database, s.client)),
-        emptied_tables=sorted(t for own in pages.values() for p in own for t in p.emptied_tables),
-        routers=[_router_answer(router, own) for router, own in pages.items()],
+        emptied_tables=sorted(
+            t for router_pages in pages.values() for p in router_pages for t in p.emptied_tables
+        ),
+        routers=[_router_answer(router, router_pages) for router, router_pages in pages.items()],
     )
 
 
@@ -126,10 +131,10 @@ async def _survey(
             now_s = clock.now_s()
             progress_s, count = now_s if len(stored) > count else progress_s, len(stored)
             is_awaited = (
-                (not own[-1].is_last and now_s - progress_s < NEXT_PAGE_S)
-                if own
+                (not router_pages[-1].is_last and now_s - progress_s < NEXT_PAGE_S)
+                if router_pages
                 else now_s - began_s < FIRST_PAGE_S
-                for own in pages.values()
+                for router_pages in pages.values()
             )
             if not any(is_awaited) or now_s - began_s > SURVEY_S_MAX:
                 return pages

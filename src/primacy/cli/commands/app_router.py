@@ -46,26 +46,28 @@ def add(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Create a router's credential, and write the bundle for its host."""
-    found = loaded(config)
-    _check(found, role, is_one_port=rw_port == ro_port)
+    cluster = loaded(config)
+    _check(cluster, role, is_one_port=rw_port == ro_port)
     record = AppRouterRecord(
         name=checked_file_name(name), roles=tuple(sorted(set(role))), nonce=secrets.token_bytes(16)
     )
-    own = RouterFile(
-        cluster=found.cluster.name,
+    router_file = RouterFile(
+        cluster=cluster.cluster.name,
         name=name,
-        key=key_of(found.secret(), record).hex(),
+        key=key_of(cluster.secret(), record).hex(),
         rw_port=rw_port,
         ro_port=ro_port,
-        ca_file="" if found.tls.mode == "off" else "ca.crt",
-        nodes={n: (found.node(n).host, found.node(n).peer_router_port) for n in found.members},
+        ca_file="" if cluster.tls.mode == "off" else "ca.crt",
+        nodes={
+            n: (cluster.node(n).host, cluster.node(n).peer_router_port) for n in cluster.members
+        },
     )
-    bundle = found.directory / bundles.BUNDLES / f"app-router.{name}"
-    run_to_end(_store(found, record, may_replace=replace))
-    bundles.write_file(bundle / FILE_NAME, tomlkit.dumps(msgspec.to_builtins(own)).encode())
-    if own.ca_file:
-        authorities = (found.directory / found.tls.ca_file).read_bytes()
-        bundles.write_file(bundle / own.ca_file, authorities, mode=bundles.PUBLIC)
+    bundle = cluster.directory / bundles.BUNDLES / f"app-router.{name}"
+    run_to_end(_store(cluster, record, may_replace=replace))
+    bundles.write_file(bundle / FILE_NAME, tomlkit.dumps(msgspec.to_builtins(router_file)).encode())
+    if router_file.ca_file:
+        authorities = (cluster.directory / cluster.tls.ca_file).read_bytes()
+        bundles.write_file(bundle / router_file.ca_file, authorities, mode=bundles.PUBLIC)
     if as_json:
         echo_json({"name": name, "roles": list(record.roles), "bundle": str(bundle)})
     else:

@@ -1,4 +1,8 @@
-"""`primacy backup copy`, and how the other commands read its destination."""
+"""`primacy backup copy`, and how the other commands read its destination.
+
+A *destination* is a directory or bucket with one folder for each copy of an archive.
+`operations/backup/copy_run.py` explains the copies.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -83,7 +87,7 @@ def copy(  # noqa: PLR0913 - one parameter per option.
 
 
 def _planned_again(attempt: Callable[[], Outcome]) -> Outcome:
-    """The cluster can merge or prune an object after it was listed."""
+    """Repeat an attempt that misses an object, which the cluster may have merged or pruned."""
     for _ in range(ATTEMPTS - 1):
         with suppress(NotFound):
             return attempt()
@@ -166,27 +170,30 @@ def chosen_copy(
     """Return `url`, or if that is a destination, the URL of its copy for a time."""
     if url is None:
         return None
-    found, copies = _copies(url, config, credentials_file)
+    destination, copies = _copies(url, config, credentials_file)
     if not copies:
         return url
     name = copy_for(copies, time_s)
     complain(f"Using the copy {name}, which can be restored {copies[name].span}.")
-    return found.url_of(name)
+    return destination.url_of(name)
 
 
 def list_copies(
     url: str, config: Path | None, credentials_file: Path | None, *, as_json: bool
 ) -> bool:
     """Return False, and show nothing, unless `url` is a destination."""
-    found, copies = _copies(url, config, credentials_file)
+    destination, copies = _copies(url, config, credentials_file)
     if not copies:
         return False
-    first, facts = next(iter(copies.values())), [_facts(found, *each) for each in copies.items()]
+    first, facts = (
+        next(iter(copies.values())),
+        [_facts(destination, *each) for each in copies.items()],
+    )
     if as_json:
-        about = {"url": found.url, "cluster": first.cluster, "engine": first.engine}
+        about = {"url": destination.url, "cluster": first.cluster, "engine": first.engine}
         echo_json({**about, "copies": facts})
         return True
-    echo(printable(f"{found.url}: copies of the cluster {first.cluster}, {first.engine}"))
+    echo(printable(f"{destination.url}: copies of the cluster {first.cluster}, {first.engine}"))
     rows = [[it["name"], it["from"], it["to"], "yes" if it["expires"] else "never"] for it in facts]
     console().print(table(("copy", "from", "to", "expires"), rows))
     return True

@@ -1,4 +1,12 @@
-"""`primacy certs`: create, show, issue and rotate the cluster's certificates."""
+"""`primacy certs`: create, show, issue and rotate the cluster's certificates.
+
+`rotate` usually works through the store (`security/rotation.py`). There are two exceptions:
+
+- If this machine's or a node's certificate is not accepted, a deployed cluster is first repaired
+  over SSH (`deploy/certificates.py`).
+- If the CA's key is lost, or `--ca` needs SSH, the nodes are made to trust a new CA but keep their
+  keys. A later `rotate` replaces those, once the clients trust that CA.
+"""
 
 import asyncio
 import os
@@ -62,21 +70,21 @@ def _default(
 @app.command()
 def show(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the certificates that the nodes use and when they expire."""
-    found = _with_tls(config)
-    ca = found.directory / found.tls.ca_file
-    admin = found.directory / found.tls.admin_file
+    cluster = _with_tls(config)
+    ca = cluster.directory / cluster.tls.ca_file
+    admin = cluster.directory / cluster.tls.admin_file
     rows = [_row("ca", each, ca) for each in read_certificates(ca)]
-    reported = run_to_end(_reported(found))
-    for node in found.members:
+    reported = run_to_end(_reported(cluster))
+    for node in cluster.members:
         if node in reported:
-            own = x509.load_pem_x509_certificate(reported[node])
-            rows.append(_row(f"node {node}", own, "reported by the node", reported[node]))
-        elif (path := Path(found.node_tls(node).cert_file)).exists():
+            certificate = x509.load_pem_x509_certificate(reported[node])
+            rows.append(_row(f"node {node}", certificate, "reported by the node", reported[node]))
+        elif (path := Path(cluster.node_tls(node).cert_file)).exists():
             rows.append(_row(f"node {node}", read_certificates(path)[0], path, path.read_bytes()))
     if admin.exists():
         rows.append(_row("admin", read_certificates(admin)[0], admin))
     if as_json:
-        echo_json({"mode": found.tls.mode, "certificates": rows})
+        echo_json({"mode": cluster.tls.mode, "certificates": rows})
     else:
         columns = ("holder", "expires", "days_left", "renewed_until", "issuer", "source")
         console().print(table(columns, [[str(row[key]) for key in columns] for row in rows]))
@@ -85,10 +93,10 @@ def show(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
 @app.command()
 def init(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Create a CA, certificates and host bundles for a cluster that has none yet."""
-    found = loaded(config)
-    bundles.create_certificates(found)
-    bundles.create_secret(found.directory / (found.api.token_file or bundles.TOKEN_FILE))
-    made = [str(_bundle(config, node, None)) for node in found.members]
+    cluster = loaded(config)
+    bundles.create_certificates(cluster)
+    bundles.create_secret(cluster.directory / (cluster.api.token_file or bundles.TOKEN_FILE))
+    made = [str(_bundle(config, node, None)) for node in cluster.members]
     if as_json:
         echo_json({"bundles": made})
     else:
@@ -112,16 +120,16 @@ def issue(
     """Issue one certificate. This needs the CA key, but not a running cluster."""
     if sum(map(bool, (node, user, admin))) != 1:
         raise Rejected("one holder must be named", hint="Use --node, --user or --admin.")
-    found = loaded(config)
-    authority = bundles.authority_of(found)
+    cluster = loaded(config)
+    authority = bundles.authority_of(cluster)
     if node:
         path = _bundle(config, node, days)
     else:
         holder = Identity(Kind.USER if user else Kind.ADMIN, checked_file_name(user or admin))
-        path = found.directory / "tls" / f"{holder.kind.name.lower()}-{holder.name}.pem"
+        path = cluster.directory / "tls" / f"{holder.kind.name.lower()}-{holder.name}.pem"
         bundles.write_file(path, authority.issue(holder, days=days))
     if as_json:
-        echo_json({"path": str(path), "ca": str(found.directory / found.tls.ca_file)})
+        echo_json({"path": str(path), "ca": str(cluster.directory / cluster.tls.ca_file)})
     else:
         echo(f"Wrote {path}. It contains a private key.")
 
@@ -137,33 +145,35 @@ def rotate(
     as_json: JsonOption = False,
 ) -> None:
     """Give the running nodes new keys and certificates, without a restart."""
-    found = _with_tls(config)
+    cluster = _with_tls(config)
     if node and ca:
         raise Rejected("a new CA concerns every node", hint="Leave out --node.")
     if node:
-        found.node(node)
-    nodes = [NodeId(node)] if node else list(found.members)
-    is_key_lost = ca and bundles.current_authority(found) is None
+        cluster.node(node)
+    nodes = [NodeId(node)] if node else list(cluster.members)
+    is_key_lost = ca and bundles.current_authority(cluster) is None
     if is_key_lost:
-        _check_replaceable(found)
+        _check_replaceable(cluster)
     else:
-        bundles.authority_of(found)
+        bundles.authority_of(cluster)
     rotated: Sequence[str] = nodes
-    needs_ssh = is_deployed(found) and (is_key_lost or run_to_end(_is_locked_out(found, nodes)))
+    needs_ssh = is_deployed(cluster) and (is_key_lost or run_to_end(_is_locked_out(cluster, nodes)))
     if needs_ssh and ca:
-        rotated = run_to_end(restore_access(found, complain, new_ca=True))
+        rotated = run_to_end(restore_access(cluster, complain, new_ca=True))
     elif is_key_lost:
-        _run(found, nodes, timeout_s, Rotation.add_authority)
+        _run(cluster, nodes, timeout_s, Rotation.add_authority)
         rotated = []
     else:
         if needs_ssh:
-            run_to_end(restore_access(found, complain, new_ca=False))
-            run_to_end(_await_access(found, nodes, timeout_s))
-        _run(found, nodes, timeout_s, lambda rotation: rotation.rotate(nodes, days=days, new_ca=ca))
+            run_to_end(restore_access(cluster, complain, new_ca=False))
+            run_to_end(_await_access(cluster, nodes, timeout_s))
+        _run(
+            cluster, nodes, timeout_s, lambda rotation: rotation.rotate(nodes, days=days, new_ca=ca)
+        )
     if as_json:
         echo_json({"rotated": list(rotated), "is_new_ca": ca})
     else:
-        _print_rotated(found, rotated, is_new_ca=ca, is_complete=rotated is nodes)
+        _print_rotated(cluster, rotated, is_new_ca=ca, is_complete=rotated is nodes)
 
 
 def _print_rotated(
@@ -221,9 +231,9 @@ def retire(
     *, timeout_s: TimeoutOption = 60.0, config: ConfigOption = None, as_json: JsonOption = False
 ) -> None:
     """Stop trusting earlier CAs, and with them every certificate that they issued."""
-    found = _with_tls(config)
-    bundles.authority_of(found)
-    _run(found, found.members, timeout_s, Rotation.retire)
+    cluster = _with_tls(config)
+    bundles.authority_of(cluster)
+    _run(cluster, cluster.members, timeout_s, Rotation.retire)
     if as_json:
         echo_json({"is_done": True})
     else:
@@ -261,12 +271,12 @@ def _run(
 
 
 def _with_tls(config: Path | None) -> Config:
-    found = current_config(config)
-    if found.tls.mode == "off":
+    cluster = current_config(config)
+    if cluster.tls.mode == "off":
         raise Rejected(
             "this cluster does not use TLS", hint="Run `primacy certs init`, then set tls.mode."
         )
-    return found
+    return cluster
 
 
 def _bundle(config: Path | None, node: str, days: int | None) -> Path:

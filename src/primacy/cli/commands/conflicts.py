@@ -222,9 +222,8 @@ def _for_each(
         with site.transaction():
             withheld_ids = set(site.withheld_ids())
             for number in dict.fromkeys(ids):
-                if number not in withheld_ids or site.is_withheld(
-                    number
-                ):  # It may follow its parent.
+                # A row may already have been restored together with its parent.
+                if number not in withheld_ids or site.is_withheld(number):
                     count += act(number)
         return count
     if table_name is not None:

@@ -1,4 +1,9 @@
-"""The SQL shell's `.import`: loads a CSV file into a table in one transaction."""
+"""The SQL shell's `.import`: loads a CSV file into a table in one transaction.
+
+A missing table is created with TEXT columns, named by the first line. For an existing table, that
+line is a header only if it names the table's columns. In a numeric column, an empty value becomes
+NULL, and a formatted number such as `1,234.50` is refused, since SQLite would store it as text.
+"""
 
 import re
 from collections.abc import Iterator
@@ -176,7 +181,10 @@ class _Loader:
         return is_header
 
     def _check_no_late_header(self, head: list[Record]) -> None:
-        """A title has as many values as a row if a spreadsheet has padded it with empty ones."""
+        """Refuse a file whose header follows a title.
+
+        The title could pass for a row, because a spreadsheet pads it with empty values.
+        """
         names = {each.lower() for each in self._columns}
         for line, values in head:
             if len(names) > 1 and {each.strip().lower() for each in values} >= names:
@@ -199,7 +207,11 @@ class _Loader:
         self._connection.execute(f"CREATE TABLE {quoted_name(self._table)} ({columns})")
 
     def _fitted(self, line: int, values: list[str]) -> list[str | None]:
-        """Spreadsheets add empty values at the end of a row for cells that were once used."""
+        """Return the row to insert, after checking its width and its numbers.
+
+        Empty values beyond the last column are dropped. Spreadsheets add them for cells that were
+        once used.
+        """
         width = len(self._columns)
         if len(values) < width or any(map(str.strip, values[width:])):
             raise Rejected(
@@ -240,7 +252,10 @@ class _Loader:
             complain(printable(f"note: {where} stores {value[:60]!r} {how}"))
 
     def _insert(self, batch: list[_Row]) -> int:
-        """A batch that fails is undone, so its halves can be tried to find the line."""
+        """Insert the rows, and return their number.
+
+        A batch that breaks a constraint is undone, and its halves are then tried to find the line.
+        """
         columns = ", ".join(map(quoted_name, self._columns))
         marks = ", ".join("?" * len(self._columns))
         sql = f"INSERT INTO {quoted_name(self._table)} ({columns}) VALUES ({marks})"

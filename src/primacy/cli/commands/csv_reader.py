@@ -130,9 +130,10 @@ class CsvReader:
 
 
 def _fitting_separators(lines: list[str]) -> list[str]:
-    """Those that give the first records equal widths, and do so for the most records.
+    """Return the separators that give the most records the same width as the first two.
 
-    Occurring is not enough, because values can contain the others, as in 1,5 beside a `;`.
+    It is not enough that a separator occurs, because values can contain one, as `1,5` does in a
+    file separated by semicolons.
     """
     unquoted = _QUOTED.sub("x", "".join(lines))
     records = [each for each in re.split(r"[\r\n]+", unquoted) if each.strip(SEPARATORS)]

@@ -162,7 +162,10 @@ def run_deployment(
 
 
 def _check_urls(config: Config) -> None:
-    """A mistake must not replace a URL that works. A file may also exist only on the hosts."""
+    """Check the URL files of `[notify]`, so that a mistake does not replace a URL that works.
+
+    A missing file is accepted, since it may exist only on the hosts.
+    """
     for name in config.notify.url_files.values():
         with suppress(NotFound):
             read_url(config.directory / name, must_be_private=False)

@@ -57,16 +57,16 @@ def drill(  # noqa: PLR0913 - one parameter per option.
 
     Exits with 1 if the cluster does not recover or misses its objectives.
     """
-    found = current_config(config)
+    cluster = current_config(config)
     if is_list:
-        _list(run_to_end(_recorded(found)), is_json=is_json)
+        _list(run_to_end(_recorded(cluster)), is_json=is_json)
         return
-    effect = f"This drill {EFFECTS[fault]}, which interrupts all clients of {found.cluster.name}"
+    effect = f"This drill {EFFECTS[fault]}, which interrupts all clients of {cluster.cluster.name}"
     if fault != "switchover":
         effect += " and, if replication is asynchronous, can lose their latest writes"
     if not yes and not (sys.stdin.isatty() and typer.confirm(f"{effect}. Continue?", err=True)):
         raise Rejected("the drill was not confirmed", hint=f"{effect}. Confirm with --yes.")
-    result = run_to_end(_run(found, fault, None if no_writes else url, timeout_s))
+    result = run_to_end(_run(cluster, fault, None if no_writes else url, timeout_s))
     if is_json:
         echo_json({"ok": not result.problems, **msgspec.to_builtins(result)})
     else:
@@ -77,6 +77,7 @@ def drill(  # noqa: PLR0913 - one parameter per option.
 
 
 async def _run(config: Config, fault: DrillFault, url: str | None, timeout_s: float) -> Drill:
+    """Run the drill. An empty `url` stands for the default, and None for no test writes."""
     async with store_of(config) as store, singles_of(config) as singles:
         context = ControlContext(store, roster(config), SystemClock(), singles)
         primary = await check_ready(config, context, fault)

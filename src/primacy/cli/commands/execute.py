@@ -1,4 +1,9 @@
-"""`primacy exec`: run a Python program whose SQLite files are redirected to clusters."""
+"""`primacy exec`: run a Python program whose SQLite files are redirected to clusters.
+
+The program replaces this process. Its environment lists the redirections, and has a start-up module
+on `PYTHONPATH` that applies them; see `integrations/redirection/`. Programs often test whether
+their database file exists, so a *placeholder* file stands in for it.
+"""
 
 import json
 import os
@@ -64,7 +69,7 @@ def exec(  # noqa: A001 - it is the command's name.
 
 
 def _parse_database(argument: str) -> tuple[Path, str]:
-    """Errors do not quote the argument, which may contain a password."""
+    """Return the path and the URL. Errors do not quote the argument, which may have a password."""
     parts = _DATABASE.fullmatch(argument)
     if parts is None or parts[1] == ":memory:":
         raise Rejected("--database needs the path of a file and a URL", hint=_USAGE)
@@ -80,7 +85,7 @@ def _parse_database(argument: str) -> tuple[Path, str]:
 
 
 def _check_separate(urls: dict[Path, str]) -> None:
-    """Two files on one cluster would share their tables."""
+    """Refuse to redirect two files to one cluster, where they would share their tables."""
     owners: dict[str, Path] = {}
     for path, url in urls.items():
         for host in target_of(url).hosts:
@@ -92,7 +97,11 @@ def _check_separate(urls: dict[Path, str]) -> None:
 
 
 def _check_no_database(path: Path) -> None:
-    """The program would stop seeing its data, and a process that escaped would write to it."""
+    """Refuse to redirect a file that has data.
+
+    The program would stop seeing that data, and a process without the redirection would write to
+    it.
+    """
     if (local := placeholder.local_data(path)) is not None:
         raise Rejected(
             f"{_shown(local)} exists, so the file cannot be redirected", hint=placeholder.MOVE_AWAY
@@ -100,7 +109,10 @@ def _check_no_database(path: Path) -> None:
 
 
 def _update_placeholders(urls: dict[Path, str]) -> None:
-    """An empty cluster looks like a missing file, so that an installer can run."""
+    """Write the placeholder of each cluster that may have data, and remove the others.
+
+    An empty cluster then looks like a missing file, so that the program's installer can run.
+    """
     existing = [path for path, url in urls.items() if _may_have_data(url)]
     for path in existing:
         if not path.parent.is_dir():
@@ -115,7 +127,7 @@ def _update_placeholders(urls: dict[Path, str]) -> None:
 
 
 def _may_have_data(url: str) -> bool:
-    """The program starts even if the cluster is down, but must not take it for a new one."""
+    """Whether the cluster has data, or cannot be asked and so must not be taken for a new one."""
     target = replace(target_of(url), connect_timeout_s=ASK_CLUSTER_S, timeout_s=ASK_CLUSTER_S)
     try:
         return not cluster_file.is_empty(target)

@@ -100,13 +100,18 @@ async def _read(
 
 
 def decision_lines(answer: DecisionsAnswer) -> Iterator[str]:
-    """The store keeps a dead primary's last decision, which must not read as its present state."""
-    newest = max((each.epoch for made in answer.nodes.values() for each in made), default=0)
-    for name, made in answer.nodes.items():
-        yield from map(decision_line, made)
-        if not made:
+    """Yield each node's decisions, with a note if its last one is from an earlier epoch.
+
+    The store keeps a dead primary's last decision, which must not read as its present state.
+    """
+    newest = max(
+        (each.epoch for decisions in answer.nodes.values() for each in decisions), default=0
+    )
+    for name, decisions in answer.nodes.items():
+        yield from map(decision_line, decisions)
+        if not decisions:
             yield f"{name}: nothing decided yet"
-        elif made[-1].epoch < newest:
+        elif decisions[-1].epoch < newest:
             yield f"{name}: nothing decided in epoch {newest}; `primacy status` shows if it is down"
 
 

@@ -248,7 +248,10 @@ async def _locked(opening: OpeningLocks, job: _Job, conflict_exit_code: int) -> 
 
 
 async def _run_locked(job: _Job, backend: LockBackend, announcement: str) -> int | str:
-    """A short wait can end before the store's first answer, which says nothing about the lock."""
+    """Run the job, and try once more without waiting if the store did not answer in a short wait.
+
+    Such a wait can end before the store's first answer, which says nothing about the lock.
+    """
     try:
         return await job.run(backend, announcement)
     except Unavailable:

@@ -58,23 +58,23 @@ def run(
 
         path = path_of(config).absolute()
         raise typer.Exit(run_as_init(path, node, is_json=as_json, note=complain))
-    found = loaded(config)
-    use_spare_directory(found.state_dir(node))
-    check_run(found, node)
-    for each in warnings(found):
+    cluster = loaded(config)
+    use_spare_directory(cluster.state_dir(node))
+    check_run(cluster, node)
+    for each in warnings(cluster):
         complain(f"note: {each}")
     from primacy.daemon.agent import run_node
 
-    run_node(found, node, path=path_of(config), launcher=launcher, is_json=as_json)
+    run_node(cluster, node, path=path_of(config), launcher=launcher, is_json=as_json)
 
 
 def router(*, node: NodeOption, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Run a node's connection router. `primacy run` starts it automatically."""
-    found = loaded(config)
-    check_router(found, node)
+    cluster = loaded(config)
+    check_router(cluster, node)
     from primacy.daemon.router import run_router
 
-    run_router(found, node, path=path_of(config), is_json=as_json)
+    run_router(cluster, node, path=path_of(config), is_json=as_json)
 
 
 def demo(  # noqa: PLR0913 - one parameter per option.

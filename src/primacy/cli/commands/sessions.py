@@ -99,7 +99,10 @@ async def _check(options: AccessOptions, to: str | None) -> SwitchoverCheck:
 
 
 def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> SwitchoverCheck:
-    """A switchover drains the primary and its target, which without `to` can be any replica."""
+    """Count the sessions that a switchover would affect, and list what it would leave behind.
+
+    It affects those on the primary and on its target, which without `to` can be any replica.
+    """
     affected_sessions = [
         s
         for s in answer.sessions

@@ -272,9 +272,8 @@ def _warn_of_single_shard(connection: object, config: Path | None) -> None:
 
 def _connect(url: str, password_file: Path | None) -> Connection:
     options: dict[str, Any] = {}
-    target = target_of(
-        re.sub(r"^primacy\+shards(://[^/]*).*", r"primacy\1shards", url)
-    )  # For its login.
+    # Only the login is needed, so a sharded URL is parsed as an ordinary one.
+    target = target_of(re.sub(r"^primacy\+shards(://[^/]*).*", r"primacy\1shards", url))
     if password_file is not None:
         options["password"] = read_first_line(password_file)
     elif target.user and not target.password and sys.stdin.isatty():

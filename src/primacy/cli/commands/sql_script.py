@@ -72,7 +72,10 @@ class ScriptRunner:
 
     @contextmanager
     def _redirected_once(self) -> Iterator[None]:
-        """An existing file is replaced only when the whole output has been written."""
+        """Send the block's output to the file of a preceding `.once`, if there was one.
+
+        An existing file is replaced only when the whole output has been written.
+        """
         if (once := self._once) is None:
             yield
             return
@@ -111,6 +114,7 @@ def parts_of(
     line = 1
     for command in re.finditer(r"^[ \t]*\..*", text, re.MULTILINE):
         pending = text[begin : command.start()]
+        # Inside an unfinished statement, a line that begins with a dot is SQL.
         if is_complete(f";{pending}"):
             yield from statements(pending, line=line)
             line += pending.count("\n")

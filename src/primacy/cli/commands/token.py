@@ -38,13 +38,13 @@ def add(
     as_json: JsonOption = False,
 ) -> None:
     """Add a token without a restart. It is shown only once."""
-    found, _ = _with_default(config)
+    cluster, _ = _with_default(config)
     secret = tokens.new_secret()
     token = Token(tokens.digest_of(secret), read_only, SystemClock().wall_s())
     if output is not None:
         _write_new(output, secret)
     try:
-        pending = _change(found, lambda before: tokens.with_token(before, name, token))
+        pending = _change(cluster, lambda before: tokens.with_token(before, name, token))
     except Rejected:
         if output is not None:
             output.unlink()
@@ -58,8 +58,8 @@ def add(
 @app.command()
 def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Stop accepting a token. The one in api.token_file is named `default`."""
-    found, default = _with_default(config)
-    pending = _change(found, lambda before: tokens.without_token(before, name, default))
+    cluster, default = _with_default(config)
+    pending = _change(cluster, lambda before: tokens.without_token(before, name, default))
     if as_json:
         echo_json({"name": name, "pending_nodes": pending})
     else:
@@ -69,11 +69,11 @@ def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOpti
 @app.command("list")
 def list_tokens(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the tokens that the nodes accept."""
-    found, default = _with_default(config)
+    cluster, default = _with_default(config)
 
     async def read() -> Tokens:
-        async with store_of(found) as store:
-            return await tokens.stored_tokens(Records(store, found.base_secret(), SystemClock()))
+        async with store_of(cluster) as store:
+            return await tokens.stored_tokens(Records(store, cluster.base_secret(), SystemClock()))
 
     stored = run_to_end(read())
     named = (
@@ -98,13 +98,14 @@ def list_tokens(*, config: ConfigOption = None, as_json: JsonOption = False) -> 
 
 
 def _with_default(config: Path | None) -> tuple[Config, str]:
-    found = current_config(config)
-    if (default := found.api_token()) is None:
+    """Return the configuration, and the token in its `api.token_file`."""
+    cluster = current_config(config)
+    if (default := cluster.api_token()) is None:
         raise Rejected(
             "the HTTP API of this cluster uses no tokens",
             hint="Set api.token_file first; see docs/reference/api.md.",
         )
-    return found, default
+    return cluster, default
 
 
 def _write_new(path: Path, secret: str) -> None:

@@ -33,9 +33,9 @@ PasswordOption = Annotated[Path | None, typer.Option(help="File whose first line
 @app.command("list")
 def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the SQL users and the store users with their rights."""
-    found = current_config(config)
-    sql = sorted(_run(found, lambda records: users.sql_users(found, records)).items())
-    store = _run(found, lambda records: users.store_users(records.store)).items()
+    cluster = current_config(config)
+    sql = sorted(_run(cluster, lambda records: users.sql_users(cluster, records)).items())
+    store = _run(cluster, lambda records: users.store_users(records.store)).items()
     if as_json:
         sql_json: Json = [
             {
@@ -185,9 +185,9 @@ def _change_sql(
     password: str = "",
     as_json: bool,
 ) -> None:
-    found = current_config(config)
-    pending = _run(found, lambda records: users.change_sql_user(found, records, name, change))
-    if found.users_path is None and found.tls.mode != "require":
+    cluster = current_config(config)
+    pending = _run(cluster, lambda records: users.change_sql_user(cluster, records, name, change))
+    if cluster.users_path is None and cluster.tls.mode != "require":
         complain(
             "note: clients can still connect without a password."
             ' To prevent that, set tls.mode = "require" or sqlite.users_file.'
@@ -203,10 +203,10 @@ def _change_sql(
 def _change_grants(
     config: Path | None, name: str, change: Callable[[Grants], Grants], *, as_json: bool
 ) -> None:
-    found = current_config(config)
+    cluster = current_config(config)
     name = checked_file_name(name)
-    grants = _run(found, lambda records: users.change_grants(records.store, name, change))
-    if found.tls.mode != "require":
+    grants = _run(cluster, lambda records: users.change_grants(records.store, name, change))
+    if cluster.tls.mode != "require":
         complain('note: until tls.mode = "require", a client without a certificate has all rights.')
     if as_json:
         echo_json({"name": name, "read": grants.read, "write": grants.write})

@@ -2,6 +2,10 @@
 
 A check yields its findings, and may end with an `ok` result that is shown if there are none. The
 findings of `primacy.cluster.control.findings` count for the check that they name.
+
+`CHECKS`, at the end, lists them with the evidence that each needs. `primacy doctor` shows one
+result for each check (`examine`), and `primacy status` only those that call for action
+(`examiner`).
 """
 
 import math
@@ -63,10 +67,10 @@ class Check:
 
 def results(evidence: Evidence) -> list[Finding]:
     """Run every check that applies. One that lacks its evidence is `unknown`, never `ok`."""
-    found = cluster_findings(evidence.status)
+    all_results = cluster_findings(evidence.status)
     if evidence.status.has_majority and not evidence.is_complete:
         message = "the store stopped answering, so backups and links could not be checked"
-        found.append(
+        all_results.append(
             Finding(
                 "availability",
                 "warning",
@@ -80,14 +84,14 @@ def results(evidence: Evidence) -> list[Finding]:
         if check.is_about_data and evidence.config.store.only:
             continue
         if check.needs != "configuration" and not evidence.has_store:
-            own: Iterable[Finding] = [NO_STORE]
+            check_results: Iterable[Finding] = [NO_STORE]
         elif check.needs == "vitals" and not evidence.vitals:
-            own = [unknown("no node has sent measurements yet")]
+            check_results = [unknown("no node has sent measurements yet")]
         else:
-            own = check.run(evidence)
-        found += [msgspec.structs.replace(each, name=check.name) for each in own]
-    # Its remedy must be read first, because those of the other findings would lose writes.
-    return sorted(found, key=lambda each: each.code != FindingCode.ARCHIVE_NEWER)
+            check_results = check.run(evidence)
+        all_results += [msgspec.structs.replace(each, name=check.name) for each in check_results]
+    # A newer archive comes first, because the remedies of the other findings would lose writes.
+    return sorted(all_results, key=lambda each: each.code != FindingCode.ARCHIVE_NEWER)
 
 
 def findings(found: Iterable[Finding]) -> list[Finding]:
@@ -99,8 +103,8 @@ def summarise(found: Sequence[Finding]) -> list[Finding]:
     """Combine the results into one for each check."""
     summaries = []
     for name in dict.fromkeys([*(check.name for check in CHECKS), *(f.name for f in found)]):
-        own = [each for each in found if each.name == name]
-        if bad := findings(own):
+        check_results = [each for each in found if each.name == name]
+        if bad := findings(check_results):
             summaries.append(
                 Finding(
                     name,
@@ -113,7 +117,7 @@ def summarise(found: Sequence[Finding]) -> list[Finding]:
                 )
             )
         else:
-            summaries += own[:1]
+            summaries += check_results[:1]
     return summaries
 
 
@@ -166,6 +170,7 @@ def _objectives(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _timeouts(evidence: Evidence) -> Iterator[Finding]:
+    """Warn if the lease or `timeout_s` is too short for the worst measured round trip and stall."""
     lease_s = evidence.config.lease_ttl_s
     policy = evidence.status.policy or evidence.config.durability
     trip_s, far = max((each.round_trip_s, each.node) for each in evidence.vitals)
@@ -187,6 +192,7 @@ def _timeouts(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _fault_domains(evidence: Evidence) -> Iterator[Finding]:
+    """Warn of each host or site whose loss would stop the cluster."""
     config = evidence.config
     voters = [config.nodes[name] for name in config.voters]
     counts = Counter(f"in site {node.site}" for node in voters if node.site)

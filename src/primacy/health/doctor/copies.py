@@ -55,6 +55,7 @@ def _agreement(summary: Summary) -> Finding:
 
 
 def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
+    """Report what the last comparison left out, and its age, unless another one is running."""
     config = evidence.config
     every_s = config.verify.every_s
     if any(job.kind == JOB_KIND and job.state == "running" for job in evidence.jobs):
@@ -77,6 +78,7 @@ def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
 
 
 def _of_members(summary: Summary) -> Iterator[Finding]:
+    """Report the members whose copy of the store differs from the others'."""
     at = f"at revision {summary.store_revision}"
     for node, result in summary.members.items():
         if result.result == "wrong":

@@ -103,9 +103,8 @@ class Monitor:
                     await self._round(store, gate)
                     pause_s = min(2 * pause_s, PAUSE_S)
             except (PrimacyError, OSError):
-                self._snapshots.vitals = (
-                    None  # Outages of the store and the disk are reported elsewhere.
-                )
+                # Outages of the store and the disk are reported elsewhere.
+                self._snapshots.vitals = None
             except Exception as error:  # noqa: BLE001 - a faulty check must not stop the agent.
                 self._parts.events(Event("doctor-failed", {"why": repr(error)}))
                 pause_s = PAUSE_S

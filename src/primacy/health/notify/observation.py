@@ -135,7 +135,7 @@ def _is_wanted(finding: Finding) -> bool:
 
 
 def _subject(finding: Finding, evidence: Evidence) -> Subject:
-    """The text leaves the cluster, so it loses the secrets and row values that it may quote."""
+    """Make a subject of a finding, without the secrets and row values that it may quote."""
     members, node = evidence.status.members, finding.node
     clause = re.split(r"[:.] ", finding.message.removeprefix(f"{node}: "))[0]
     words = [word for word in re.split("[ ,]", clause) if word.isalpha() and word not in members]
@@ -246,7 +246,11 @@ def _repairs(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
 
 
 def _without_literals(message: str, engine: str) -> str:
-    """A comparison lists its differences with their statements, whose quotes open no literal."""
+    """Remove the literals from any SQL that a message quotes.
+
+    A comparison puts each statement in double quotes. The message is split at the closing ones,
+    which would otherwise be taken for the start of a literal.
+    """
     parts = _BETWEEN_DIFFERENCES.split(message) if ' after "' in message else [message]
     parts[::2] = [clean_message(each, engine) for each in parts[::2]]
     return "".join(parts)

@@ -146,9 +146,8 @@ class LinkSupervisor:
         """Start and stop threads to match the topology. A failing link may activate a spare one."""
         failing_links = [name for name, run in self._runs.items() if run.error is not None]
         active_links = sources(site, failing_links)
-        possible_links = sources(
-            site, site.links
-        )  # All that may be needed: a ring has them stand by.
+        # These would be used if all links failed. A ring keeps its spare ones on standby.
+        possible_links = sources(site, site.links)
         for name, run in self._runs.items():
             if name not in possible_links or self._link_ids[name] != site.links[name].id:
                 run.stop.set()

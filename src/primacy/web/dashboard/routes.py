@@ -141,6 +141,7 @@ class Dashboard:
         return [*tables, events]
 
     def _shared(self, read: Callable[[], Awaitable[object]]) -> Endpoint:
+        """Make an endpoint of `read`, whose cached result all open pages share."""
         cached = Cached(read, self._context.clock)
 
         async def endpoint(request: Request) -> Response:
@@ -178,7 +179,11 @@ def read_only_reason(access: Access, headers: Mapping[str, str]) -> str:
 
 
 def _require_same_origin(request: Request) -> None:
-    """Prefer the browser's own verdict, because a reverse proxy may have changed `Host`."""
+    """Refuse a request that a page of another site has sent.
+
+    `Sec-Fetch-Site` decides if the browser sends it, because a reverse proxy may have changed
+    `Host`.
+    """
     site = request.headers.get("sec-fetch-site")
     origin = request.headers.get("origin")
     matches = origin is None or origin.partition("://")[2] == request.headers.get("host")

@@ -47,27 +47,27 @@ def gateway(
     It has a certificate for those hosts, and that of a store user who may change the shard map.
     Repeat the command to add a host. Clients can keep their CA file.
     """
-    found = loaded(config)
-    database = sharded_url(found)
+    cluster = loaded(config)
+    database = sharded_url(cluster)
     shard_map = with_store(database, read_map)
     check_engine(shard_map)
     if len(host) > HOSTS_MAX or not all(each.isprintable() and each.strip() for each in host):
         raise Rejected(
             "the hosts are not valid", hint=f"Give up to {HOSTS_MAX} names or addresses."
         )
-    authority = _own_authority(found)
+    authority = _own_authority(cluster)
     files = {"server.pem": authority.issue(Identity(Kind.NODE, NAME), host, CA_DAYS)}
-    store = _store_access(found, database, files)
-    own = GatewayFile(
-        cluster=found.cluster.name,
+    store = _store_access(cluster, database, files)
+    gateway_file = GatewayFile(
+        cluster=cluster.cluster.name,
         url=dataclasses.replace(database, secret="", store=store).render(),
         host="::" if any(":" in each for each in host) else "0.0.0.0",
         port=port,
         tls_cert="server.pem",
     )
-    files[FILE_NAME] = tomlkit.dumps(msgspec.to_builtins(own)).encode()
-    bundle, ca = found.directory / bundles.BUNDLES / BUNDLE, found.directory / CA_FILE
-    bundles.write_file(found.directory / CA_KEY_FILE, authority.pem())
+    files[FILE_NAME] = tomlkit.dumps(msgspec.to_builtins(gateway_file)).encode()
+    bundle, ca = cluster.directory / bundles.BUNDLES / BUNDLE, cluster.directory / CA_FILE
+    bundles.write_file(cluster.directory / CA_KEY_FILE, authority.pem())
     bundles.write_file(ca, chain_pem([authority.certificate]), mode=bundles.PUBLIC)
     for name, content in files.items():
         bundles.write_file(bundle / name, content)
@@ -82,7 +82,10 @@ def gateway(
 
 
 def _own_authority(config: Config) -> Authority:
-    """The cluster's CA would let a gateway pass for one of its database servers."""
+    """Load or create the gateway's own CA.
+
+    With a certificate of the cluster's CA, a gateway could pass for one of its database servers.
+    """
     path = config.directory / CA_KEY_FILE
     name = f"{config.cluster.name}-{NAME}"
     return Authority.load(name, path) if path.exists() else Authority.create(name)
