@@ -1,4 +1,9 @@
-"""Tracks completed work: committed heartbeats, replicas' positions and lasting starts. No I/O."""
+"""Tracks completed work: committed heartbeats, replicas' positions and lasting starts. No I/O.
+
+A server can answer health checks and still get nothing done. The planner uses the resulting
+`ProgressView` to recognise a primary whose writes fail, a replica that the log does not reach, and
+a *crash loop*, in which the server exits soon after each start.
+"""
 
 import errno
 import os

@@ -1,4 +1,9 @@
-"""Waits for a lock on any backend, and gives up the place in its queue or the lock itself."""
+"""Waits for a lock on any backend, and gives up the place in its queue or the lock itself.
+
+`holding.py` creates an `Acquisition` for each wait. It repeats the backend's single attempts and
+rides out short outages. Locks are not re-entrant, so this module also records which `Caller` holds
+each lock, and raises `AlreadyHeld` if a caller would wait for itself.
+"""
 
 import asyncio
 import os
@@ -143,6 +148,10 @@ class Acquisition:
                 await self._clock.sleep(POLL_S)
 
     async def _attempts(self, timeout_s: float | None) -> tuple[int, float]:
+        """Try until the lock is won. Return the token and when the winning request was sent.
+
+        A success that took half the TTL or more is repeated, since too little of the lease is left.
+        """
         clock = self._clock
         give_up_s = clock.now_s() + (timeout_s or FIRST_CONTACT_S)
         has_answered, recovered_s = False, 0.0

@@ -1,4 +1,9 @@
-"""`primacy.lock` and `primacy.election`, for both blocking and asyncio programs."""
+"""`primacy.lock` and `primacy.election`, for both blocking and asyncio programs.
+
+Entering a lock first waits for other threads and tasks that use the same object (`turns.py`), and
+then opens the backend and acquires the lock there (`holding.py`). `async with` does this on the
+caller's event loop. `with` runs the same code on a separate thread (`loop_thread.py`).
+"""
 
 import asyncio
 import errno
@@ -218,7 +223,10 @@ class LockContext:
 
 
 class _HoldingThread:
-    """Holds a lock for a blocking caller. It is no generator, which a finalizer could close."""
+    """Holds a lock for a blocking caller.
+
+    This is a class because the garbage collector could close a generator, releasing the lock.
+    """
 
     def __init__(self, hold: Callable[[], AbstractAsyncContextManager[_Holding]]) -> None:
         self._hold = hold

@@ -1,4 +1,9 @@
-"""Holds a lock while a decorated function's body runs, which for some is after the call."""
+"""Implements `primacy.lock` as a decorator.
+
+A plain function holds the lock during the call. The body of a coroutine, generator or context
+manager runs after the call has returned, so the lock is held while the result is awaited, iterated
+or entered. Asynchronous generators are refused.
+"""
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -13,7 +18,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def decorated(function: F, lock: Any) -> F:
-    """`lock` can be entered by any number of threads and tasks, with `with` and `async with`."""
+    """Wrap `function` so that its body runs under `lock`.
+
+    `lock` must support `with` and `async with` from any number of threads and tasks.
+    """
     if inspect.isasyncgenfunction(function) or not callable(function):
         raise _not_decoratable()
     if inspect.iscoroutinefunction(function):

@@ -1,4 +1,8 @@
-"""Acquires a lock on any backend, renews it in the background and releases it."""
+"""Acquires a lock on any backend, renews it in the background and releases it.
+
+`hold_for` combines three parts. `Acquisition` waits for the lock and releases it, `LeaseKeeper`
+renews it and tracks its deadline, and `LossNotice` tells the holder if it is lost.
+"""
 
 import asyncio
 import math

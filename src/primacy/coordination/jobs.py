@@ -299,7 +299,10 @@ class Jobs:
 
 
 async def _run_step(run: JobRun, steps: Sequence[Step], index: int) -> None:
-    """A job that cancels itself counts as running until it has done so, and is thus resumed."""
+    """Run one step. If it raises, mark the job as failed, or undo it if the step asks for that.
+
+    The job stays in the running state while it is undone, so an interrupted undo is resumed.
+    """
     if (step := steps[index]).is_irreversible:
         await run.update(can_cancel=False)
     try:

@@ -1,4 +1,9 @@
-"""Runs a coroutine for a blocking program, on a thread with an event loop of its own."""
+"""Runs a coroutine for a blocking program, on a thread with an event loop of its own.
+
+A blocking lock uses it like this. The coroutine acquires the lock and calls `pause`. The caller
+then runs its `with` block while the loop renews the lease. `resume` lets the coroutine continue and
+release the lock.
+"""
 
 import asyncio
 import os

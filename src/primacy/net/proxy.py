@@ -78,7 +78,10 @@ def decode_header(data: bytes) -> ProxyHeader | None:
 
 
 def header_in(data: bytes) -> tuple[str, int] | None:
-    """Return the client's address and the size of an optional header; None if it is incomplete."""
+    """Return the client's address and the size of an optional header; None if it is incomplete.
+
+    If `data` does not start with a header, the result is `("", 0)`.
+    """
     if not _may_be_header(data):
         return "", 0
     header = decode_header(data)

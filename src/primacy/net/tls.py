@@ -212,6 +212,10 @@ class TlsSession:
         self.is_established = True
 
     def _check_issuer(self) -> None:
+        """Raise if the peer's certificate authority has been removed from the trusted ones.
+
+        The files are checked at most once in `TRUST_CHECK_S`.
+        """
         now_s = time.monotonic()  # noqa: TID251 - the files are outside any simulated time.
         if now_s - self._checked_s < TRUST_CHECK_S:
             return

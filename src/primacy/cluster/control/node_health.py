@@ -1,4 +1,9 @@
-"""Decide from a snapshot whether a node is healthy, and what to do if it is not."""
+"""Decide from a snapshot whether a node is healthy, and what to do if it is not.
+
+`node_problem` returns only the first problem that it finds. It looks at the node's member of the
+store, its agent's reports, any mark on its data, the state of its server, and finally its work as a
+primary or replica. Each `_of_...` function describes the problem in one of these situations.
+"""
 
 from typing import NamedTuple
 
@@ -288,6 +293,7 @@ def _of_blocked(snapshot: ClusterStatus, primary: NodeStatus) -> NodeProblem:
 
 
 def _going_on(snapshot: ClusterStatus, holders: str) -> str:
+    """Say how writes can continue without the missing replicas, and who would have them."""
     policy = snapshot.policy or snapshot.configured
     if policy is not None and policy.on_timeout == "degrade":
         return f"After {policy.timeout_s:g} s, writes go on and exist only on {holders}."

@@ -2,6 +2,8 @@
 
 That client replaces and deletes lock items, so the token is counted in a separate item, which is
 written in the same transaction as the lock.
+
+The locking algorithm is in `heartbeat.py`. This module supplies its reads and conditional writes.
 """
 
 import uuid

@@ -66,6 +66,10 @@ def txn_request(txn: Txn) -> Json:
 
 
 def txn_result(request: Json, reply: Json) -> TxnResult:
+    """Decode a reply, unwrapping the nested transactions that `txn_request` made.
+
+    The success of an outer transaction means that one of the caller's comparisons failed.
+    """
     revision = revision_of(reply)
     is_success = reply.get("succeeded", False)
     while request["failure"] and "request_txn" in request["failure"][0]:

@@ -1,6 +1,8 @@
 """Google Cloud Storage locks: one JSON object each, written with generation preconditions.
 
 The service allows about one write per second to an object, which sets the shortest TTL.
+
+The locking algorithm is in `heartbeat.py`. This module supplies its reads and conditional writes.
 """
 
 import threading

@@ -3,6 +3,9 @@
 Each candidate has its own session, and its token is the zxid that created its node. A follower
 reports session activity to the leader with a delay, so only two thirds of the timeout are trusted.
 A lock's parent nodes are containers. The last contender deletes them, or else the server does.
+
+Each contender creates a numbered node under the lock's path. The lowest number holds the lock, and
+every other contender watches the node before its own.
 """
 
 import asyncio
@@ -347,6 +350,7 @@ class _Candidate(Candidate):
             await self._session.aclose()
 
     async def _delete_nodes(self) -> None:
+        """Delete this candidate's node, and then the empty parents that primacy created."""
         if self._node:
             await self._session.delete(self._node)
         path = self._path

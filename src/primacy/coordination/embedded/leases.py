@@ -89,7 +89,9 @@ class LeaseStamps:
         self._appended_s: dict[LogIndex, float] = {}
         self._renewed_s: dict[LeaseId, float] = {}
         self._heap: list[tuple[float, LeaseId, LogIndex]] = []
+        """Entries of (expiry time, lease, renewal). Outdated ones are skipped when popped."""
         self._proposed: dict[LeaseId, LogIndex] = {}
+        """For each lease, the renewal whose expiry `ended` has already returned."""
         self._ending: dict[LeaseId, LogIndex] = {}
         """Like `_proposed`, but for every expiry of this term that may be in the log."""
         self.noted = NotedRenewals(now_s)

@@ -6,6 +6,10 @@ UNKNOWN. Requests that arrive between two ticks share one proposal and one read 
 
 The host writes a snapshot on `SnapshotDue`. After `Install`, nothing is applied until it calls
 `install`.
+
+A write moves from `_writes` to `_proposed` when it is given to consensus, and to `_waiting` when it
+has a log index. A read moves from `_reads` through `_confirming` to `_confirmed`, where it waits
+until its index has been applied.
 """
 
 from collections.abc import Iterator, Sequence

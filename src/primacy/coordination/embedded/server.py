@@ -2,6 +2,9 @@
 
 It runs until it is cancelled or the disk fails, and can be run again after `DiskFull`. Acknowledged
 writes survive a crash. Its directory must belong to this node alone.
+
+It connects three parts: `StoreMember` is the pure state machine, `MachineHost` gives it a disk,
+timers and peers, and `StoreListener` serves the clients.
 """
 
 import asyncio

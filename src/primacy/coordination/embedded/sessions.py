@@ -42,6 +42,8 @@ class SessionRecord(msgspec.Struct, frozen=True):
 
 
 class _Session:
+    """One client's answers by sequence number. It has finished all writes below `floor`."""
+
     __slots__ = ("answers", "floor")
 
     def __init__(self, floor: int, answers: dict[int, Outcome]) -> None:

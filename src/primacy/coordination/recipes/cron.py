@@ -155,6 +155,12 @@ class _Claims:
         return token
 
     async def _claim(self, tick_s: int, claim_id: str) -> int | None:
+        """Claim a tick and return its token, or None if this host must not run it.
+
+        A tick after the latest claim can always be claimed, and a long gap before it is recorded.
+        An earlier tick can be claimed only if it lies in such a gap and the latest claim has not
+        moved since this host last looked.
+        """
         while True:
             last = await get(self._store, self._key)
             latest_s, last_id, gaps = _parsed(last.value if last else b"")

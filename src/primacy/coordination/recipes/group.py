@@ -103,6 +103,7 @@ class Group:
                     running[partition] = tasks.create_task(self._own(own, partition, worker))
 
     async def _own(self, own: HeldKey, partition: int, worker: Worker) -> None:
+        """Create the partition's owner key once it is free, and then run the worker."""
         store = self._store
         key = f"{self._owners}{partition}/"
         name = own.key.removeprefix(self._members).encode()

@@ -61,6 +61,7 @@ async def in_turn(
 
 
 async def _say_entered(held: HeldKey, value: bytes, *, is_awaited: bool) -> None:
+    """Rewrite this contender's key to wake its successor, if it has one."""
     if is_awaited:
         with suppress(LeaseLost, Rejected):  # The successor then finds out by itself.
             await held.write(Put(held.key, value, held.lease))
