@@ -15,12 +15,15 @@ from tests.unit.web.given import A, B, C
 from primacy.backup.state import BackupState
 from primacy.cluster.control.objectives import Objectives
 from primacy.cluster.control.roster import Placement
+from primacy.cluster.diagnostics import Usage, Vitals
 from primacy.cluster.view import StoreView
+from primacy.coordination.api import Quota
+from primacy.engines.activity import Activity
 from primacy.engines.api import Replication, ServerState
 from primacy.model import Finding
 from primacy.multiprimary.records import LinkStatus
 from primacy.multiprimary.status import SiteStatus
-from primacy.replication.records import Pause
+from primacy.replication.records import Forgotten, HistoryTotals, Pause
 from primacy.web.facts import ProcessFacts
 from primacy.web.metrics import families
 
@@ -41,6 +44,13 @@ def with_link(**link):
 
 def with_process(**counts):
     return [node(A, process=ProcessFacts(**counts))]
+
+
+def with_id_ages(**ages):
+    usage = Usage(at_s=0, version="", activity=Activity(version="", connections=0, id_ages=ages))
+    return [
+        node(A, vitals=Vitals(node=A, free_bytes=1, total_bytes=1, round_trip_s=0, usage=usage))
+    ]
 
 
 def assert_firing(tmp_path, scrapes, expected):
@@ -91,6 +101,8 @@ FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault
     "DoctorCritical": lambda n: [node(A, findings=[Finding("tls", "critical", "")])],
     "StoreNoMajority": lambda n: [node(A, view={"is_store_current": False})],
     "StoreMemberExcluded": lambda n: [node(A, store=given.member(A, excluded_reason="wiped"))],
+    "StoreFilling": lambda n: [node(A, store=given.member(A, quotas={"keys": Quota(8, 10)}))],
+    "IdsRunningOut": lambda n: with_id_ages(transaction=5, multixact=1_100_000_000),
     "StoreElections": lambda n: with_process(events={"store-leader": 5 * n}),
     "ActionsFail": lambda n: with_process(events={"action-failed": 5 * n}),
     "LoopStalls": lambda n: with_process(loop_stalls=10 * n),
@@ -128,3 +140,10 @@ def test_an_agent_restart_does_not_repeat_old_alerts(tmp_path):
     running = [[node(A, history=(LOSS,))]] * HEALTHY_MINUTES
     starting = [node(A, view={"store": StoreView(), "is_store_current": False})]
     assert_firing(tmp_path, [*running, starting, *running], [])
+
+
+def test_removing_old_history_does_not_repeat_its_alerts(tmp_path):
+    forgotten = Forgotten(totals=HistoryTotals().including([LOSS]))
+    before = [[node(A, history=(LOSS, LOSS))]] * HEALTHY_MINUTES
+    after = [[node(A, history=(LOSS,), records={"forgotten": forgotten})]] * HEALTHY_MINUTES
+    assert_firing(tmp_path, before + after, [])
