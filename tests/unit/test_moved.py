@@ -22,6 +22,20 @@ DOCUMENTED = {
     "replication.pull.source": "Reign",
     "runtime.tcp": "Hello",
 }
+REPLACED = {
+    "primacy.daemon.importing.catalog": {"schema_digest"},
+    "primacy.daemon.importing.comparing": {"copy_the_rest"},
+    "primacy.daemon.importing.loading": {
+        "ERROR_CHARS_MAX",
+        "EXTENSION_TABLES",
+        "Load",
+        "PROGRESS_EVERY_S",
+        "find_programs",
+    },
+    "primacy.daemon.importing.roles": {"owners_of"},
+    "primacy.daemon.importing.steps": {"OTHER_COMMAND_WAIT_MS", "read_record"},
+}
+"""Undocumented parts of `primacy import`, which was redesigned after its files had moved."""
 
 
 @pytest.mark.parametrize(("module", "name"), DOCUMENTED.items())
@@ -52,7 +66,8 @@ def test_files_that_have_moved_since_the_previous_release_keep_their_names(tmp_p
         relative = path.relative_to(source)
         if not (releases.REPOSITORY / "src" / relative).exists():
             name = ".".join(relative.with_suffix("").parts).removesuffix(".__init__")
-            assert public_definitions(path) - set(dir(import_module(name))) == set(), name
+            missing = public_definitions(path) - set(dir(import_module(name)))
+            assert missing == REPLACED.get(name, set()), name
 
 
 def test_program_runs_under_its_old_path(tmp_path):
