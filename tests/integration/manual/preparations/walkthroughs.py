@@ -116,7 +116,7 @@ def postgresql_walkthrough(reader):
     assert "tables are equal" in reader.run_through("--cutover")
 
     after, new_dump = answers(reader, "-h 10.0.0.1 -p 3307")
-    assert after == before
+    assert after == before.removesuffix('"", pg_default')  # Tablespaces are left out.
     assert new_dump == old_dump, "\n".join(difflib.unified_diff(old_dump, new_dump))
     superusers = "SELECT string_agg(rolname, ',' ORDER BY rolname) FROM pg_roles WHERE rolsuper"
     assert "cluster_admin,primacy_agent" in query(reader, superusers, "--admin").split()
@@ -126,7 +126,7 @@ def postgresql_walkthrough(reader):
     assert "orders" in reader.run_through("pg_stat_user_tables")
     assert "the postgresql cluster shop" in reader.run_through("primacy restore")
     reader.finish()
-    assert answers(reader, "-h 10.0.0.1 -p 3307")[0] == before
+    assert answers(reader, "-h 10.0.0.1 -p 3307")[0] == after
     reader.sh("primacy backup verify")
     [copy] = re.findall(r"`(primacy up --from .*?)`", page)
     copy = copy.replace("restored", "/tmp/restored").replace("NEW-DIRECTORY", "/tmp/copy")
