@@ -158,7 +158,11 @@ def test_a_function_that_needs_a_search_path_is_named_before_and_when_it_fails(s
 def test_an_import_that_release_0_7_0_began_is_cancelled_or_finished(source, cluster, tmp_path):
     earlier = os.environ | {"PYTHONPATH": str(releases.unpack("0.7.0", tmp_path) / "src")}
     begin = [sys.executable, "-m", "primacy.cli.main", "import", source.url(), "--yes"]
-    begin += ["--config", cluster.config_path]
+    document = tomlkit.parse(cluster.config_path.read_text())
+    del document["router"]["interrupted_commits"]  # That release does not know the key.
+    config = cluster.config_path.with_name("earlier.toml")
+    config.write_text(tomlkit.dumps(document))
+    begin += ["--config", config]
     before = cluster_objects(cluster)
     subprocess.run(begin, env=earlier, check=True)
     assert query(source.url(), "SELECT count(*) FROM primacy_import.marks") == 1
