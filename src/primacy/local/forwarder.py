@@ -67,7 +67,7 @@ def served_ports(module: str, path: Path, count: int) -> list[int]:
     """
     from primacy.local.processes import processes_under
 
-    with PortBlocks(random.Random()) as free:
+    with PortBlocks(random.Random(), claimant=path) as free:
         if not path.exists():
             replace_file(path, [json.dumps(free.take(count)).encode()])
         ports: list[int] = json.loads(path.read_text())

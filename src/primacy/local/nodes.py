@@ -91,8 +91,8 @@ class LocalCluster:
         self.network: Network = Loopback() if network is None else network
         self._clock = clock
         self._agents: dict[NodeId, subprocess.Popen[bytes]] = {}
-        self._ports = PortBlocks(random.Random())
         self.config_path = root / CONFIG_NAME
+        self._ports = PortBlocks(random.Random(), claimant=self.config_path)
         self.nodes: dict[NodeId, LocalNode] = {}
         if names:
             tables = {name: self.new_node_table(name) for name in names}

@@ -4,10 +4,17 @@ A port obtained by binding to port 0 could be taken by an outgoing connection be
 starts. These ports therefore lie below the kernel's ephemeral range. Each block is reserved by an
 abstract Unix socket, which the kernel releases when its owner exits. The reservation binds only
 other users of this module in the same network namespace.
+
+A cluster that runs in the background, or is stopped, has no process to hold its blocks. Each block
+therefore also gets a *claim*, which is a symbolic link to the cluster's configuration file. While
+that file exists, the same user takes the block only when no other is left, oldest claim first.
 """
 
+import os
 import random
 import socket
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 
@@ -26,8 +33,11 @@ EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 class PortBlocks:
     """Hands out free ports, from blocks that it holds until it is closed."""
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, claimant: Path | None = None) -> None:
+        """The blocks stay claimed for as long as the file `claimant` exists."""
         self._rng = rng
+        self._claimant = claimant
+        self._claims = Path(tempfile.gettempdir(), f"primacy-ports-{os.geteuid()}")
         self._held: list[socket.socket] = []
         self._left: list[int] = []
 
@@ -73,7 +83,7 @@ class PortBlocks:
         last = int(EPHEMERAL_RANGE.read_text().split()[0]) - BLOCK_PORTS
         starts = list(range(FIRST_PORT, last + 1, BLOCK_PORTS))
         self._rng.shuffle(starts)
-        for start in starts:
+        for start in sorted(starts, key=self._claimed_at_ns):
             holder = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
             try:
                 holder.bind(f"\0primacy-ports-{start}")
@@ -81,11 +91,30 @@ class PortBlocks:
                 holder.close()  # The block is already reserved.
                 continue
             self._held.append(holder)
+            self._claim(start)
             return list(range(start, start + BLOCK_PORTS))
         raise Unavailable(
             f"all {len(starts)} blocks of ports from {FIRST_PORT} to {last} are held",
             hint="Stop other local clusters, or raise the start of net.ipv4.ip_local_port_range.",
         )
+
+    def _claimed_at_ns(self, start: int) -> int:
+        """Return when the block was claimed, or 0 if it has no claimant that still exists."""
+        claim = self._claims / str(start)
+        try:
+            return claim.lstat().st_mtime_ns if claim.exists() else 0
+        except OSError:
+            return 0
+
+    def _claim(self, start: int) -> None:
+        """A cluster works without its claim, so a folder that cannot be used is no error."""
+        if self._claimant is None:
+            return
+        with suppress(OSError):
+            self._claims.mkdir(mode=0o700, exist_ok=True)
+            if self._claims.lstat().st_uid == os.geteuid():
+                (claim := self._claims / str(start)).unlink(missing_ok=True)
+                claim.symlink_to(self._claimant.absolute())
 
 
 def is_listening(address: Address) -> bool:
