@@ -24,6 +24,8 @@ from tests.integration.suite.play import FAILING, PASSING, Result
 from tests.integration.suite.scripts import NAMES
 
 BATCH_S = 600.0
+COMPARED_SHARE_MIN = 0.5
+"""A run fails unless this share of its files has led to a comparison. Usually, over 80% do."""
 
 
 def read_results(path: Path) -> dict[str, Result]:
@@ -64,12 +66,19 @@ def summary(results: Sequence[Result]) -> str:
     )
 
 
+def has_compared_enough(results: Sequence[Result]) -> bool:
+    """A file that does not run passes, so a broken client would otherwise pass every file."""
+    compared = [each for each in results if each.verdict != "not run" and each.comparisons]
+    return len(compared) >= max(1, COMPARED_SHARE_MIN * len(results))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("engine", choices=("mariadb", "mysql"))
     parser.add_argument("files", nargs="*", help="play these files, even if they have a result")
     parser.add_argument("--seed", type=int, default=1, help="decides the order of the files")
     parser.add_argument("--minutes", type=float, default=60.0, help="begin no file after that")
+    parser.add_argument("--count", type=int, help="play only so many files of that order")
     parser.add_argument("--lanes", type=int, default=4, help="how many files run at a time")
     parser.add_argument("--results", type=Path, help="keep results here, and continue from them")
     given = parser.parse_intermixed_args()
@@ -78,7 +87,7 @@ def main() -> int:
     os.umask(0o022)
     path = given.results or Path(tempfile.mkdtemp(prefix="primacy-results-"), "suite.jsonl")
     known, began_s = read_results(path), time.monotonic()
-    order = random.Random(given.seed).sample(NAMES, len(NAMES))
+    order = random.Random(given.seed).sample(NAMES, len(NAMES))[: given.count]
     names = given.files or [each for each in order if each not in known]
     run(given.engine, names, path, given.minutes, given.lanes)
     results = list(read_results(path).values())
@@ -88,6 +97,9 @@ def main() -> int:
     say(f"{len(results)} of {len(NAMES)} files have a result in {path}: {summary(results)}")
     passed_count, took_s = len(results) - len(failures), time.monotonic() - began_s
     say(f"{len(failures)} failed, {passed_count} passed in {took_s:.0f}s")
+    if not has_compared_enough(results):
+        say(f"FAILED: fewer than {COMPARED_SHARE_MIN:.0%} of the files have led to a comparison")
+        return 1
     return 1 if failures else 0
 
 
