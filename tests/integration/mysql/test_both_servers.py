@@ -154,19 +154,44 @@ async def test_only_commits_that_a_hard_kill_confirms_are_reported(nodes):
         commit.cancel()
 
 
+async def up_with_b_bypassing_its_relay(nodes):
+    await nodes.up()
+    with patch.object(RelayControl, "address", None):
+        await nodes[B].sql("STOP REPLICA IO_THREAD")
+        await nodes[B].engine.follow(A, Epoch(1), acknowledge=True)
+    assert await nodes[B].number("SELECT @@sync_relay_log") == 1
+    await nodes[A].app("INSERT INTO shop.t VALUES (1, 0)")
+    await nodes.caught_up(A, B)
+
+
+@pytest.mark.only_on("mariadb", reason="MySQL's receiver stops, as the next test shows")
+def test_mariadb_replica_without_its_relay_acknowledges_despite_a_failed_sync(nodes):
+    """The server neither reports nor logs the error, so only a sync by the agent could meet it."""
+    syncs, b = Syncs(), nodes[B]
+
+    async def scenario():
+        async with nodes:
+            await up_with_b_bypassing_its_relay(nodes)
+            await nodes[C].sql("STOP REPLICA IO_THREAD")
+            relay_log = relay_logs(b.settings.layout.data)[-1]
+            syncs.fault = SyncFault(relay_log, errno=errno.EIO)
+            count_before = syncs.counts[relay_log]
+            await asyncio.wait_for(nodes[A].app("INSERT INTO shop.t VALUES (2, 0)"), 60)
+            assert syncs.counts[relay_log] > count_before
+            assert (await b.sql("SHOW REPLICA STATUS"))[0]["Last_IO_Errno"] == 0
+            syncs.fault = None
+
+    with ThreadPoolExecutor(1, initializer=syncs.intercept) as thread:
+        thread.submit(run, scenario()).result()
+
+
 def test_sync_that_fails_in_a_mysql_server_itself_stops_it(trio):
     nodes = trio
     syncs, b = Syncs(), nodes[B]
 
     async def scenario():
         async with nodes:
-            await nodes.up()
-            with patch.object(RelayControl, "address", None):  # The receiver connects directly.
-                await b.sql("STOP REPLICA IO_THREAD")
-                await b.engine.follow(A, Epoch(1), acknowledge=True)
-            assert await b.number("SELECT @@sync_relay_log") == 1
-            await nodes[A].app("INSERT INTO shop.t VALUES (1, 0)")
-            await nodes.caught_up(A, B)
+            await up_with_b_bypassing_its_relay(nodes)
             syncs.fault = SyncFault(relay_logs(b.settings.layout.data)[-1], errno=errno.EIO)
             await nodes[A].app("INSERT INTO shop.t VALUES (2, 0)")
             while not (await b.sql("SHOW REPLICA STATUS"))[0]["Last_IO_Errno"]:
