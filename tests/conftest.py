@@ -9,6 +9,8 @@ import pytest
 
 ASYNC_TEST_WITHIN_S = 300.0
 RELEASE_TEST_WITHIN_S = 3600.0
+SOAK_TEST_WITHIN_S = 2 * 3600.0
+LARGE_MODEL_WITHIN_S = 24 * 3600.0
 # How the reason for a skip begins if the machine lacks a program, a device or a commit.
 UNAVAILABLE = ("unavailable: ", "could not import ")
 # These depend on the kernel, so no installation can provide them.
@@ -70,12 +72,18 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.release)
         if item.get_closest_marker("release"):
             item.add_marker(pytest.mark.soak)
-            item.add_marker(pytest.mark.timeout(RELEASE_TEST_WITHIN_S))
-        elif item.get_closest_marker("soak"):
-            item.add_marker(pytest.mark.timeout(0))
-        elif item.get_closest_marker("spec"):
-            has_large_bounds = os.environ.get("SPEC_BOUNDS") == "soak"
-            item.add_marker(pytest.mark.timeout(0 if has_large_bounds else RELEASE_TEST_WITHIN_S))
+        if timeout_s := longer_timeout_s(item):
+            item.add_marker(pytest.mark.timeout(timeout_s))
+
+
+def longer_timeout_s(item):
+    """Return the limit for a long test, or None for one that keeps that of `pyproject.toml`."""
+    markers = {marker.name for marker in item.iter_markers()}
+    if "spec" in markers and os.environ.get("SPEC_BOUNDS") == "soak":
+        return LARGE_MODEL_WITHIN_S
+    if "soak" in markers and "release" not in markers:
+        return SOAK_TEST_WITHIN_S
+    return RELEASE_TEST_WITHIN_S if markers & {"release", "spec"} else None
 
 
 def fail_if_ci_lacks_something(report):

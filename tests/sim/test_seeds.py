@@ -46,6 +46,7 @@ FOUND = {
 
 @pytest.mark.parametrize("seed", FOUND)
 @pytest.mark.soak_on(*FOUND.keys() - {2, 5, 65, 77})
+@pytest.mark.release_on
 def test_regression_seed_passes(seed: int) -> None:
     verdict = run_seed(seed, 60.0)
     assert verdict.broken is None, f"{verdict} (it once found: {FOUND[seed]})"

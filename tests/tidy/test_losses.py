@@ -1,6 +1,8 @@
 """Every way to lose a write that the manual lists has a test, which Verification names."""
 
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 
 from tests.tidy.command_lines import DOCUMENTS, ROOT
@@ -52,3 +54,16 @@ def test_guarantees_link_to_every_other_table_of_losses() -> None:
 def test_guarantees_stay_short() -> None:
     """Details belong in `durability.md`, or on the page of an engine."""
     assert len(GUARANTEES.read_text().split()) <= GUARANTEES_WORDS_MAX
+
+
+def test_every_cause_is_tested_before_a_release() -> None:
+    """Markers can depend on parameters and fixtures, so pytest itself says what it would run."""
+    names = {name for names in names_by_cause().values() for name in names}
+    files = [
+        path
+        for path in (ROOT / "tests").rglob("test_*.py")
+        if names & set(FUNCTION.findall(path.read_text()))
+    ]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "release or not soak"]
+    listed = subprocess.check_output([*command, *files], cwd=ROOT, text=True)
+    assert names - set(re.findall(r"::(\w+)", listed)) == set()

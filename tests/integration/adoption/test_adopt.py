@@ -193,6 +193,7 @@ def test_cancel_frees_the_slots_and_an_unclean_stop_is_no_cutover(source):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("source", [MariaDb, Postgres, MySql], indirect=True)
+@pytest.mark.release_on.with_args(Postgres)
 def test_cutover_needs_confirmation_if_the_source_has_or_had_a_replica(source):
     def named(findings):
         return [each["problem"] for each in findings if "has replicas" in each["problem"]]

@@ -94,6 +94,7 @@ def test_dropped_table_comes_back_and_survives_a_failover(engine, tmp_path):
 
 @soak
 @ALL_ENGINES
+@pytest.mark.release_on("sqlite")
 def test_both_histories_stay_restorable(engine, tmp_path):
     with start(tmp_path, engine) as cluster:
         sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)", "INSERT INTO orders VALUES (1)")

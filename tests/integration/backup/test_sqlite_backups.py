@@ -180,6 +180,7 @@ def test_restored_cluster_grows_and_its_archive_follows_a_lossy_recovery(run):
 
 
 @pytest.mark.soak
+@pytest.mark.release
 def test_short_disk_leaves_a_gap_and_a_lost_archive_can_be_restarted(run):
     options = {"tuning": {"min_free_mb": 1 << 30}, "more": {"sqlite": {"log_keep_mb": 64}}}
     with cluster_of(backup="archive", nodes=1, **options) as cluster:

@@ -98,6 +98,7 @@ def test_degradation_is_recorded_first_ends_automatically_and_restricts_failover
 
 
 @pytest.mark.soak
+@pytest.mark.release
 def test_lossy_runtime_policy_reports_lost_writes(
     shared: Shared,
 ) -> None:

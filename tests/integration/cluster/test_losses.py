@@ -90,6 +90,7 @@ def test_primary_without_data_directory_steps_down_and_is_cloned(
 
 
 @pytest.mark.soak
+@pytest.mark.release
 def test_errant_write_is_saved_reported_and_undone(shared: Shared) -> None:
     async def scenario(live: Live) -> None:
         epoch, replica = live.epoch, live.replicas[0]

@@ -38,6 +38,7 @@ def wait_for_dispute(cluster):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("engine", ["mariadb", "mysql"])
+@pytest.mark.release_on("mariadb")
 def test_decision_against_a_primary_keeps_its_writes(engine):
     settings = {"cluster": {"lease_ttl_s": 10.0}}
     if engine == "mysql":

@@ -13,6 +13,7 @@ from primacy.engines.mariadb.inexact_logging import of_versioning
 pytestmark = pytest.mark.soak
 
 
+@pytest.mark.release_on("mariadb")
 async def test_tables_that_are_versioned_by_transaction_are_named_while_empty(pair):
     async with pair:
         await pair.up()
@@ -49,6 +50,7 @@ async def test_one_slow_scan_does_not_postpone_the_report_of_a_table(trio, monke
         await trio[A].until(warns("by transaction ID: past.by_id. "), within_s=40)
 
 
+@pytest.mark.release_on("mariadb")
 async def test_a_versioned_table_with_a_cascade_is_named_and_the_remedy_keeps_its_history(pair):
     reference = "FOREIGN KEY (t) REFERENCES shop.t (id)"
     async with pair:

@@ -84,6 +84,7 @@ async def test_replica_has_the_primarys_data_and_log_after_a_crash(pair, moment,
 
 
 @pytest.mark.soak
+@pytest.mark.release_on("mariadb")
 async def test_replica_keeps_an_emptied_table_if_its_relay_log_loses_the_truncate(pair):
     a, b = pair[A], pair[B]
     async with pair:

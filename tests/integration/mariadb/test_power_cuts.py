@@ -67,6 +67,7 @@ async def test_definitions_and_a_rotated_relay_log_survive(make_trio, monkeypatc
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("index", "file"), [(0, "shop/p.par"), (1, "new@0020shop/db.opt")])
+@pytest.mark.release_on("mariadb")
 async def test_a_definition_that_nothing_has_synced_counts_as_damage(make_trio, index, file):
     with replica_on_own_disk(make_trio) as (pair, disk):
         async with pair:

@@ -177,6 +177,7 @@ def test_site_gets_its_lost_writes_back_under_a_new_origin(start, failover):
 
 
 @pytest.mark.soak
+@pytest.mark.release
 def test_destroyed_site_takes_only_its_unsent_writes_with_it(start):
     east, west = start("east"), start("west")
     command(east, "link", "add", "west", west.config_path)

@@ -100,6 +100,7 @@ def wait_until_settled(sites):
 
 
 @pytest.mark.parametrize("n", [1, 2])
+@pytest.mark.release_on("mesh", 1)
 def test_one_command_resolves_all_rows_at_all_sites(sites, n):
     at_one = "; DELETE FROM t WHERE id > 3 AND id < 8; INSERT INTO t VALUES (30, 'reused', 5)"
     at_two = "; UPDATE t SET v = 'revived' WHERE id = 4"

@@ -10,7 +10,7 @@ from tests.integration.mariadb.conftest import (
 from tests.integration.mariadb.reconfiguring import warns
 from tests.integration.verification.databases import cli, sql, started
 
-pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
 
 def is_mariadb(nodes):

@@ -69,6 +69,7 @@ def test_a_retry_is_confirmed_too_early_until_the_doctors_advice_is_followed(clu
     assert retry.exception() is None
 
 
+@pytest.mark.release
 def test_a_superuser_can_confirm_a_commit_that_no_replica_has(cluster):
     make_table(cluster, "own_keys")
     primary = cluster.primary

@@ -68,6 +68,7 @@ def test_promotion_without_a_majority_recovers_the_node():
 
 
 @pytest.mark.soak
+@pytest.mark.release
 def test_promotion_with_a_majority_shows_the_loss_and_the_old_site_rejoins():
     settings = with_dr_node("c", d=WITNESS, e=WITNESS, f=WITNESS)
     with start(nodes=6, settings=settings) as cluster:

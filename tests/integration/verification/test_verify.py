@@ -105,6 +105,7 @@ def test_verify_finds_only_planted_rows_while_writes_continue(server):
 
 
 @pytest.mark.soak
+@pytest.mark.release
 def test_background_comparison_outvotes_the_primary():
     with started("sqlite", {"verify": {"every_s": 20}}) as cluster:
         until(lambda: compared_at(cluster))
