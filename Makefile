@@ -35,8 +35,6 @@ WITH_ENGINE := $(if $(wildcard scripts/servers/$(ENGINE).toml),\
 	server=$$($(INSTALL_SERVERS) $(ENGINE)) && PATH="$$server/bin:$$PATH")
 # A part that was run with other variables, such as ARGS, does not count in the report.
 UNRECORDED := $(if $(filter-out PART=% HOURS=% PYTHON=% WORKERS=%,$(MAKEOVERRIDES)),--unrecorded)
-# The release check and soak list each finished test here, and leave it out when they resume.
-RESUME := $(JOURNAL:%=-p tests.resuming --journal=%)
 # The tests start many Python processes, which should share compiled modules.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -60,22 +58,19 @@ test: install  ## Run the unit tests, and take one SQLite cluster through its ma
 test-all: test test-rest  ## Run the static checks and all tests that need only Python
 
 test-rest: lint types layers
-	$(PYTEST) tests $(FIRST_TESTS:%=--ignore=%) -m "$(QUICK)" $(PARALLEL_QUICK) --durations=15 $(RESUME) $(ARGS)
+	$(PYTEST) tests $(FIRST_TESTS:%=--ignore=%) -m "$(QUICK)" $(PARALLEL_QUICK) --durations=15 $(ARGS)
 
 test-servers: servers  ## Install outside servers and test against them (Debian, as root)
-	$(PYTEST) tests -m "servers and not soak" $(PARALLEL) --durations=15 $(RESUME) $(ARGS)
+	$(PYTEST) tests -m "servers and not soak" $(PARALLEL) --durations=15 $(ARGS)
 
 test-install: install  ## Test the wheel on every engine with the newest dependencies (Debian, as root)
 	$(PYTEST) tests/integration/install/test_wheel.py -m "not soak" $(ARGS)
 
-soak: install  ## Run the exhaustive tests (PART=NAME or HOURS=N), or show their report
+soak: install  ## Search for faults (PART=NAME or HOURS=N), or show all results
 	@$(BIN)/python scripts/soak.py $(UNRECORDED) $(HOURS:%=--hours %) $(PART)
 
-soak-failed: install  ## After a fix, run the tests that failed in one part (PART=NAME)
-	@$(BIN)/python scripts/soak.py $(UNRECORDED) --failed $(PART)
-
-release-check: install  ## Run what a release needs, or continue with it (Debian, as root)
-	@$(BIN)/python scripts/soak.py $(UNRECORDED) --check
+release-check: install  ## Run what a release needs, or one PART of it (Debian, as root)
+	@$(BIN)/python scripts/soak.py $(UNRECORDED) --check $(PART)
 
 check: lint types layers unit  ## Run the static checks and the unit tests
 
@@ -115,19 +110,17 @@ spec-soak:  ## Check the TLA+ models at larger bounds, which takes hours
 	SPEC_BOUNDS=soak $(MAKE) spec ARGS="-k passes $(ARGS)"
 
 soak-folder: install
-	$(PYTEST) $(FOLDER) -m $(MARK) --durations=15 $(RESUME) $(or $(ARGS),$(PARALLEL))
-
-soak-ci:
-	.ci/run
+	$(PYTEST) $(FOLDER) -m $(MARK) --durations=15 $(or $(ARGS),$(PARALLEL))
 
 crash-test: install  ## Crash a cluster during bulk work (ENGINE=... SHAPE=... SEED=... MINUTES=...; as root)
 	@$(INSTALL_SERVERS) network etcd $(filter-out sqlite,$(ENGINE)) >/dev/null
 	$(TESTED)/bin/python -m tests.integration.crash.run $(ENGINE) --shape $(SHAPE) --seed $(SEED) --minutes $(MINUTES) $(ARGS)
 
+crash-seed:
+	$(MAKE) crash-test MINUTES=0 ARGS="--rounds 3 $(ARGS)"
+
 suite-test: install  ## Use MariaDB's test suite as a workload (ENGINE=... SEED=... MINUTES=...; as root)
 	$(BIN)/python -m tests.integration.suite.run $(ENGINE) --seed $(SEED) --minutes $(MINUTES) $(ARGS)
-
-soak-mutants: mutants
 
 # A seed draws nearly the same setup for both engine models, so each model gets its own seeds.
 soak-seeds: install

@@ -1,174 +1,148 @@
-"""The release check and soak resume after an interruption, and know which results still hold."""
+"""A result of the release check counts only for the code that produced it, and hides no failure."""
 
 import json
 import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
+import tomllib
 
 import pytest
+from tests.tidy.command_lines import ROOT
 
-SCRIPT = Path(__file__).parents[2] / "scripts/soak.py"
-BULK = ["bulk-mariadb", "bulk-mysql", "bulk-postgresql", "bulk-sqlite"]
-SAMPLES = ["sample-mariadb", "sample-mysql"]
-MAKEFILE = """
-soak-%:
-\t@echo $* $(ARGS) >> ran
-\t@echo CI=$(CI) MARK=$(MARK) SEED=$(SEED) >> variables
-\t@test ! -e interrupt-$* || kill -INT $$(cut -d ' ' -f 4 /proc/$$PPID/stat)
-\t@test ! -e fail-$*
-\t@echo "3 passed, 1 skipped in 0.5s"
-\t@test ! -e printed || { cat printed; false; }
-servers:
+PARTS = '''
+soak_folders = []
+[check]
+first = "sh step first"
+second = """
+sh step second
+sh step last
 """
+[soak]
+search = "sh step search"
+other = "sh step other"
+'''
+# The files in .soak/ decide what a step does. Git ignores them, so they are not code.
+STEP = """
+echo $1 >> .soak/ran
+echo "$1 CI=$CI SEED=$SEED" >> .soak/variables
+test ! -e .soak/interrupt-$1 || kill -INT $(cat .soak/pid)
+test ! -e .soak/edit-$1 || echo >> source.py
+test ! -e .soak/fail-$1
+"""
+EVERY_CHECK = ["first", "second", "last"]
 # A process that is started in the background ignores SIGINT.
-RUN = f"""import os, runpy, signal, time
+RUN = f"""import os, pathlib, runpy, signal, time
 time.time = lambda now=time.time: now() + 86400 * int(os.environ["DAY"])
 signal.signal(signal.SIGINT, signal.default_int_handler)
-runpy.run_path({str(SCRIPT)!r}, run_name="__main__")"""
+pathlib.Path(".soak/pid").write_text(str(os.getpid()))
+runpy.run_path({str(ROOT / "scripts/soak.py")!r}, run_name="__main__")"""
 
 
 @pytest.fixture
 def soak(tmp_path, monkeypatch):
-    for name in ("MAKEFLAGS", "ARGS", "CI"):  # They come from the `make` that runs these tests.
-        monkeypatch.delenv(name, raising=False)
-    (tmp_path / "Makefile").write_text(MAKEFILE)
-    (tmp_path / "tests/unit").mkdir(parents=True)
-    (tmp_path / "tests/unit/test_one.py").write_text("pytestmark = pytest.mark.release")
-    (tmp_path / "pyproject.toml").write_text('project.version = "1"')
+    """Runs the script, and returns its exit status, the steps that ran and its output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CI", "")
+    monkeypatch.delenv("SEED", raising=False)
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    (tmp_path / "scripts").mkdir()
+    files = {"scripts/parts.toml": PARTS, "step": STEP, "source.py": "", ".gitignore": ".soak/"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
 
-    def run(*arguments, day=0):
+    def run(*arguments, day=0, do=""):
         monkeypatch.setenv("DAY", str(day))
-        (tmp_path / "ran").write_text("")
+        shutil.rmtree(tmp_path / ".soak", ignore_errors=True)  # As on another machine.
+        (tmp_path / ".soak").mkdir()
+        for name in ("ran", *do.split()):
+            (tmp_path / ".soak" / name).touch()
         command = [sys.executable, "-S", "-c", RUN, *arguments]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-        return done.returncode, (tmp_path / "ran").read_text().split(), done.stdout
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        return done.returncode, (tmp_path / ".soak/ran").read_text().split(), done.stdout
 
     return run
 
 
-def change(tmp_path, text=""):
-    (tmp_path / "tests/unit/test_one.py").write_text(f"pytestmark = [pytest.mark.release]\n{text}")
+def change(path):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("a") as file:
+        file.write("# changed\n")
 
 
-def test_interrupted_check_continues_with_the_unfinished_part(soak, tmp_path):
-    (tmp_path / "interrupt-faults").touch()
-    assert soak("--check")[:2] == (1, [*BULK, "faults"])
-    (tmp_path / "interrupt-faults").unlink()
-    rest = ["faults", "groups", "mutants", "folder", *SAMPLES, "seeds", "ci"]
-    assert soak("--check")[:2] == (0, rest)
+def test_interrupted_check_continues_from_the_committed_results(soak, tmp_path):
+    assert soak("--check", do="interrupt-second")[:2] == (1, ["first", "second"])
+    assert soak("--check")[:2] == (0, ["second", "last"])
+    assert "second CI=true SEED=\n" in (tmp_path / ".soak/variables").read_text()
     assert soak("--check")[:2] == (0, [])
-    assert "CI=true MARK=release" in (tmp_path / "variables").read_text()
 
 
-def test_wording_outdates_nothing_code_outdates_ci_and_a_version_outdates_all(soak, tmp_path):
-    change(tmp_path, "def test_it():\n    assert 1")
-    everything = soak("--check")[1]
-    change(tmp_path, '# A comment.\ndef test_it():\n    """A docstring."""\n    assert (1)')
-    (tmp_path / "tests/README.md").touch()
+@pytest.mark.parametrize("name", ["source.py", "tests/test_new.py", "scripts/parts.toml"])
+def test_any_change_of_the_code_outdates_every_part(soak, tmp_path, name):
+    assert soak("--check")[:2] == (0, EVERY_CHECK)
+    change(tmp_path / name)
+    assert soak()[2].count("outdated") == 2
+    assert soak("--check")[:2] == (0, EVERY_CHECK)
+
+
+def test_documentation_outdates_nothing(soak, tmp_path):
+    soak("--check")
+    change(tmp_path / "CHANGELOG.md")
+    change(tmp_path / "docs/images/dashboard.png")
     assert soak("--check")[:2] == (0, [])
-    change(tmp_path, "def test_it():\n    assert 2")
-    status, ran, printed = soak("--check")
-    assert (status, ran) == (0, ["ci"])
-    assert len(re.findall(r"passed +\w+\* ", printed)) == len(everything) - 1
-    (tmp_path / "pyproject.toml").write_text('project.version = "2"')
-    assert soak("--check")[:2] == (0, everything)
 
 
-def test_failure_in_the_rest_of_soak_blocks_the_check_until_it_is_fixed(soak, tmp_path):
-    failed = "tests/unit/test_one.py::test_it[a b]"
-    (tmp_path / "printed").write_text(f"FAILED {failed} - assert 1 - 1\n")
-    assert soak("unit")[0] == 1
-    (tmp_path / "printed").unlink()
-    status, _, printed = soak("--check")
-    assert (status, "unit blocks a release" in printed) == (1, True)
-    assert soak("unit", "--failed")[:2] == (1, [])
-    assert soak("unit", "--unrecorded")[:2] == (0, ["folder"])
+def test_pass_is_not_recorded_if_the_code_changed_meanwhile(soak):
+    assert soak("--check", do="edit-first")[:2] == (1, ["first"])
+    assert re.search(r"^first +not run", soak()[2], re.MULTILINE)
+
+
+def test_pass_after_a_failure_on_the_same_code_is_flaky(soak, tmp_path):
+    assert soak("--check", do="fail-second")[:2] == (1, EVERY_CHECK)
     assert soak("--check")[:2] == (1, [])
-    change(tmp_path)
-    assert soak("unit", "--failed")[:2] == (0, ["folder"])
-    assert (tmp_path / ".soak/unit.failed").read_text() == failed
+    for _ in range(2):
+        assert soak("second")[:2] == (1, ["second", "last"])
+        status, ran, printed = soak("--check")
+        assert (status, ran, "second blocks a release (flaky)" in printed) == (1, [], True)
+    change(tmp_path / "source.py")
+    assert soak("--check")[:2] == (0, EVERY_CHECK)
+    assert list(json.loads((tmp_path / "release-results.json").read_text())) == ["first", "second"]
+
+
+def test_failure_of_the_soak_blocks_until_its_seed_passes_on_changed_code(soak, tmp_path):
+    def seed():
+        return int((tmp_path / ".soak/variables").read_text().rpartition("SEED=")[2])
+
+    assert soak("search", day=1, do="fail-search")[0] == 1
+    failed_seed = seed()
+    assert soak("search", "--unrecorded")[:2] == (0, ["search"])
+    assert "search blocks a release (failed)" in soak()[2]
+    assert soak("search", day=2)[0] == 1
+    change(tmp_path / "source.py")
     status, ran, printed = soak("--check")
-    assert (status, ran) == (0, ["ci"])
-    assert re.search(r" unit +passed .* skipped; then 3 passed", printed)
+    assert (status, ran, "search blocks a release (flaky)" in printed) == (1, EVERY_CHECK, True)
+    assert (soak("search", day=3)[0], seed()) == (0, failed_seed)
+    assert soak("--check")[:2] == (0, [])
+    soak("search", day=3)
+    assert seed() >= failed_seed + 2000
 
 
-def test_rotation_begins_with_the_longest_wait_and_leaves_out_failed_parts(soak, tmp_path):
-    (tmp_path / "fail-actions-mysql").touch()
-    status, ran, _ = soak("--hours", "1")
-    assert (status, ran[:4]) == (
-        1,
-        ["actions-mariadb", "actions-mysql", "actions-postgresql", BULK[0]],
-    )
-    assert "ci" not in ran
-    assert soak("--hours", "0")[1] == ["actions-mariadb"]
-    assert soak("--hours", "0")[1] == ["actions-postgresql"]
+def test_rotation_begins_with_the_longest_wait_and_leaves_out_failed_parts(soak):
+    assert soak("--hours", "0")[:2] == (0, ["search"])
+    assert soak("--hours", "1", do="fail-other")[:2] == (1, ["other", "search"])
+    assert soak("--hours", "1")[:2] == (1, ["search"])
 
 
-def test_each_day_has_new_seeds_but_a_failed_part_keeps_its_own(soak, tmp_path):
-    def seed_on(day):
-        soak("seeds", day=day)
-        given = re.findall(r"SEED=(\d+)", (tmp_path / "variables").read_text())[-1]
-        assert f"seed {given}" in soak()[2]
-        return int(given)
-
-    first = seed_on(1)
-    (tmp_path / "fail-seeds").touch()
-    second = seed_on(2)
-    assert second >= first + 1000
-    assert seed_on(3) == second
-
-
-def test_failed_steps_of_administration_run_again(soak, tmp_path):
-    (tmp_path / "printed").write_text("FAILED lock-roles+crash\nFAILED flush\n")
-    assert soak("actions-mysql")[0] == 1
-    (tmp_path / "printed").unlink()
-    change(tmp_path)
-    ran = ["actions-mysql", "lock-roles+crash", "flush"]
-    assert soak("actions-mysql", "--failed")[:2] == (0, ran)
-
-
-@pytest.mark.parametrize("line", ["ERROR tests/unit/test_two.py", "!!!!! KeyboardInterrupt !!!!!"])
-def test_part_that_did_not_run_every_test_must_run_whole(soak, tmp_path, line):
-    (tmp_path / "printed").write_text(f"FAILED tests/unit/test_one.py::test_it\n{line}\n")
-    assert soak("unit")[0] == 1
-    (tmp_path / "tests/unit/test_two.py").touch()
-    assert soak("unit", "--failed")[:2] == (1, ["folder"])
-    assert not (tmp_path / ".soak/unit.failed").exists()
-
-
-INTERRUPTED = """
-import os, pathlib, pytest, signal
-pytestmark = pytest.mark.soak
-
-@pytest.mark.parametrize("name", "abcd")
-def test_it(name):
-    with open("ran", "a") as file:
-        print(name, file=file)
-    if name == "c" and os.path.exists("script"):
-        script = int(pathlib.Path("script").read_text())
-        os.unlink("script")
-        os.kill(script, signal.SIGINT)
-        pytest.exit("interrupted")
-    assert name != "b"
-"""
-
-
-def test_interrupted_part_keeps_its_finished_tests_and_their_failures(soak, tmp_path):
-    (tmp_path / "tests/unit/test_one.py").write_text(INTERRUPTED)
-    shutil.copy(SCRIPT.parents[1] / "tests/resuming.py", tmp_path)
-    (tmp_path / "Makefile").write_text(
-        "soak-folder:\n"
-        "\t@test -e begun || { cut -d ' ' -f 4 /proc/$$PPID/stat > script; touch begun; }\n"
-        f"\t@PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest -q $(FOLDER)"
-        " -p resuming --journal=$(JOURNAL)\n"
-    )
-    assert soak("unit")[:2] == (1, ["a", "b", "c"])
-    assert soak("unit")[:2] == (1, ["c", "d"])
-    result = json.loads((tmp_path / ".soak/unit.json").read_text())
-    assert result["summary"].startswith("1 failed, 1 passed; resumed: 2 passed")
-    assert result["failed"] == ["tests/unit/test_one.py::test_it[b]"]
-    durations = (tmp_path / ".soak/unit.durations").read_text()
-    assert len(re.findall(r"^\w+ [\d.]+ tests/unit/", durations, re.M)) == 4
-    assert soak("unit")[:2] == (1, ["a", "b", "c", "d"])
+def test_every_soak_test_belongs_to_one_part():
+    parts = tomllib.loads((ROOT / "scripts/parts.toml").read_text())
+    folders = [ROOT / "tests" / each for each in parts["soak_folders"]]
+    names = [*parts["check"], *parts["soak"], *(each.name for each in folders)]
+    assert len(names) == len(set(names))
+    marked = [
+        path
+        for path in (ROOT / "tests").rglob("*.py")
+        if path.parent.name not in ("tests", "tidy")
+        and re.search(r"pytest\.mark\.(soak|release)", path.read_text())
+    ]
+    assert [path for path in marked if not any(map(path.is_relative_to, folders))] == []
+    assert [each for each in folders if not any(path.is_relative_to(each) for path in marked)] == []
