@@ -14,6 +14,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any, get_args, get_origin
 
@@ -25,15 +26,18 @@ import primacy
 from primacy.cli.main import application
 from primacy.codes import ReasonCode
 from primacy.config import Config
+from primacy.driver import Connection, Cursor
 from primacy.interventions import SECTIONS, Row
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 END_NOTICE = "<!-- End of the generated part. -->"
 CONFIGURATION_GUIDE = REFERENCE.parent / "manual/configuration-file.md"
-DEFAULTS = """
-A default applies when the file lacks the key. For some keys, `primacy init` writes
-[another value](../manual/configuration-file.md#values-in-a-new-cluster)."""
+VALUES_OF_INIT = "../manual/configuration-file.md#values-in-a-new-cluster"
+DEFAULTS = f"""
+A default applies when the file lacks the key. Where it is marked with †, `primacy init` can write
+[another value]({VALUES_OF_INIT})."""
+ARGUMENTS = re.compile(r"^Args:\n((?: {4}.*\n?)+)", re.MULTILINE)
 PARAMETERS_HEADER = "\n| Parameter | Default | Description |\n| --- | --- | --- |"
 COMMON_OPTION_USES_MIN = 10
 """An option that this many commands share is described only once."""
@@ -47,6 +51,7 @@ PUBLIC_MODULES = [
     "primacy.recipes",
     "primacy.errors",
 ]
+BLOCKING_CLASSES = {"AsyncConnection": Connection, "AsyncCursor": Cursor}
 INTERVENTIONS = """
 This page lists what a cluster does without being asked. A name in the first column is a stable
 code. `primacy why --json` and the events show it as `code`, and `primacy history --json` and
@@ -122,13 +127,18 @@ def allowed_values(schema: dict[str, Any]) -> str:
         options = [each for each in schema["anyOf"] if each.get("type") != "null"]
         return ", ".join(map(allowed_values, options))
     if "enum" in schema:
-        return ", ".join(f"`{each}`" for each in schema["enum"])
+        return ", ".join(f"`{each}`" for each in schema["enum"] if each)
     if "maximum" in schema:
         lowest = f"{schema['minimum']} to" if "minimum" in schema else "up to"
         return f"{lowest} {schema['maximum']}"
     if "minimum" in schema:
         return f"{schema['minimum']} or more"
     return schema.get("type", "object").replace("object", "table")
+
+
+@cache
+def keys_of_init() -> frozenset[str]:
+    return frozenset(each.key for engine in ENGINE_TITLES for each in differences(engine))
 
 
 def section_lines(parent: type[BaseModel], prefix: str = "") -> Iterator[str]:
@@ -147,6 +157,8 @@ def section_lines(parent: type[BaseModel], prefix: str = "") -> Iterator[str]:
                 default = "" if value in (None, "", [], {}) else f"`{json.dumps(value)}`"
                 if key in schema.get("required", ()):
                     default = "required"
+                if f"{title}.{key}" in keys_of_init():
+                    default += f" [†]({VALUES_OF_INIT})"
                 yield row(f"`{key}`", allowed_values(field), default, texts[key])
             yield from section_lines(model, f"{title}.")
 
@@ -172,11 +184,16 @@ def attribute_docstrings(owner: type) -> dict[str, str]:
     return {name: text for name, text in found.items() if not name.startswith("_")}
 
 
+def argument_list(section: re.Match[str]) -> str:
+    """Turn a docstring's section `Args` into a list, which Markdown would run together."""
+    return re.sub(r"^ {4}(\S+):", r"- `\1`", section[1], flags=re.MULTILINE).replace(" " * 8, "  ")
+
+
 def object_lines(name: str, value: Any) -> Iterator[str]:
     yield f"\n### {name}\n"
     if inspect.isfunction(value):
         yield f"```python\n{signature(name, value)}\n```\n"
-    yield inspect.cleandoc(value.__doc__ or "") + "\n"
+    yield ARGUMENTS.sub(argument_list, inspect.cleandoc(value.__doc__ or "")) + "\n"
     if not inspect.isclass(value) or issubclass(value, Exception):
         return
     for attribute, member in inspect.getmembers(value):
@@ -189,6 +206,16 @@ def object_lines(name: str, value: Any) -> Iterator[str]:
             yield f"- `{attribute}` {text}".rstrip()
     for attribute, text in attribute_docstrings(value).items():
         yield f"- `{attribute}` {' '.join(text.split())}"
+
+
+def without_repeats(lines: list[str], blocking: type) -> Iterator[str]:
+    """Only name the members of an asyncio class that its blocking class describes identically."""
+    described = set(object_lines(blocking.__name__, blocking))
+    repeats = [line for line in lines if line.startswith("- ") and line in described]
+    yield from (line for line in lines if line not in repeats)
+    names = ", ".join(f"`{re.split(r'[`(]', line)[1]}`" for line in repeats)
+    title = blocking.__name__
+    yield f"\nThese members are as in [`{title}`](#{title.lower()}): {names}."
 
 
 def is_described_in(module: Any, name: str) -> bool:
@@ -212,7 +239,14 @@ def python_lines() -> Iterator[str]:
             value = getattr(module, name)
             if is_described_in(module, name) and value not in seen:
                 seen.append(value)
-                yield from object_lines(name, value)
+                lines = list(object_lines(name, value))
+                if not "".join(lines[1:]).strip():
+                    # Its section would be only a heading.
+                    others.append(f"`{name}`")
+                elif name in BLOCKING_CLASSES:
+                    yield from without_repeats(lines, BLOCKING_CLASSES[name])
+                else:
+                    yield from lines
             elif name in getattr(module, "__all__", ()):
                 others.append(f"`{name}`")
         if others:
