@@ -2,6 +2,9 @@ site_name: primacy
 theme:
   name: readthedocs
   highlightjs: false
+  sticky_navigation: false
+hooks:
+  - scripts/site_hooks.py
 extra_css:
   - site.css
 validation:

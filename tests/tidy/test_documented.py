@@ -66,6 +66,11 @@ def test_generated_references_are_current_and_the_manual_builds(tmp_path):
             [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True
         )
         assert done.returncode == 0, done.stderr
+    # A fence that MkDocs has not understood becomes inline code that begins with its language.
+    unread_fence = re.compile(r"<code>(?:sh|console|python|sql|toml|text)\n")
+    assert [
+        page for page in tmp_path.rglob("*.html") if unread_fence.search(page.read_text())
+    ] == []
 
 
 def test_every_page_is_in_an_index() -> None:
