@@ -4,6 +4,9 @@ All errors and unsupported changes, including those that the nodes find on their
 reported before anything changes. Every host must have the same current file. The new file is then
 published in the store, from where each agent writes it (`config_sync`). Finally the nodes restart
 one at a time, and the first failure stops the procedure.
+
+Files are compared by their digests. Each node reports two in its `ConfigSeen` record: `file` for
+the one on its disk, and `running` for the one whose settings its agent uses.
 """
 
 import asyncio
@@ -117,9 +120,8 @@ def plan_change(before: Config, path: Path, text: str, source: str) -> Plan:
     changed = changes(before, after)
     problems = refusals(before, after)
     if not problems and (needs_server_restart(changed) or is_reload(changed)):
-        old_problems = server_setting_problems(
-            before
-        )  # A plugin's variables work although refused here.
+        # Only new problems count, since a plugin's variables work although they are refused here.
+        old_problems = server_setting_problems(before)
         problems += [each for each in server_setting_problems(after) if each not in old_problems]
     rule = "it looks like a secret, which must not pass through the store. Copy the file by hand"
     problems += [Problem(line, "", rule) for line in secret_lines(text)]
@@ -222,6 +224,7 @@ async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, lis
             check_site(plan.after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
         await distribute(store, present, change, SystemClock(), report=report, warn=warn)
         if plan.after.lease_ttl_s > before.lease_ttl_s:
+            # The doctor does not count the failovers that happened under the shorter lease.
             now = msgspec.msgpack.encode(SystemClock().wall_s())
             await store.txn(Txn(then=(Put(LEASE_RAISED_KEY, now),)))
         if (await store.range(POLICY_KEY)).items:
@@ -233,6 +236,7 @@ async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, lis
     return rolling_restart.parts_of(databases=needs_server_restart(changed), agents=True), absent
 
 
+# The feature level that the cluster must have reached before a file may set each key.
 _LEVELS_OF_KEYS = {
     "cluster.on_left_behind": Level.V6,
     "cluster.minor_updates": Level.V6,
@@ -295,12 +299,13 @@ async def distribute(  # noqa: PLR0913 - the last three are options.
     """
     seen = await _seen(store)
     published, mod = await read(store, CONFIG_KEY, ConfigRecord)
-    # After an incomplete earlier attempt, some hosts already have the new file.
+    # After an incomplete earlier attempt, some hosts still have the files that it was to replace.
     applied = (
         ()
         if published is None or published.digest != change.base
         else (published.base, *published.earlier)
     )
+    # A host whose own checks refused that attempt has an older file, which may be replaced too.
     unfit = [each.file for each in seen.values() if each.problem.startswith(UNFIT)]
     _check_same(seen, members, (change.base, digest(change.text), *set(unfit) & set(applied)))
     record = ConfigRecord(
@@ -378,6 +383,7 @@ async def _missing(store: Store, members: Sequence[NodeId], record: ConfigRecord
     refused = [
         f"{name}: {seen[name].problem}"
         for name in members
+        # Version 0 is that of an agent which does not report to which record it refers.
         if seen[name].problem and seen[name].version in (0, record.version)
     ]
     if refused:
@@ -451,5 +457,5 @@ async def _restart(
             timeout_s=timeout_s,
             report=report,
             in_place=in_place,
-            may_cure=True,
+            may_cure=True,  # An unhealthy replica is no obstacle, since the new file may cure it.
         )

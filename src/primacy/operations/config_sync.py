@@ -4,6 +4,9 @@ The file is replaced only if the change was made from it, or has a newer node li
 valid file that a running cluster can apply and that passes this host's checks. The old file is kept
 with the suffix `.previous`. Each node reports its file in a `ConfigSeen` record and retries after a
 problem. Nothing is restarted here.
+
+Files are compared by their digests. The published `ConfigRecord` may replace the file `base`, from
+which it was made, and the `earlier` ones that absent nodes may still have.
 """
 
 import asyncio
@@ -70,6 +73,7 @@ class ConfigSync:
         self._clock = clock
         self._events = events
         self._running = _digest_at(path)
+        """The digest of the file whose settings the agent uses."""
         self._reported: ConfigSeen | None = None
         self.follow: Callable[[ConfigRecord], Awaitable[bool]] | None = None
         """Applies a change of nodes. Returns whether the agent now runs with the stored file."""
@@ -78,7 +82,9 @@ class ConfigSync:
         self.on_adopted: Callable[[], Awaitable[bool]] | None = None
         """Passes such settings on to the node's other processes. Returns whether it could."""
         self.is_router_current: Callable[[], Awaitable[bool]] | None = None
+        """Returns whether the node's router listens with the agent's settings."""
         self._adopted = ""
+        """The digest of a file whose settings the agent has taken, but has yet to pass on."""
         self._checker = Checker(path, node, store, clock, partial(_needs_check, path))
         self._failed_check = ("", -math.inf, "")
         """The digest of the last file that failed the checks, when, and why."""
@@ -238,7 +244,9 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
     if digest(local_text) == record.digest == digest(record.text):
         return False, ""
     before = parsed(local_text, path.parent)[0]
+    # This is a pair of the new configuration, or None, and its problems.
     after = parsed(record.text, path.parent)
+    # A newer node list replaces the file whatever it was made from.
     has_nodes = before is not None and is_node_change(before, record)
     if digest(local_text) not in (record.base, *record.earlier) and not has_nodes:
         return False, (

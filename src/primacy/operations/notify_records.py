@@ -5,6 +5,9 @@ ledger                      Ledger         the sending node, in each round
 nodes/NODE                  Readiness      that node, when it changes
 trials/ID                   Trial          `primacy notify test`, and the node that answers
 
+A lasting fault, such as a replica that is down, is an *incident*. An *occurrence*, such as a
+failover, is over when it is seen. Either is *announced* by queuing a message for each channel: the
+webhook or the command. The heartbeat is a channel that only calls a URL while all is well.
 `health/notify/decisions.py` explains how the ledger is used.
 """
 
@@ -33,11 +36,13 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
     message: str
     remedy: str = ""
     is_problem: bool = False
+    """Whether it is a present fault, which makes `primacy status` fail, rather than a risk."""
     topic: str = ""
     """The first words without figures. They identify a subject that has no code, and releases up
     to 0.5.0 identify every subject by them."""
     code: str = ""
     item: str = ""
+    """Tells subjects with the same code and node apart, such as the name of a process."""
     cause_code: str = ""
     """The `ReasonCode` of a failover or a repair."""
 
@@ -84,6 +89,7 @@ class Incident(msgspec.Struct, kw_only=True):
     announced_identities: list[str] = []
     """One for each of the last topics. A sender of a release up to 0.5.0 drops this list."""
     is_flapping: bool = False
+    """Whether it keeps returning, so that its end is announced only after a long absence."""
 
 
 class Outbox(msgspec.Struct, kw_only=True):
@@ -91,6 +97,7 @@ class Outbox(msgspec.Struct, kw_only=True):
 
     messages: list[Message] = []
     dropped: int = 0
+    """How many messages a full queue has lost since the last delivery."""
     due_at_s: float = 0.0
     failures: int = 0
     error: str = ""

@@ -1,6 +1,8 @@
 """Records restore points of a sharded database in the archive of the cluster that holds its map.
 
-One data node at a time does so: every minute, and when a command asks for one through the store.
+A *restore point* has a log position for each shard, read while no transaction was partly committed.
+One data node at a time records them: every minute, and when a command asks for one through the
+store.
 """
 
 import asyncio
@@ -57,6 +59,7 @@ async def serve(parts: Components, store: DeclaredStore, url: ShardedUrl) -> Non
 
 
 async def _lead(parts: Components, store: DeclaredStore, url: ShardedUrl) -> None:
+    """Record a point in each round, and publish the outcome. A failed round is retried sooner."""
     clock = parts.clock
     state = await read_point_state(store) or PointState(since_s=clock.wall_s())
     retry_s = RETRY_S

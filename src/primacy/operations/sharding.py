@@ -20,7 +20,10 @@ def sharded_url(config: Config) -> ShardedUrl:
 
 
 async def has_barrier(config: Config) -> bool:
-    """Whether consistent reads are possible. The SQLite server of release 0.2.0 has no gate."""
+    """Whether consistent reads are possible, for which each shard must be able to hold commits.
+
+    The SQLite server of release 0.2.0, below feature level 4, cannot.
+    """
     if not config.engine.is_builtin:
         return True
     async with store_of(config) as store:

@@ -32,7 +32,10 @@ def log_path(config: Config, node: str, process: str) -> Path:
 
 
 def read_log(config: Config, node: str, query: LogsQuery) -> LogsAnswer:
-    """Read a log on this host, without the cluster's own secrets. Statements and rows remain."""
+    """Read a log on this host, without the cluster's own secrets. Statements and rows remain.
+
+    `query.after` is the cursor of an earlier answer, from which reading continues.
+    """
     process = query.process or "agent"
     path = log_path(config, node, process)
     excerpt = read_after(path, query.after) if query.after else read_last(path, query.lines)

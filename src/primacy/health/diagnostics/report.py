@@ -188,6 +188,7 @@ def _without_sql_literals(directory: Path, name: str, engine: str) -> str:
         is_cut = True
     if name in SERVER_LOGS:
         return clean_server_log(text, engine, is_cut=is_cut)
+    # The first line of a cut file is incomplete, so its literals could not be recognised.
     return clean_lines(text.partition("\n")[2] if is_cut else text, engine)
 
 

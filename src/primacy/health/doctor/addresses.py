@@ -10,7 +10,10 @@ RULES_SHOWN_MAX = 3
 
 
 def check_address_rules(evidence: Evidence) -> Iterator[Finding]:
-    """MySQL's accounts belong to this check too, but only its server can list them."""
+    """Warn of PostgreSQL's access rules that depend on the client's address.
+
+    MySQL's accounts belong to this check too, but only its server can list them.
+    """
     config = evidence.config
     rules = config.postgresql.address_rules() if config.engine.section == "postgresql" else []
     if rules:

@@ -4,7 +4,8 @@ It reads only what the nodes have published, above all the primary's `BackupStat
 test restore that a replica runs by itself, and a *verification* is that or a run of `primacy backup
 verify`. Their age is reported only if the backups have no other fault.
 
-The limits are those of the alert rules.
+A finding with `is_problem` is a present fault, which makes `primacy status` fail. The others are
+risks. The limits are those of the alert rules.
 """
 
 from collections.abc import Iterator
@@ -28,6 +29,7 @@ RESTORE_POINT_AGE_MAX_S = 180
 _VERIFY = (
     "Run `primacy backup verify` at least weekly, or let a replica do it with backup.prove_every_s."
 )
+# By `BackupState.failing`, which names the duty of the archiver that has an error.
 _REMEDIES = {
     "schedule": "Remove the cause, then run `primacy backup create`.",
     "contents": "Put the objects back from a copy, and run `primacy backup verify`. Otherwise run"
@@ -76,7 +78,7 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
 def _shared_fault(fault: Finding) -> Finding:
     message = f"a test restore has found a fault that the live database has too: {fault.message}"
     remedy = f"{fault.remedy} The next proof, or `primacy backup verify`, then clears this."
-    return Finding(
+    return Finding(  # `checks.py` fills in the name of the check.
         "", fault.status, message, remedy, fault.is_problem, FindingCode.FAULT_IN_DATABASE
     )
 
@@ -206,6 +208,7 @@ def _proof(evidence: Evidence, state: BackupState) -> Finding | None:
     age_s = evidence.status.read_at_s - (state.last_verified_s or state.enabled_s or 0)
     if not every_s or len(evidence.config.data_nodes) == 1:
         return None
+    # An obstacle, such as a lack of space, says nothing about the backup itself.
     if attempt is not None and attempt.obstacle and age_s > (every_s if success else 0.0):
         message = f"{attempt.node} could not prove a backup: {attempt.obstacle.rstrip('.')}"
         return warning(

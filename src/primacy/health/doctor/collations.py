@@ -1,4 +1,8 @@
-"""Findings about the versions of PostgreSQL's collations, for the check `versions`."""
+"""Findings about the versions of PostgreSQL's collations, for the check `versions`.
+
+An index on text is sorted by the collation's version that was `recorded` when it was built. If the
+`actual` version in a server's library differs, searches of the index can miss rows.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -14,6 +14,8 @@ from primacy.operations.evidence import Evidence
 
 
 def check_configuration(evidence: Evidence) -> Iterator[Finding]:
+    # Each node reports the digest of the `file` on its disk and of the one that it is `running`.
+    # Its `problem` begins with `UNFIT` if the applied file has failed the checks on its host.
     files = [evidence.files[each] for each in evidence.config.members if each in evidence.files]
     refusals = [each for each in files if each.problem.startswith(UNFIT)]
     for each in refusals:
@@ -21,10 +23,11 @@ def check_configuration(evidence: Evidence) -> Iterator[Finding]:
         yield critical(
             f"{each.node}: {each.problem}",
             remedy,
-            is_problem=True,
+            is_problem=True,  # It makes `primacy status` fail.
             code=FindingCode.CONFIGURATION_REFUSED,
             node=each.node,
         )
+    # `version` is 0 until a file has been applied.
     late_nodes = [
         each.node
         for each in files

@@ -1,6 +1,8 @@
 """The check `copies`: whether the copies have been compared, and what could not be.
 
-Nodes whose data differs are reported with the other suspected nodes.
+`primacy verify` compares the nodes' copies of the data, and the members' copies of the store. Its
+last `Summary` has a result for each of the `nodes` and of the `members`. Nodes whose data differs
+are reported elsewhere, with the other suspected nodes.
 """
 
 from collections.abc import Iterator
@@ -61,11 +63,12 @@ def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
     if any(job.kind == JOB_KIND and job.state == "running" for job in evidence.jobs):
         return
     for each in summary.unchecked:
-        if not each.is_lasting:
+        if not each.is_lasting:  # A lasting reason lies in the kind of table, and has no remedy.
             yield warning(f"{each.table} could not be compared: {each.reason}", _REMOVE_CAUSE)
             return
     at = f"at {when(summary.finished_at_s)} UTC"
     for node, result in summary.nodes.items():
+        # The node had no data then, and the next comparison in the background will include it.
         is_on_its_way = every_s and result.incarnation is None
         if result.result == "incomplete" and not (is_on_its_way or config.node(node).delay_s):
             message = f"{node} was not compared in full {at}. The reason then was: {result.reason}"

@@ -5,6 +5,8 @@ from pathlib import Path
 
 from primacy.cluster.diagnostics import HostLoad
 
+# The line is `cpu user nice system idle iowait irq softirq steal ...`. The first slice takes idle
+# and iowait from the numbers, and the second takes the numbers from the line.
 _IDLE_COLUMNS = slice(3, 5)
 _COUNTED_COLUMNS = slice(1, 9)
 """The later columns of /proc/stat repeat the time of guests."""
@@ -14,6 +16,7 @@ class HostMeter:
     def __init__(self, proc: Path = Path("/proc")) -> None:
         self._proc = proc
         self._ticks: tuple[int, int] | None = None
+        """The total and the idle ticks at the last call."""
 
     def read(self) -> HostLoad | None:
         """The processors' use is the mean since the last call. None if /proc is hidden."""

@@ -15,12 +15,14 @@ _RESTORE = "restore"
 
 def check_jobs(evidence: Evidence) -> Iterator[Finding]:
     snapshot = evidence.status
+    # `stores` has the members that have answered.
     absent = ", ".join(node for node in snapshot.members if node not in snapshot.stores)
     found = [each for job in evidence.jobs if (each := _finding(job, absent))]
     yield from found or [ok("no job has failed")]
 
 
 def _finding(job: Job, absent: str) -> Finding | None:
+    """Return what is wrong with a job, if anything. `absent` names the nodes that are down."""
     name = f"job {job.id} ({job.title})"
     stops_writes = job.kind == _RESTORE or job.params.get("action") == "rollback"
     if job.state == "failed" and job.kind != _BACKUP:
@@ -35,6 +37,7 @@ def _finding(job: Job, absent: str) -> Finding | None:
         return warning(
             f"{name} has failed: {cause}", remedy, code=FindingCode.JOB_FAILED, item=job.id
         )
+    # This group has the jobs that involve all nodes: restores, upgrades and changes of nodes.
     if absent and job.group == JOB_GROUP and job.can_cancel:
         doing = f": {job.progress}" if job.progress else ""
         remedy = f"Start {absent}. To give up the job instead, run `primacy jobs cancel {job.id}`."

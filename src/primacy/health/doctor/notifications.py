@@ -1,4 +1,10 @@
-"""The check `notifications`: whether anyone would be told of a problem."""
+"""The check `notifications`: whether anyone would be told of a problem.
+
+A *channel* is the webhook, the command or the heartbeat. The heartbeat calls an outside monitor's
+URL for as long as the cluster has no *problem*, that is, no finding that makes `primacy status`
+fail. Every node publishes which channels it could not use. One node at a time sends, and keeps the
+*ledger*, which has the time of its last round and the state of each channel's deliveries.
+"""
 
 from collections.abc import Iterator
 
@@ -10,7 +16,8 @@ from primacy.operations.evidence import Evidence
 from primacy.operations.notify_records import Ledger
 
 FAILURES_MIN = 2
-"""A single failed attempt is usually followed by a successful one from the next node."""
+"""How many deliveries in a row must fail. After a failure, another node tries, usually with
+success."""
 SILENT_MAX_S = 300.0
 
 _LOAD = (
@@ -30,7 +37,7 @@ def check_notifications(evidence: Evidence) -> Iterator[Finding]:
     if not evidence.has_store:
         yield NO_STORE
         return
-    running = sorted(evidence.status.stores)
+    running = sorted(evidence.status.stores)  # The nodes that have answered.
     if missing := [node for node in running if node not in evidence.notifiers]:
         yield warning(f"notifications have not started on {', '.join(missing)}", _LOAD)
     for node in (each for each in running if each not in missing):
@@ -63,7 +70,8 @@ def _deliveries(ledger: Ledger, now_s: float) -> Iterator[Finding]:
         yield critical(
             f"deliveries to the {channel} have failed since {since} UTC: {outbox.error}{waiting}",
             f"Check {setting} and the receiver, then run `primacy notify test`.",
-            is_problem=channel != "heartbeat",  # A problem would keep the heartbeat from resuming.
+            # No heartbeat is sent while there is a problem, so its own failure must not be one.
+            is_problem=channel != "heartbeat",
             code=FindingCode.DELIVERIES_FAILING,
             item=channel,
         )

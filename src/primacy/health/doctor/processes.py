@@ -18,6 +18,7 @@ from primacy.operations.evidence import Evidence
 
 def check_processes(evidence: Evidence) -> Iterator[Finding]:
     for vitals in evidence.vitals:
+        # These are complete findings, except that an earlier release gives them no code.
         for finding in (*vitals.start_problems, *vitals.restarts):
             yield replace(finding, code=code_of(finding), node=vitals.node)
         for each in vitals.outdated:
@@ -26,6 +27,7 @@ def check_processes(evidence: Evidence) -> Iterator[Finding]:
             if each.holds_level:
                 message += ", which holds back the cluster's feature level"
             yield warning(message, _replacement_remedy(evidence, vitals, each))
+        # `failed_tasks` are the agent's own, and `impaired` those of the node's other processes.
         for task in vitals.failed_tasks:
             remedy = (
                 f"This is a bug; send a `primacy report`. {_restart_remedy(evidence, '--agents')}"

@@ -21,7 +21,7 @@ from primacy.runtime.release import RELEASE, installed_release, noted_release
 def outdated_processes(
     parts: Components, kept_services: Mapping[str, int], *, has_server: bool
 ) -> Iterator[Outdated]:
-    """Read the notes of the node's processes. Blocks briefly.
+    """Compare the release that each process has noted in a file with the installed one. Blocks.
 
     `kept_services` has the IDs of the side processes that the agent could not replace smoothly.
     """

@@ -25,10 +25,15 @@ class _Hang(NamedTuple):
     reason: str
     pid: int
     started: int | None
+    """The process's start time, which tells it from a later one with the same ID."""
 
 
 class Restarts:
-    """A hang that a restart has cured is shown for an hour. A lasting fault is a problem."""
+    """Remembers hangs and failed starts, and words them as findings.
+
+    A hang that a restart has cured is shown for an hour. A lasting fault has `is_problem`, which
+    makes `primacy status` fail.
+    """
 
     def __init__(self, node: NodeId) -> None:
         self._node = node
@@ -52,6 +57,7 @@ class Restarts:
     def findings(self, now_s: float) -> list[Finding]:
         findings = []
         recent = [each.process for each in self._hangs if now_s - each.at_s < HOUR_S]
+        # Take the last hang of each process.
         for hang in {each.process: each for each in self._hangs}.values():
             message = f"its {hang.process} {hang.reason}"
             exists = hang.started is not None and process_start_time(hang.pid) == hang.started
@@ -79,6 +85,7 @@ class Restarts:
         return findings
 
     def _recent_exits(self, now_s: float) -> int:
+        """Return how many times in a row the router has exited soon after its start."""
         return self._exits if now_s - self._exited_at_s < FAILED_START_S else 0
 
     def _finding(

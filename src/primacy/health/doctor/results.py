@@ -12,9 +12,11 @@ class Details(TypedDict, total=False):
     """The optional fields of a `Finding`."""
 
     is_problem: bool
+    """Whether it is a present fault, which makes `primacy status` fail, rather than a risk."""
     code: str
     node: NodeId | None
     item: str
+    """Tells findings with the same code and node apart, such as the name of a process."""
 
 
 def ok(message: str) -> Finding:

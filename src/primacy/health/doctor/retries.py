@@ -1,4 +1,9 @@
-"""The check `retries`: whether PostgreSQL's reply gate is on, and whether it is holding replies."""
+"""The check `retries`: whether PostgreSQL's reply gate is on, and whether it is holding replies.
+
+PostgreSQL makes a commit visible if its wait for replicas is cancelled. A client's retry could then
+be confirmed by a row that a failover removes. The *reply gate* in the primary's router prevents
+that, by holding replies until the replicas have such a commit.
+"""
 
 from collections.abc import Iterator
 

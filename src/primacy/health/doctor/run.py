@@ -16,6 +16,8 @@ async def run_checks(config: Config) -> list[Finding]:
     clock = SystemClock()
     deadline_s = clock.now_s() + MEASURED_WITHIN_S
     async with store_of(config) as store:
+        # In session mode, the router first has to look again for stored code that keeps sessions
+        # from moving. The evidence is read once more after that.
         is_examined = config.router.mode != "session"
         while True:
             evidence = await read_evidence(config, store, clock)
@@ -23,6 +25,8 @@ async def run_checks(config: Config) -> list[Finding]:
                 await examine_stored_code(store, clock)
                 is_examined = True
                 continue
+            # A node's measurements are complete once it has compared its clock with the primary's.
+            # A cluster that runs only the store has no primary.
             measured = [
                 each
                 for each in evidence.vitals

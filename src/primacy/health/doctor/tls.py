@@ -12,6 +12,7 @@ from primacy.operations.evidence import Evidence
 VALID_FOR_MIN_S = 30 * DAY_S
 """The limit of the alert rule."""
 PROBLEM_FOR_S = 14 * DAY_S
+"""From this long before its expiry, a certificate makes `primacy status` fail."""
 
 _NEXT_STEPS = {
     "off": 'Run `primacy certs init`, copy the bundles to the hosts, and apply tls.mode = "allow"',
@@ -32,6 +33,7 @@ def check_tls(evidence: Evidence) -> Iterator[Finding]:
                 code=FindingCode.CERTIFICATE_UNUSABLE,
                 node=each.node,
             )
+    # `shares_key`: the database's Unix user has, or may have kept, a key that opens the store.
     if sharing := [each.node for each in evidence.vitals if each.shares_key]:
         yield warning(
             f"the database's Unix user on {', '.join(sharing)} has had a key that opens the store",
@@ -54,6 +56,7 @@ def _mode(config: Config) -> Finding:
 def _expiry(evidence: Evidence) -> Iterator[Finding]:
     """Warn in advance. A node whose certificate has expired is reported as unavailable."""
     now_s = evidence.status.read_at_s
+    # An expiry time of 0 stands for a certificate that is absent or unreadable.
     authorities = [each.certificates.get("ca", 0) for each in evidence.vitals]
     ends_s = {"the CA": min(filter(None, authorities), default=0)}
     ends_s |= {each.node: each.certificates.get("node", 0) for each in evidence.vitals}

@@ -15,7 +15,7 @@ from primacy.runtime.features import FeatureGate, Level
 
 ACTIVITY_WITHIN_S = 3.0
 PAUSE_PER_SCAN = 500
-"""A directory with many files is measured less often, so that it takes 0.2% of the time."""
+"""The pause after a scan of the data, as a multiple of its duration, to limit the scans' load."""
 SCAN_PAUSE_MAX_S = 900.0
 
 

@@ -1,7 +1,8 @@
 """The check `versions`: which version of the database server each node runs.
 
 It reports a server whose programs a package update has *replaced* while it runs, replicas that are
-too old to follow the primary, mixed or untested versions, and changed collations.
+too old to follow the primary, mixed or untested versions, and changed collations. A *series* is a
+major version. A finding with `is_problem` makes `primacy status` fail.
 """
 
 import shlex

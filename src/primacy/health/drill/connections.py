@@ -14,7 +14,10 @@ TIMEOUT_S = 30
 
 
 def open_connection(url: str) -> Any:
-    """Connect with the driver that the URL's scheme needs. primacy's own rejects unknown ones."""
+    """Connect with the driver for the URL's scheme, using one of the functions below.
+
+    An unknown scheme goes to primacy's own driver, which rejects it.
+    """
     scheme, separator, _ = url.partition("://")
     engine = engine_of_scheme(scheme) if separator else None
     return resolve_name(ENGINE_KEYS[engine or DEFAULT_ENGINE].drill_connect)(routed_url(url))
@@ -34,7 +37,7 @@ def connect_mysql(url: str) -> Any:
     ca = dict(parse_qsl(parts.query)).get("ssl_ca")
     return pymysql.connect(
         host=parts.hostname,
-        port=parts.port or 3307,
+        port=parts.port or 3307,  # The router's default read-write port.
         user=unquote(parts.username or ""),
         password=unquote(parts.password or ""),
         database=unquote(parts.path[1:]),

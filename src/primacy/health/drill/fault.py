@@ -1,4 +1,8 @@
-"""The primary's side of a drill: its agent causes the requested failure, at most once."""
+"""The primary's side of a drill: its agent causes the requested failure, at most once.
+
+A drill is a deliberate failover. For the fault `crash`, the agent kills its database. For `host`,
+it also stops itself, and stays away until another node has had time to take over.
+"""
 
 import threading
 from contextlib import suppress
@@ -24,6 +28,8 @@ RETRY_S = 1.0
 
 
 class _GuardStatus(msgspec.Struct, frozen=True):
+    """The part of the guard's status file that identifies the database's process."""
+
     database: ProcessName
 
 
@@ -49,6 +55,7 @@ async def serve_drills(parts: Components, lifecycle: ProcessLifecycle, store: St
 
 
 async def _take_request(parts: Components, store: Store) -> DrillRequest:
+    """Wait for a request to this node, and delete it, provided that the primary is unchanged."""
     while True:
         found = await store.range(DRILL_REQUEST_KEY)
         for item in found.items:

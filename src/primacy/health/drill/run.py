@@ -195,6 +195,8 @@ class DrillRun:
         saved = (await diverged.list_diverged(self._context.store)).diverged
         recent = [each for each in saved if each.epoch > self._old.epoch]
         for each in recent:
+            # Dismiss the saved transactions only if they are known to touch the probe's table
+            # alone.
             is_known = each.is_certain and len(each.tables) == 1
             if is_known and self._probe is not None and self._probe.table in each.tables[0]:
                 await diverged.dismiss(self._context, each.id)
@@ -212,6 +214,7 @@ class DrillRun:
         request = DrillRequest(node=self._old.node, primary_mod=mod, fault=fault)
         put = Put(DRILL_REQUEST_KEY, encoded(request), (await store.grant(REQUEST_TTL_S)).lease)
         granted = await store.grant(min(timeout_s + REQUEST_TTL_S, LEASE_TTL_MAX_S))
+        # This key keeps the failover from causing a notification.
         mark = Put(DRILLED_EPOCH_KEY, encoded(self._old.epoch), granted.lease)
         with suppress(OutcomeUnknown):  # The failure itself can cut off the answer.
             if not (await store.txn(Txn((absent(DRILL_REQUEST_KEY),), (put, mark)))).is_success:

@@ -88,6 +88,7 @@ class Channels:
         return _run([target, *config.notify.command[1:]], text, config.directory)
 
     def _target(self, channel: Channel) -> str:
+        """Return the channel's URL or the path of its program, or raise `Rejected`."""
         directory, settings = self._config.directory, self._config.notify
         if channel != "command":
             return read_url(directory / settings.url_files[channel])
@@ -120,6 +121,7 @@ def _request(url: str, body: bytes | None) -> str:
     if login:
         credentials = unquote_to_bytes(login if ":" in login else f"{login}:")
         headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
+    # The default opener would follow redirects, so this one gets only the handlers that it needs.
     opener = urllib.request.OpenerDirector()
     opener.add_handler(urllib.request.HTTPHandler())
     opener.add_handler(urllib.request.HTTPSHandler())
@@ -170,6 +172,7 @@ def _run(command: Sequence[str], text: str, directory: Path) -> str:
 
 
 def _cleaned(text: str) -> str:
+    """Return the text as one short line, without URLs or anything that looks like a secret."""
     return clipped(Redactor(()).text(re.sub(r"\w+://\S+", REMOVED, text)), ERROR_BYTES_MAX)
 
 

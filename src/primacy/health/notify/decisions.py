@@ -8,7 +8,9 @@ remembers what has been seen and sent. It is kept in the store, so that another 
   that planned work *excuses* does not count.
 - An *occurrence* is over when it is seen, like a failover. It is announced once.
 
-A *subject* says what either is about. Each channel has an *outbox*, and delivers from it in order.
+A *subject* says what either is about. It is recognised by its `identity`, which comes from the
+finding's code, or else by its `topic`, the first words of its message. Each channel has an
+*outbox*, and delivers from it in order.
 """
 
 from collections import defaultdict
@@ -60,6 +62,7 @@ def decide(
     faults = _assign(ledger, observation.faults)
     for incident in list(ledger.incidents):
         subject = incident.subject
+        # A fault that cannot be observed at present has not been resolved.
         is_unknown = subject.check in observation.unknown_checks
         is_unknown |= subject.node in observation.silent_nodes
         if fault := faults.get(incident.id):

@@ -5,7 +5,8 @@ and another node takes over when the ledger stops changing. A message is stored 
 and removed afterwards, so it is delivered at least once. A node that cannot use the store keeps a
 ledger of its own in memory.
 
-`observation.py` selects what the owner should hear, and `decisions.py` explains the ledger.
+The *ledger* has the open incidents and each channel's waiting messages; see `decisions.py`.
+`observation.py` selects what the owner should hear.
 """
 
 import asyncio
@@ -114,6 +115,7 @@ class Notifier:
             if has_failed:  # The fault may be in this host's network or files.
                 ledger.sender = self._successor(sorted(evidence.status.stores))
             await self._save(ledger)
+        # With False, the heartbeat is left out, so this asks whether more messages are waiting.
         if due(ledger, is_healthy=False):
             return BUSY_ROUND_S
         is_idle = all(each.announced and each.is_present for each in ledger.incidents)
@@ -160,6 +162,7 @@ class Notifier:
         return ledger, any(errors.values())
 
     def _successor(self, running: list[NodeId]) -> NodeId:
+        """Return the next running node in the order of the names, which should try to send."""
         later = [node for node in running if node > self._parts.node]
         return (later or running or [self._parts.node])[0]
 

@@ -30,8 +30,11 @@ from primacy.security.redaction import Redactor
 EXCUSED_S = {"warning": HOUR_S, "critical": 900.0}
 """For how long planned work can explain a finding. Beyond that, the work is probably stuck."""
 TOPIC_WORDS = 5
+"""A subject's topic is the first words of its message, without figures and node names."""
 EPOCHS_MAX = 20
 
+# Matches a double quote at the end of the message, or before `; the rows of` or `; the definition
+# of`.
 _BETWEEN_DIFFERENCES = re.compile(r'("; (?=the (?:rows|definition) of )|"$)')
 _RISKS = (
     FindingCode.STORE_FILLING,
@@ -131,6 +134,7 @@ def observe(evidence: Evidence, activity: Activity) -> Observation:
 
 
 def _is_wanted(finding: Finding) -> bool:
+    """Whether the finding makes `primacy status` fail, or is one of the risks that are sent."""
     return finding.is_problem or finding.code in _RISKS
 
 
@@ -210,6 +214,7 @@ def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
     for vitals in evidence.vitals:
         for finding in vitals.restarts:
             subject = _subject(replace(finding, node=vitals.node), evidence)
+            # Releases up to 0.5.0 know the same subject without a code.
             former = replace(subject, code="")
             subject = replace(subject, code=code_of(finding), item=finding.item or subject.topic)
             # The count falls as hangs age, so each number stands for one of them.
@@ -252,5 +257,6 @@ def _without_literals(message: str, engine: str) -> str:
     which would otherwise be taken for the start of a literal.
     """
     parts = _BETWEEN_DIFFERENCES.split(message) if ' after "' in message else [message]
+    # The odd parts are the separators.
     parts[::2] = [clean_message(each, engine) for each in parts[::2]]
     return "".join(parts)

@@ -34,7 +34,8 @@ _TITLES: dict[Kind, str] = {
     "test": "is testing its notifications",
 }
 _INERT = str.maketrans({"`": "'", "<": "\u2039", ">": "\u203a", "@": "\uff20"})
-"""Slack and Mattermost read one field but differ in their escapes, so similar signs stand in."""
+"""Replaces the signs that would end a quotation or begin a link or a mention with similar ones.
+Slack and Mattermost read the same field, but differ in their escapes."""
 
 
 def clipped(text: str, bytes_max: int) -> str:
@@ -75,7 +76,10 @@ def json_body(message: Message, cluster: str, sender: str) -> bytes:
 
 
 def _text(message: Message, cluster: str, sender: str, quoted: Callable[[str], str]) -> str:
-    """Each line begins with fixed words, since `mail` can take a line for a command or a header."""
+    """Return the message's lines, with `quoted` applied to the variable parts.
+
+    Each line begins with fixed words, since `mail` can take a line for a command or a header.
+    """
     subject = message.subject
     is_resolved = message.kind == "resolved"
     label = {"critical": "Critical", "warning": "Warning"}.get(subject.severity, "Message")

@@ -12,6 +12,7 @@ from primacy.telemetry import Event
 async def serve(parts: Components, _port: ServicePort | None) -> None:
     async with store_client(parts.config, parts.clock, near=parts.node) as store:
         notifier = Notifier(parts, store)
+        # A trial is a request of `primacy notify test`. Failed deliveries are retried after one.
         async with background(parts.events, answer_trials(parts, store, notifier.retry_soon)):
             while True:
                 pause_s = IDLE_ROUND_S

@@ -98,7 +98,10 @@ def about(
 
 
 def about_replicas(replicas: list[str], *, is_cutover: bool) -> list[Finding]:
-    """The cutover looks like a failure of the source, so a failover manager would replace it."""
+    """Return a finding about the source's own replicas, which blocks only the cutover.
+
+    The cutover looks like a failure of the source, so a failover manager would promote one of them.
+    """
     when = "Pause" if is_cutover else "Before the copy, pause"
     return about(
         replicas,
@@ -137,7 +140,7 @@ class Source(ABC):
         """Describe the other servers that replicate from this one, without the cluster's nodes."""
 
     def copy_findings(self, backup: Path | None) -> Iterator[Finding]:
-        """Check that this host can copy the server."""
+        """Check that this host can copy the server, or use the existing `backup` of it."""
         if backup is not None:
             yield Finding("--backup is only for MariaDB", "Leave it out.")
 
@@ -146,7 +149,7 @@ class Source(ABC):
         """Fill the first node's empty `incoming` directory with a copy that all `nodes` can use."""
 
     def release(self, nodes: list[NodeId]) -> None:
-        """Free what `copy` reserved on the server."""
+        """Free what `copy` reserved on the server, such as PostgreSQL's replication slots."""
         del nodes
 
     def prepare_cutover(self, stop_command: str | None) -> None:

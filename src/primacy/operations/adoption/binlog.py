@@ -101,7 +101,8 @@ def binlog_adapter(config: Config) -> MariaDbAdapter:
 def _server_id(cluster_secret: bytes, node: NodeId) -> int:
     """Return a server id of this node's own, for following the source.
 
-    The source disconnects a replica when another one arrives with the same id.
+    The source disconnects a replica when another one arrives with the same id. The highest bit is
+    set to keep clear of the small ids that administrators choose.
     """
     return zlib.crc32(cluster_secret + node.encode()) | 1 << 31
 
@@ -163,6 +164,8 @@ class BinlogSource(Source):
             if self._ran_events:
                 rows(connection, "SET GLOBAL event_scheduler = OFF")
             rows(connection, "SET SESSION lock_wait_timeout = 1")
+            # Clients are ended first to release their locks, and once more after the change, so
+            # that none is left in a transaction.
             while not self._try_read_only(connection):
                 self._end_clients(connection, deadline_s)
             self._end_clients(connection, deadline_s)
@@ -183,6 +186,7 @@ class BinlogSource(Source):
         return True
 
     def _end_clients(self, connection: Connection, deadline_s: float) -> None:
+        """Kill the clients that are connected now, and wait until they are gone."""
         clients = set(column(connection, _CLIENTS))
         for client in clients:
             kill(connection, int(client))
@@ -247,7 +251,7 @@ class IncomingServer:
                 ]
             )
         await self.process.ready(
-            lambda: self.value("SELECT 1"),
+            lambda: self.value("SELECT 1"),  # The server is ready once it answers a query.
             within_s=settings.timing.start_s,
             clock=self.clock,
             last_output=self.directory.last_output,
@@ -255,6 +259,7 @@ class IncomingServer:
         )
 
     def _write_files(self) -> None:
+        """Write the server's files, and make its init file create primacy's tables unlogged."""
         self.directory.prepare()
         script = self.settings.layout.start_file
         statements = ("SET SESSION sql_log_bin = 0", *DEFINITIONS, *FIRST_ROWS)
@@ -274,8 +279,11 @@ class BinlogReplica(Replica):
     directory_class: ClassVar[type[Directory]]
     position_query: ClassVar[str]
     reached_query: ClassVar[str]
+    """Returns whether the copy has applied the GTID position that is its one argument."""
     reset_statements: ClassVar[tuple[str, ...]]
+    """They make the copy forget the source's GTIDs."""
     socket_plugin: ClassVar[str]
+    """The plugin that authenticates the agent by its Unix user."""
 
     def __init__(
         self, url: SourceUrl, config: Config, node: NodeId, clock: Clock, launcher: Path | None
@@ -342,7 +350,10 @@ class BinlogReplica(Replica):
         return True
 
     def _event_states(self) -> dict[ScheduledEvent, bool]:
-        """Replication disables the scheduled events that were created or altered after the copy."""
+        """Return whether each scheduled event is enabled on the source.
+
+        Replication disables the events that were created or altered after the copy.
+        """
         with connected(self._url) as connection:
             return {each: each.status == "ENABLED" for each in read_events(connection)[0].events}
 
@@ -358,6 +369,7 @@ class BinlogReplica(Replica):
             await server.value(statement)
         await server.stop()
         await to_its_end(server.directory.adopt_incoming)
+        # The mark is the file that says to which node and incarnation the directory belongs.
         mark = server.directory.mark()
         if mark is None:
             raise Corrupt("the new data directory cannot be read", hint="Check the disk.")

@@ -34,9 +34,12 @@ _OUTSIDE_ON_MARIADB = """
 SELECT DISTINCT CONVERT(BINARY SUBSTRING_INDEX(name, '/', 1) USING filename) AS db,
   CONVERT(BINARY SUBSTRING_INDEX(SUBSTRING_INDEX(name, '/', -1), '#', 1) USING filename) AS name
 FROM information_schema.innodb_sys_tablespaces WHERE name LIKE '%/%' AND filename LIKE '/%'"""
-"""For the column CREATE_OPTIONS, MariaDB would open every view and call users' functions."""
+"""Lists the tables whose files are outside the data directory. It avoids the column CREATE_OPTIONS,
+for which MariaDB would open every view and call users' functions."""
 _SYSTEM_USERS = r"^(root|mysql|mysql[.].*|mariadb[.]sys|debian-sys-maint)$"
 _MYSQL_PRIVILEGES = {"SELECT", "PROCESS", "SUPER", "EVENT", "REPLICATION SLAVE", "BACKUP_ADMIN"}
+# The cluster's defaults. A source that differs in the file format cannot be copied, while one that
+# differs in behaviour only gets a warning.
 _FILE_FORMAT = {
     "lower_case_table_names": "0",
     "innodb_page_size": "16384",
@@ -49,6 +52,7 @@ _BEHAVIOUR = {
     "transaction_isolation": "REPEATABLE-READ",
     "auto_increment_increment": "1",
 }
+# The variables that have another name in an option file.
 _OPTION_NAMES = {"time_zone": "default_time_zone", "tx_isolation": "transaction_isolation"}
 
 
@@ -103,7 +107,7 @@ def _replication(
 
 
 def _mariadb(connection: Connection) -> Iterator[Finding]:
-    read_only_admin = 1 << 33
+    read_only_admin = 1 << 33  # The bit of this privilege in an account's `access` mask.
     query = (
         "SELECT IF(Host = '', QUOTE(User), CONCAT(QUOTE(User), '@', QUOTE(Host)))"
         " FROM mysql.global_priv WHERE CAST(JSON_VALUE(Priv, '$.access') AS UNSIGNED) & %s"
@@ -156,6 +160,7 @@ def _contents(connection: Connection) -> Iterator[Finding]:
     accounts = rows(
         connection, "SELECT User, Host FROM mysql.user WHERE User NOT RLIKE %s", _SYSTEM_USERS
     )
+    # A host name has a letter and, unlike an IPv6 address, no colon.
     by_host_name = [row for row in accounts if re.fullmatch(r"[^:]*[a-z][^:]*", str(row["Host"]))]
     yield from about(
         [f"{row['User']}@{row['Host']}" for row in by_host_name],

@@ -46,6 +46,7 @@ def check(source: Source, nodes: list[NodeId], backup: Path | None) -> list[Find
     if missing := list(adapter_for(config).program_problems(config)):
         return [Finding(f"{each.key} {each.value}", each.rule) for each in missing]
     findings = [*source.findings(), *source.copy_findings(backup)]
+    # A seed is the data from `primacy init --from`.
     if config.cluster.seed or any(any(config.state_dir(n).glob("data/*")) for n in nodes):
         findings.append(
             Finding(f"the cluster in {config.directory} already has data", _NEW_CLUSTER)
@@ -57,6 +58,7 @@ def check(source: Source, nodes: list[NodeId], backup: Path | None) -> list[Find
     if any(copy.source_identity != source.identity() for copy in copies):
         findings.append(Finding("another server is being adopted", "Run `primacy adopt --cancel`."))
     needed_bytes = source.size_bytes() * (len(nodes) - len(copies))
+    # The directories may not exist yet, so take the nearest one above them that does.
     disk = next(filter(Path.exists, Layout(config.state_dir(nodes[0])).incoming.absolute().parents))
     if free_bytes(disk) < needed_bytes:
         findings.append(

@@ -50,6 +50,7 @@ class Coordinator:
         self._claim = Claim(store, LOCK_PREFIX, clock=self._clock, ttl_s=LOCK_TTL_S, value=b"")
         self._identity = ""
         self._unchanged = absent(REQUEST_KEY)
+        """The condition that the store has this command's last request, or none at first."""
         self.paused_at_s = 0.0
 
     @asynccontextmanager
@@ -94,8 +95,8 @@ class Coordinator:
     async def _undo(self) -> str:
         """Abandon the cutover, and return a sentence about the source's state.
 
-        The request is withdrawn first, which proves that no other command has taken over and
-        committed.
+        The request is first replaced by one without a position, so the nodes follow the source
+        again. Success there proves that no other command has taken over and committed.
         """
         try:
             await self._send("catch-up", "")
@@ -106,6 +107,7 @@ class Coordinator:
     async def _ask(
         self, phase: Literal["catch-up", "finish"], position: str, deadline_s: float
     ) -> list[NodeReport]:
+        """Send a request, and return the nodes' reports once all of them have fulfilled it."""
         request_id = await self._send(phase, position)
         while True:
             reports = await read_reports(self._store, self._source.config)

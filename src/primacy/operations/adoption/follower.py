@@ -1,5 +1,9 @@
 """The agent's part of an adoption: follow the source until the cutover is committed.
 
+An adoption moves a running server, the *source*, into a new cluster. The node's copy of it obeys
+the requests of `cutover.py`: `catch-up` to reach a position, `finish` to stop there, and `commit`
+to become the node's data.
+
 The node publishes no status meanwhile. A new cluster waits for the status of every data node, so
 no primary can be elected before all of them have installed their copies.
 """
@@ -47,14 +51,14 @@ async def follow_source(parts: Components, store: Store) -> None:
     parts.events(Event("adoption-following", {"node": node, "source": str(copy.url)}))
     published = NodeReport()
     published_s = -math.inf
-    while not (layout.data / MARK_NAME).exists():
+    while not (layout.data / MARK_NAME).exists():  # Every installed data directory has this file.
         pause_s = IDLE_POLL_S
         try:
             request = await read_request(store)
             await replica.start()
             if request is not None:
                 pause_s = CUTOVER_POLL_S
-                if copy.id in request.copies:
+                if copy.id in request.copies:  # Only a commit lists copies.
                     await _install(replica, layout)
                     break
             report = await _advance(replica, copy, request)
@@ -97,7 +101,8 @@ async def _advance(replica: Replica, copy: Copy, request: Request | None) -> Nod
 async def _install(replica: Replica, layout: Layout) -> None:
     """Make the copy the node's data, and seal it with the first epoch.
 
-    The seal tells the planner that the data is not blank, so it is not replaced by a clone.
+    A seal is a node's durable promise to accept nothing from earlier epochs. This one tells the
+    planner that the data is not blank, so it is not replaced by a clone.
     """
     incarnation = await replica.install()
     seals = Seals(NodeStateFile(layout.notes))

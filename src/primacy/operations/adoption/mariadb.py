@@ -1,4 +1,9 @@
-"""Adoption of a MariaDB server, which is copied with `mariadb-backup`."""
+"""Adoption of a MariaDB server, which is copied with `mariadb-backup`.
+
+Adoption moves a running server, the *source*, into a new cluster. `binlog.py` follows the source
+and stops its writes. This module supplies the first copy, which goes into a node's `incoming`
+directory, and the statements that are particular to MariaDB.
+"""
 
 import os
 import socket
@@ -43,6 +48,7 @@ class MariaDbSource(BinlogSource):
             yield Finding(f"{backup} is not a backup with a binary log position", remedy)
 
     def _local_directory(self) -> str | None:
+        """Return the source's data directory, or None unless this process can read it."""
         with connected(self.url) as connection:
             row = rows(connection, "SELECT @@hostname AS host, @@datadir AS data")[0]
         is_here = row["host"] == socket.gethostname() and os.access(f"{row['data']}/mysql", os.R_OK)
@@ -55,6 +61,7 @@ class MariaDbSource(BinlogSource):
             await self._stream(settings, report)
         else:
             await to_its_end(copy_tree, backup, incoming, report=report)
+        # `further` has the server variables that the cluster's configuration adds.
         found = await to_its_end(obstacles, incoming, settings.further)
         refuse(found, "the copy cannot be used")  # A backup can be older than the checked server.
         report("preparing the copy")
@@ -66,12 +73,15 @@ class MariaDbSource(BinlogSource):
             make_checkpoint(connection)
 
     async def _stream(self, settings: MariaDbSettings, report: Report) -> None:
+        """Pipe a backup of the running source into the `incoming` directory."""
         url = self.url
         programs = settings.programs
         login = {"host": url.host, "port": url.port, "user": url.user, "password": url.password}
         login |= {"protocol": "tcp", "datadir": await to_its_end(self._local_directory)}
         if url.ca_file:
             login |= {"ssl-ca": url.ca_file, "ssl-verify-server-cert": 1}
+        # A backup can lose a tablespace that was imported since InnoDB's last checkpoint. A new
+        # checkpoint avoids that, and `deleted` detects it from the backup's messages.
         await to_its_end(self._make_checkpoint)
         deleted = DeletedFiles()
         escapes = str.maketrans(ESCAPES)
@@ -117,6 +127,7 @@ class MariaDbReplica(BinlogReplica):
         the stored one.
         """
         incoming = self._server.settings.layout.incoming
+        # `place` is the backup's file and offset in the source's binary log.
         reported, place = backup_position(incoming), backup_place(incoming)
         with connected(self._url) as connection:
             logged = value(connection, "SELECT BINLOG_GTID_POS(%s, %s)", *place)

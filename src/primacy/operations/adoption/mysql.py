@@ -1,4 +1,9 @@
-"""Adoption of a MySQL server, which is copied over the network with the clone plugin."""
+"""Adoption of a MySQL server, which is copied over the network with the clone plugin.
+
+Adoption moves a running server, the *source*, into a new cluster. `binlog.py` follows the source
+and stops its writes. This module supplies the first copy, which goes into a node's `incoming`
+directory, and the statements that are particular to MySQL.
+"""
 
 import asyncio
 import shutil
@@ -38,6 +43,7 @@ class MySqlSource(BinlogSource):
     async def copy(self, nodes: list[NodeId], backup: Path | None, report: Report) -> None:
         del backup
         own = binlog_adapter(self.config).settings(self.config, nodes[0])
+        # The temporary server has a state directory of its own, inside the node's.
         settings = replace(own, state_dir=own.state_dir / "recv")
         server = IncomingServer(settings, MySqlDirectory(settings), self.clock)
         layout = settings.layout
@@ -46,7 +52,7 @@ class MySqlSource(BinlogSource):
             report("starting a temporary server to receive the copy")
             make_open_folder(layout.root)
             await to_its_end(server.directory.make_empty)
-            layout.data.rename(layout.incoming)
+            layout.data.rename(layout.incoming)  # An `IncomingServer` runs on that directory.
             await server.start()
             await self._clone(server, layout.temporary / "copy", report)
             (layout.temporary / "copy").rename(own.layout.incoming)
@@ -55,7 +61,7 @@ class MySqlSource(BinlogSource):
             await _remove(server)
 
     def _character_sets(self) -> dict[str, object]:
-        """The clone plugin requires these to be equal on both servers."""
+        """Return the source's character sets, which the receiver of a clone must have too."""
         names = ("character_set_server", "collation_server", "character_set_filesystem")
         with connected(self.url) as connection:
             return {name: value(connection, f"SELECT @@global.{name}") for name in names}

@@ -1,5 +1,8 @@
 """Adoption of a PostgreSQL server by physical replication.
 
+Adoption moves a running server, the *source*, into a new cluster. Each node runs a standby of it
+until the *cutover*, which ends the source's writes. `api.py` describes the methods.
+
 Any session can override `default_transaction_read_only`, so the cutover shuts the source down. A
 clean shutdown sends all WAL to the standbys, and a copy is complete when the last record that it
 has replayed is the shutdown checkpoint.
@@ -76,6 +79,8 @@ UNION SELECT 'any other member of its Patroni cluster'
 WHERE (pg_stat_file('patroni.dynamic.json', true)).size IS NOT NULL
 ORDER BY 1"""
 """Lists the source's standbys. One that is down is known only from its slot, or from Patroni."""
+# Whether the last record replayed is a shutdown checkpoint at or after the given position. The 200
+# bytes allow for the checkpoint's own record.
 _AT_SHUTDOWN = (  # Only a shutdown checkpoint has no active transaction id.
     "SELECT oldest_active_xid::text = '0' AND redo_lsn = checkpoint_lsn AND redo_lsn >= %s::pg_lsn"
     " AND pg_last_wal_replay_lsn() - checkpoint_lsn < 200 FROM pg_control_checkpoint()"
@@ -95,7 +100,11 @@ def _parameters(url: SourceUrl, **changes: str) -> dict[str, str]:
 
 
 def _slot(settings: PostgresSettings) -> str:
-    """The name is unique to this node of this cluster, and short enough for any node name."""
+    """Return the name of the node's replication slot on the source.
+
+    It borrows from the derivation of passwords, which makes it unique to this node of this cluster,
+    and short enough for any node name.
+    """
     return f"primacy_adopt_{settings.password(f'slot {settings.node}', 1)[:16]}"
 
 
@@ -239,6 +248,7 @@ class PostgresSource(Source):
         if settings.owner:
             os.chown(incoming, *settings.owner)
         passfile = incoming / "pgpass"
+        # A password file needs a backslash before each colon and backslash.
         password = re.sub(r"[:\\]", r"\\\g<0>", self.url.password)
         write_owned(passfile, f"*:*:*:*:{password}\n", settings.owner)
         await Programs(settings).run(
@@ -273,7 +283,8 @@ class PostgresSource(Source):
             for statement in catalog.creations(settings):
                 with suppress(psycopg.errors.DuplicateObject):
                     connection.execute(statement.encode())
-            with suppress(psycopg.errors.DivisionByZero):  # The agent reports another's table.
+            # These statements divide by zero if the table exists but is not a superuser's.
+            with suppress(psycopg.errors.DivisionByZero):  # The agent reports that later.
                 connection.execute("; ".join(catalog.CREATE_HEARTBEAT).encode())
             changes = (catalog.SECURE_SUBSCRIPTIONS, "CHECKPOINT")
             for statement in (*catalog.alterations(settings), *changes):
@@ -298,7 +309,7 @@ class PostgresSource(Source):
             if self._stop_command:
                 subprocess.run(self._stop_command, stdout=2, timeout=within_s, check=True)
             else:
-                os.kill(self._postmaster(), signal.SIGINT)
+                os.kill(self._postmaster(), signal.SIGINT)  # A fast shutdown.
         except (OSError, subprocess.SubprocessError) as error:
             raise Unavailable(f"cannot stop the source: {error}", hint="Try again.") from error
         while self._ping() != pq.Ping.NO_RESPONSE:
@@ -350,7 +361,7 @@ class PostgresReplica(Replica):
             options = ["-D", str(self._pgdata), f"--config-file={self._layout.config_file}"]
             await server.process.start([server.programs.path("postgres"), *options])
         await server.process.ready(
-            lambda: self._sql.value("SELECT 1"),
+            lambda: self._sql.value("SELECT 1"),  # The server is ready once it answers a query.
             within_s=START_S,
             clock=server.clock,
             last_output=server.log.last_error,
@@ -358,7 +369,10 @@ class PostgresReplica(Replica):
         )
 
     async def _torn_tail(self) -> WalTail | None:
-        """Return the WAL that keeps the copy from following a failover of the source."""
+        """Return the WAL that keeps the copy from following a failover of the source, or None.
+
+        That is an incomplete record of the old timeline, at the *fork* where the new one begins.
+        """
         wal = self._wal
         if (path := max(wal.directory.glob("*.history"), default=None)) is None:
             return None
@@ -379,6 +393,7 @@ class PostgresReplica(Replica):
             stale.unlink(missing_ok=True)
         remove_overrides(settings, self._pgdata)
         write_owned(self._pgdata / "standby.signal", "", settings.owner)
+        # A standby refuses to start if these settings are below those of its primary.
         minimums = {
             name: max(int(control[label]), int(wanted.get(name, default)))
             for name, (label, default) in STANDBY_MINIMUMS.items()
@@ -430,6 +445,7 @@ class PostgresReplica(Replica):
         self._layout.incoming.chmod(0o711)
         directory = self._settings.data_directory()
         new = new_incarnation()
+        # The mark is the file that says to which node and incarnation the directory belongs.
         directory.adopt(
             Mark(
                 engine=directory.engine,

@@ -1,4 +1,10 @@
-"""The state of an adoption: a private file on each node, and records in the store."""
+"""The state of an adoption: a private file on each node, and records in the store.
+
+`primacy adopt` moves a running server, the *source*, into a new cluster. Each data node gets a copy
+of it, and replicates from it until the *cutover*, when the cluster takes over. The command leads
+the nodes through the cutover with one `Request` at a time, and each node answers with a
+`NodeReport`.
+"""
 
 from pathlib import Path
 from typing import Literal
@@ -24,6 +30,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     url: SourceUrl
     source_identity: str
+    """Distinguishes the source from other servers, whatever its address."""
     replicas: tuple[str, ...] = ()
     """The source's replicas at the time of the copy. They may be disconnected at the cutover."""
 
@@ -33,7 +40,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     phase: Literal["catch-up", "finish", "commit"]
+    """`catch-up`: reach `position` and keep following. `finish`: stop at `position`, where the
+    source's writes have ended. `commit`: make the copy the node's data."""
     position: str
+    """A position in the source's log, in the engine's own notation."""
     source_identity: str
     copies: tuple[str, ...] = ()
     """In a commit, the ids of the copies that were verified."""
@@ -43,7 +53,9 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     """A node's progress."""
 
     copy: str = ""
+    """The id of the node's `Copy`."""
     position: str = ""
+    """The source's position up to which the copy is complete."""
     fulfilled: str = ""
     """The id of the request that the node has fulfilled."""
     error: str = ""
@@ -54,6 +66,7 @@ def state_file(config: Config, node: str) -> Path:
 
 
 def read_copy(config: Config, node: str) -> Copy | None:
+    """Return the description of the node's copy, or None if it has no complete one."""
     path = state_file(config, node)
     try:
         return msgspec.json.decode(path.read_bytes(), type=Copy)

@@ -1,5 +1,7 @@
 """The steps of `primacy adopt` that talk to the source and to the cluster's store.
 
+The *source* is the running server that is being moved into the cluster. The nodes replicate from it
+until the *cutover*, which stops its writes and makes their copies the cluster's data.
 `primacy.local.adoption` adds the steps that start, stop and watch the processes on this host.
 """
 

@@ -1,4 +1,10 @@
-"""Opens the archive that a configuration or a command line names."""
+"""Opens the archive that a configuration or a command line names.
+
+An archive's *label* is a small object in it that names its *owner*, the one cluster that may write
+there. The store has the cluster's own id as an owner under `OWNER_KEY`, and under `CREATED_KEY` the
+URL at which it has created an archive. If the label is missing there, the archive has been lost,
+and is not silently replaced by an empty one.
+"""
 
 import asyncio
 import io
@@ -55,6 +61,7 @@ def storage_of(settings: Backup, directory: Path, on_retry: Report = _ignore) ->
 
 
 def passphrase_of(settings: Backup, directory: Path) -> str:
+    """Return the passphrase in the key file, or an empty string if the archive is not encrypted."""
     if not settings.key_file:
         return ""
     path = directory / settings.key_file
@@ -73,8 +80,10 @@ def check_unused(config: Config) -> None:
     storage = storage_of(config.backup, config.directory)
     probe = STAGING + secrets.token_hex(8)
     storage.retry_for_s = CHECK_RETRY_S
+    # The cluster has no id as an owner yet, so any existing label is refused as another's.
     check_owner(read_label(storage), "", storage.url)
     storage.create_directory()
+    # Writing and deleting an empty object proves that the storage is writable.
     storage.put(probe, io.BytesIO(), replace=False)
     storage.delete(probe)
 
@@ -88,6 +97,7 @@ async def own_archive(config: Config, store: Store, on_retry: Report = _ignore) 
     owner = (await store.range(OWNER_KEY)).items[0].value.decode()
     url = config.backup.url.encode()
     must_exist = [each.value for each in (await store.range(CREATED_KEY)).items] == [url]
+    # Nodes below feature level 4 read only the first format of an archive.
     version = FORMAT if await cluster_level(store) >= Level.V4 else 1
     archive = await in_thread(
         _own_archive, config, owner, on_retry, None if must_exist else version
@@ -98,7 +108,7 @@ async def own_archive(config: Config, store: Store, on_retry: Report = _ignore) 
 
 
 def _own_archive(config: Config, owner: str, on_retry: Report, new_format: int | None) -> Archive:
-    """Without `new_format`, the archive must exist."""
+    """Open the archive, or create a missing one in `new_format`. With None, it must exist."""
     storage = storage_of(config.backup, config.directory, on_retry)
     passphrase = passphrase_of(config.backup, config.directory)
     if (is_missing := read_label(storage) is None) and new_format is None:

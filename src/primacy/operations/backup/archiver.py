@@ -8,7 +8,8 @@ Each duty is a loop of its own, so that a slow or failing one does not hold up t
 - `schedule` and `retention` are in `upkeep.py`. They begin after the first copy of the keys.
 
 The *head* is the object in the archive that records how far the log reaches. Progress and errors
-are written to the store by `publisher.py`.
+are written to the store by `publisher.py`. The primary's *claim* is a random token of its epoch,
+kept both in the store and in the head, which shows that this cluster wrote the head.
 """
 
 import asyncio
@@ -190,15 +191,18 @@ class Archiver:
     async def _archive_log(
         self, archive: Archive, log: LogArchiver, source: BackupSource, upkeep: Upkeep
     ) -> None:
+        """Upload the acknowledged log in rounds, one every `backup.log_every_s`."""
         publisher = self._publisher
         idling = Idling(self._store, self._clock)
         while True:
             began_s = self._clock.now_s()
             wall_s = self._clock.wall_s()
             until = await self._acknowledged(source)
+            # From this level on, the head also records the clock's steps and the server's settings.
             if self._gate.allows(Level.V5):
                 log.watch = self._watch
                 await self._note_settings(log, until)
+            # Requests to a bucket cost money, so log with only heartbeats may be held back.
             if self._gate.allows(Level.V6) and not archive.storage.is_directory:
                 await in_thread(log.note_idling, self._settings.log_every_s)
             while await self._archive_chunk(log, until, upkeep):
@@ -206,6 +210,8 @@ class Archiver:
             if log.is_holding and not await idling.may_hold(log.head.end):
                 await in_thread(log.flush)
             await self._note_progress(log)
+            # If new log extends the range that can be restored, publish the log's end as the end of
+            # that range. A base backup that is slightly newer than the log keeps its own time.
             if upkeep.is_range_open:
                 to_s = publisher.state.recoverable_to_s or 0
                 if not 0 < to_s - log.head.end_s < BASE_AHEAD_MAX_S:
@@ -224,7 +230,7 @@ class Archiver:
                 raise
 
     async def _pause(self, until_s: float) -> None:
-        """End early if a base backup, a restore in place or an upgrade is waiting for the log."""
+        """Wait for the next round, or until a backup, a restore or an upgrade needs the log."""
         while until_s - self._clock.now_s() > 2 * POLL_S:
             if await self._is_awaited_within(POLL_S):
                 return
@@ -258,6 +264,7 @@ class Archiver:
             await self._clock.sleep(RETRY_S)
 
     async def _note_progress(self, log: LogArchiver) -> None:
+        """Publish how far the log is archived, and save the head if that is due."""
         head = log.head
         self._progress_s = self._clock.now_s()
         every_s = IDLE_HEAD_EVERY_S if log.busy_count == self._busy_count else HEAD_EVERY_S
@@ -269,7 +276,7 @@ class Archiver:
         self._publisher.report("log")
 
     async def _archive_chunk(self, log: LogArchiver, until: Position, upkeep: Upkeep) -> bool:
-        """Return whether more may be waiting before `until`."""
+        """Archive one chunk, or else record a gap. Return whether more may wait before `until`."""
         with suppress(LogPurged):
             return await in_thread(log.step, until)
         if await fetch_chunk(self._parts, self._store, log, until):

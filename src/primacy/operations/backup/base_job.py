@@ -125,9 +125,12 @@ async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
     """
     suspects = await read_suspects(store)
     usable = candidates(config, await node_statuses(store))
+    # `is_origin` marks the side of a dispute whose data the clients have seen. `is_wrong` marks
+    # data that is known to be wrong, and not merely disputed.
     nodes = [each for each in usable if each not in suspects or suspects[each].is_origin]
     nodes = nodes or [each for each in usable if not suspects[each].is_wrong] or usable
     avoided = job.params.get("avoided", [])[::-1]
+    # The sort is stable, so it only moves the avoided nodes to the end.
     nodes.sort(key=lambda each: avoided.index(each) if each in avoided else -1)
     return nodes[int(job.data.get("attempts", 0)) % len(nodes)] if nodes else None
 
@@ -139,6 +142,7 @@ def job_steps(
 
 
 async def _take(config: Config, store: Store, node: NodeId | None, run: JobRun) -> None:
+    """Make one attempt on `node`. It is None if a command, and not a node, runs the job."""
     if node is None:
         raise Rejected(
             "the nodes retry a base backup by themselves",
@@ -234,6 +238,8 @@ class _Attempt:
         directory = self._config.state_dir(self._node)
         source = backup_adapter(config.cluster.engine).backup_source(config, self._node)
         gate, parent = FeatureGate(directory), None
+        # The format must be one that all nodes can read. In the newest, a backup can share
+        # unchanged blocks with an earlier one, its parent.
         version = SHARING_FORMAT if gate.allows(Level.V5) else BASE_FORMAT
         if version == SHARING_FORMAT and not self._run.job.params.get("full"):
             parent = self._parent(archive)
@@ -265,6 +271,7 @@ class _Attempt:
         self._retry = reason, _CLOCK.now_s()
 
     async def _follow(self, upload: Future[Base]) -> Base:
+        """Wait for the upload, and report its progress every second."""
         result = asyncio.wrap_future(upload)
         try:
             while not result.done():
@@ -305,7 +312,10 @@ async def wait_for_state(
     is_reached: Callable[[BackupState], bool],
     stall_max_s: float = CATCH_UP_MAX_S,
 ) -> BackupState:
-    """Wait for as long as the archiver makes progress."""
+    """Return the archiver's state once it satisfies `is_reached`.
+
+    Raises `Unavailable` if the archive makes no progress for `stall_max_s`.
+    """
     archived = None
     moved_s = _CLOCK.now_s()
     while True:

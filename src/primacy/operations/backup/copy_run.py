@@ -35,11 +35,14 @@ POINTS_TRIED_MAX = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
+    """The options of a run: a name for the copy, or else how long dated copies are kept."""
+
     name: str = ""
     days: int = 0
     """With 0, nothing expires."""
     months: int = 0
     max_age_s: float = math.inf
+    """The run fails if the archive's end is further than this from the present."""
     is_dry_run: bool = False
 
 
@@ -56,7 +59,7 @@ class Outcome:
 
 
 class Source:
-    """The archive of one cluster under an empty name, or those of all shards at a restore point."""
+    """What is copied: one cluster's archive, or those of all shards at a restore point."""
 
     def __init__(self, open_archive: Callable[[str], Archive], holder: str = "") -> None:
         self.holder = holder
@@ -87,7 +90,11 @@ class Source:
         )
 
     def bases(self, folder: str, point: RestorePoint | None) -> list[Base]:
-        """The sound base backups that reach the point, or else the furthest, oldest first."""
+        """Return the sound base backups from which `point` can be reached, oldest first.
+
+        Without a point, return those that reach furthest. A sound backup is complete, and no
+        verification or damaged node has put it in doubt.
+        """
         catalog = self.catalogs[folder]
         ends = {it.id: catalog.range_from(it).last.sequence for it in catalog.sound_bases}
         goal = point.positions.get(folder) if point else None
@@ -115,6 +122,7 @@ class CopyRun:
         self._outcome = Outcome()
 
     def run(self, policy: Policy, now_s: float) -> Outcome:
+        """Extend the newest dated copy, begin another if necessary, and delete the expired ones."""
         outcome = self._outcome
         found = self._destination.read(outcome.warnings.append)
         copies = {name: each for name, each in found.items() if each is not None}
@@ -209,6 +217,7 @@ class CopyRun:
         return not policy.is_dry_run and self._destination.is_locked(name, self._source.holder)
 
     def _keep(self, name: str, record: Copy, policy: Policy, cause: str) -> None:
+        """Report that the archive no longer continues a copy, and mark it never to expire."""
         if self._is_locked(name, policy):
             self._outcome.problems.append(
                 f"the archive no longer continues the copy {name}. It is locked and cannot be"
@@ -225,7 +234,7 @@ class CopyRun:
     def _new_name(
         self, found: Mapping[str, Copy | None], newest: str, policy: Policy, now_s: float
     ) -> str:
-        """Continue today's unfinished copy of the same archive, if there is one."""
+        """Return the name of today's unfinished copy of the same archive, or else an unused one."""
         for name in filter(DATED.fullmatch, found):
             is_later = name > newest and is_same_day(name, dated_name(now_s))
             if is_later and self._is_resumable(name) and not self._is_locked(name, policy):
@@ -235,6 +244,7 @@ class CopyRun:
         return dated_name(now_s)
 
     def _is_resumable(self, name: str) -> bool:
+        """Whether each folder of the copy is still unused, or was begun from the same archive."""
         return all(
             read_label(self._destination.storage(name, folder)) in (None, label_of_copy(archive))
             for folder, archive in self._source.archives.items()

@@ -1,4 +1,9 @@
-"""Decides whether the primary may put off uploading log that has only heartbeats."""
+"""Decides whether the primary may put off uploading log that has only heartbeats.
+
+An idle cluster still logs the primary's heartbeats, and each upload to a bucket costs money. Such
+log is held back for up to `IDLE_UPLOAD_S`, unless a job is waiting for the archive, or some process
+has asked for the log by writing `WANTED_KEY`.
+"""
 
 import asyncio
 import math
@@ -30,7 +35,7 @@ class Idling:
         self._archived: Position | None = None
 
     async def may_hold(self, archived: Position) -> bool:
-        """Call it in each round that ends with log held back after `archived`."""
+        """Whether the log after `archived` may still wait. Call it in each round that holds log."""
         if archived != self._archived:
             self._archived, self._held_s = archived, self._clock.now_s()
         try:
@@ -46,5 +51,5 @@ class Idling:
         return not is_wanted and now_s - self._held_s < IDLE_UPLOAD_S
 
     async def _read(self, key: str) -> tuple[KeyValue, ...]:
-        """The nearest member answers. What it does not have yet is seen in the next round."""
+        """Read from the nearest member. What that does not have yet is seen in the next round."""
         return tuple((await self._store.range(key, is_serializable=True)).items)

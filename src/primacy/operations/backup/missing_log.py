@@ -37,11 +37,13 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     head: Head
+    """The primary's account of the history, and of where the archived log ends."""
     until: Position
     candidates: frozenset[NodeId]
     """The replicas that may still have the chunk."""
     is_uploading: bool = False
     uploaded: LogPoint | None = None
+    """The end of the chunk, once it has been uploaded."""
 
 
 async def fetch_chunk(parts: Components, store: Store, log: LogArchiver, until: Position) -> bool:
@@ -113,7 +115,10 @@ class LogSupplier:
         return result.revision if result.is_success else None
 
     def _source(self, epoch: Epoch) -> BackupSource:
-        """A source remembers its place in the log files, which a failover can rewrite."""
+        """Return the reader of this node's log, which is a new one in each epoch.
+
+        A reader remembers its place in the log files, which a failover can rewrite.
+        """
         if epoch not in self._sources:
             adapter = backup_adapter(self._config.cluster.engine)
             self._sources = {epoch: adapter.backup_source(self._config, self._node)}

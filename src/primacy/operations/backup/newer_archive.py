@@ -1,4 +1,8 @@
-"""Recognises an archive that is newer than its cluster, as after a return to snapshots."""
+"""Recognises an archive that is newer than its cluster, as after a return to snapshots.
+
+Each primary has a *claim*, a random token that it records in the store and in the archive. The
+store is behind if it lacks the archive's newest claim, or has not heard of minutes of its log.
+"""
 
 from primacy.backup.archive import Archive
 from primacy.backup.claims import Claims, read_claims
@@ -20,5 +24,7 @@ async def newer_end(store: Store, archive: Archive) -> ArchiveEnd | None:
     if state is None or not Claims(await read_claims(store), state.archived_s).is_behind(tail):
         return None
     received = [each.received for each in (await node_statuses(store)).values()]
+    # `ORIGIN` is the position of a node without data, which proves nothing.
     is_missing = ORIGIN < max(received, default=ORIGIN) < tail.end
+    # The archiver's error has `TAKEN_OVER` if it has found another primary's claim there.
     return ArchiveEnd(tail.end, tail.end_s) if is_missing or TAKEN_OVER in state.error else None

@@ -68,6 +68,7 @@ class AccessProof:
         if state is None or state.url != url or state.archived is None:
             return
         is_stalled = state.is_stalled(self._parts.clock.wall_s())
+        # `newer` is set while the archive is known to be newer than the nodes.
         is_calm = not is_stalled and not (self._published and self._published.newer)
         files = self._file_versions()
         is_rare = is_calm and files == self._checked_files and parse_location(url).bucket
@@ -97,7 +98,7 @@ class AccessProof:
         return None
 
     def _file_versions(self) -> list[tuple[int, int]]:
-        """Changes whenever the key or the credentials do."""
+        """Return a value that changes whenever the key file or the credentials file does."""
         config, versions = self._parts.config, []
         for name in filter(None, (config.backup.key_file, config.backup.credentials_file)):
             with suppress(OSError):
@@ -120,7 +121,11 @@ class AccessProof:
         return ""
 
     def _prove(self, state: BackupState, owner: str) -> None:
-        """The files are read again each time, as they would be after a failover."""
+        """Raise unless this node can open and write the cluster's archive, with its newest log.
+
+        The key and the credentials are read again each time, as they would be after a failover. The
+        archive's label names the one cluster that may write to it, which must be `owner`.
+        """
         config = self._parts.config
         now_s = self._parts.clock.now_s()
         storage = storage_of(config.backup, config.directory)
@@ -139,7 +144,10 @@ class AccessProof:
 
 
 def _is_current(archive: Archive, state: BackupState) -> bool:
-    """Ask for the object by name first, because NFS may answer a listing from its cache."""
+    """Whether the archive has the newest log that the primary has reported.
+
+    The object is asked for by name first, because NFS may answer a listing from its cache.
+    """
     if not state.newest_log or state.archived is None:
         return True
     return archive.storage.exists(state.newest_log) or archive.tail().end >= state.archived

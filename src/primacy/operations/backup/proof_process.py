@@ -1,6 +1,8 @@
 """The process in which a replica proves one backup. `prover.py` starts it.
 
-It reads the configuration, the node and the backup's id from its input, and prints a `Proof`.
+To *prove* a backup is to restore it into a scratch directory and compare the result with a sample
+of the replica's own data. The process reads the configuration, the node and the backup's id from
+its input, and prints a `Proof`.
 """
 
 import ctypes
@@ -61,6 +63,7 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
         _wait_until_archived(archive, position)
     except (PrimacyError, OSError) as error:
         return replace(proof, obstacle=reason_of(error)[:REASON_MAX])
+    # The sample can be compared only if the archive has a position that matches it exactly.
     taken = ArchivedSample(node=node, position=position, sample=sample if is_exact else None)
     engine = cast(ComparableRestorer, adapter.restorer(config))
     reader_class = cast(Callable[[Any], Reader], type(node_reader))
@@ -81,6 +84,7 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
 
 
 def _base_with_room(config: Config, node: NodeId, archive: Archive, backup: str) -> Base:
+    """Return the base backup, or raise `Unavailable` if it is gone or would not fit on the disk."""
     catalog = archive.catalog()
     if (base := next((each for each in catalog.bases if each.id == backup), None)) is None:
         raise Unavailable(f"backup {backup} is no longer listed", hint="It is tried again.")
@@ -106,8 +110,10 @@ def _wait_until_archived(archive: Archive, position: Position) -> None:
 
 
 def main() -> None:
+    # Have the kernel kill this process when its parent ends.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.nice(NICENESS)
+    # Keep the standard output for the answer, and send all other output to the standard error.
     answer = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # A module in sqlite.functions may print.
     config, node, backup = pickle.load(sys.stdin.buffer)

@@ -64,6 +64,9 @@ def wait_s(state: BackupState, proofs: Proofs, every_s: float) -> tuple[float, f
     """Return the time from which the next proof is counted, and how long it has to wait.
 
     After a failure, there is nothing to prove until a new base backup exists.
+
+    The result is then None, as it is without any backup. An attempt has a `failure` only if the
+    backup is at fault.
     """
     if not state.newest_backup:
         return None
@@ -101,7 +104,10 @@ class BackupProver:
         """When this node first saw that the next proof is due."""
 
     async def prove_if_due(self) -> None:
-        """The records may be a moment old, because `_prove` reads the proofs again."""
+        """Prove the newest backup if that is due, and it is this node's turn.
+
+        The records may be a moment old, because `_prove` reads the proofs again.
+        """
         every_s = self._config.backup.prove_every_s
         state = await read_state(self._store, is_serializable=True) if every_s else None
         if state is None or state.url != self._config.backup.url:
@@ -119,13 +125,17 @@ class BackupProver:
             await self._prove(state, proofs)
 
     def _elapsed_s(self, since_s: float) -> float:
-        """A time that a wrong clock has put into the future does not delay the next proof."""
+        """Return the time since `since_s`, or since it was first seen if that is longer.
+
+        A time that a wrong clock has put into the future thus does not delay the next proof.
+        """
         if since_s != self._counted[0]:
             self._counted = since_s, self._clock.now_s()
             self._due_s = math.inf
         return max(self._clock.wall_s() - since_s, self._clock.now_s() - self._counted[1])
 
     async def _replicas(self) -> list[NodeId]:
+        """Return the replicas that could prove a backup. None can during a restore in place."""
         if (await self._store.range(RESTORE_KEY)).items:
             return []
         statuses: Mapping[NodeId, NodeStatus] = await base_job.node_statuses(self._store)
@@ -192,7 +202,10 @@ class BackupProver:
         return reason
 
     async def _reason_to_stop(self, lease: LeaseId) -> str:
-        """A proof must never cost the node its disk, or a primary its processor."""
+        """Renew the lease, and return why the proof must stop, or an empty string.
+
+        A proof must never cost the node its disk, or a primary its processor.
+        """
         directory = self._config.state_dir(self._parts.node)
         if free_bytes(directory) >> 20 < self._config.backup.min_free_mb:
             return f"the free space in {directory} is below backup.min_free_mb"

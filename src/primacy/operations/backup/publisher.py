@@ -17,6 +17,12 @@ DUTIES = ("log", "keys", "schedule", "contents", "proof", "retention")
 
 
 class Publisher:
+    """Collects the archiver's progress and the errors of its duties, which `run` writes out.
+
+    `election` is the primary record that names this node. A write takes effect only while that
+    record is unchanged.
+    """
+
     def __init__(self, parts: Components, store: Store, election: KeyValue) -> None:
         self._parts = parts
         self._store = store

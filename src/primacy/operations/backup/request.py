@@ -19,7 +19,9 @@ async def create_backup(
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
         if new_archive:
+            # Once the cluster forgets that it had an archive, it may create a missing one.
             await store.txn(Txn(then=(Delete(CREATED_KEY),)))
+        # Only one backup job can be active, and one that began earlier may lack recent writes.
         earlier = await active_job(jobs)
         if earlier is not None and (await _wait_for_end(jobs, earlier, report)).state == "failed":
             await jobs.cancel(earlier.id, ())

@@ -28,7 +28,8 @@ from primacy.runtime.member.storage import MemberStorage
 
 RETRY_S = 0.5
 SHARDING_PREFIX = "sharding/"
-"""With these keys in place, a copy would resolve transactions on the original cluster's shards."""
+"""These keys are restored under `restored/`. In their own place, they would make the new cluster
+resolve transactions on the original cluster's shards."""
 
 
 def restored_settings(source: str | Path | None) -> dict[str, Any]:
@@ -61,7 +62,10 @@ def restored_tables(source: str | Path | None) -> dict[str, Any]:
 
 
 async def create_store(parts: Components) -> None:
-    """Give a new member the empty snapshot with which the cluster's log begins."""
+    """Give a new member of a restored cluster an empty snapshot at `revision_floor`.
+
+    The store's log begins there, so its revisions are above those of the old cluster.
+    """
     cluster = parts.config.cluster
     directory = parts.config.state_dir(parts.node) / "store"
     if not cluster.revision_floor or directory.exists():
@@ -85,6 +89,7 @@ async def load_keys(parts: Components, store: Store) -> None:
     seed = parts.config.seed_path
     if seed is None or not parts.config.cluster.epoch_floor:
         return
+    # The seed is the restored data. Once the node has data of its own, the keys have been loaded.
     if (parts.config.state_dir(parts.node) / "data").exists():
         discard_seed(companion(seed))
         return

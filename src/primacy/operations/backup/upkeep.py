@@ -6,7 +6,9 @@ Two tasks share each listing of the archive, which is called a *catalog*:
 - `maintain` removes abandoned uploads, checks some objects, merges log objects and prunes.
 
 The archive is listed at intervals, and whenever a process announces a change under `CHANGED_KEY`. A
-backup's *donor* is the node from which it was taken.
+backup's *donor* is the node from which it was taken. A backup is *whole* if nothing of it is
+missing, and *sound* if, besides, neither its donor nor a failed verification puts it in doubt. A
+*range* is a stretch of time without a gap, to any point of which the cluster can be restored.
 """
 
 import asyncio
@@ -96,6 +98,7 @@ class Upkeep:
             # Read the job first, because it announces its backup before it ends.
             job = await base_job.active_job(self._jobs)
             changes = await self._store.range(CHANGED_KEY)
+            # Either an announced change or a new gap in the log calls for a new listing.
             version = (changes.items, self._log.head.restarts)
             is_idle = self._log.head.write_within_s and self._log.busy_count == busy_count
             every_s = IDLE_EVERY_S if is_idle else EVERY_S
@@ -112,7 +115,8 @@ class Upkeep:
                 listed_version = version
             records = await read_prefix(self._store, NODES_PREFIX, NodeStatus, is_serializable=True)
             statuses = {each.node: each for each in records.values()}
-            # While a mismatch is open, no copy is known to be right.
+            # A mismatch is a log record that does not fit a replica's rows. While one is open, no
+            # copy is known to be right.
             is_undecided = self._replay_gap and any(each.mismatch for each in statuses.values())
             is_old = self._age_s() >= self._settings.every_s
             is_due = is_old or not (self.is_range_open or is_undecided)

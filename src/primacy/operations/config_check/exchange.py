@@ -3,8 +3,9 @@
 1. `config apply` calls `ask`, which puts the file's text into the store under a lease.
 2. Each agent's `Checker` answers at once if no changed key can name a file or an address. Otherwise
    it reports that it has begun, and runs `daemon/config_checker.py` in a process of its own.
-3. That process stays until the request is gone, because it removes its marker from the archive when
-   it exits. `records.py` explains the markers.
+3. To show that all nodes reach the same backup archive, that process may write a small object
+   there, its *marker*, and look for those of the other nodes. It removes the marker when it exits,
+   so it stays until the request is gone.
 """
 
 import asyncio
@@ -41,11 +42,17 @@ BEGIN_WITHIN_S = 6.0
 """A node that has not begun its check by then counts as unreachable."""
 CLEAN_UP_WITHIN_S = 5.0
 LEASE_S = BEGIN_WITHIN_S + CHECK_WITHIN_S + 9
+"""The lease is never renewed, so it covers the longest wait in `ask`, with a margin."""
 POLL_S = 0.1
 RETRY_S = 1.0
 
 
 async def new_request(store: Store, text: str) -> Request:
+    """Return a request to check `text`, with what the store knows about the cluster's archive.
+
+    That is the id by which the archive names its owner, and the URL at which it was created. Each
+    is empty until the cluster has recorded it.
+    """
     owner, url = [
         b"".join(item.value for item in (await store.range(key)).items).decode()
         for key in (OWNER_KEY, CREATED_KEY)
@@ -70,6 +77,7 @@ async def ask(
             answers = (await read_prefix(store, f"{ANSWERS_PREFIX}{request.id}/", Answer)).values()
             done = [each for each in answers if each.is_done]
             waited_s = clock.now_s() - began_s
+            # After the time to begin, wait only for the nodes that have begun.
             expected = answers if waited_s > begin_within_s else members
             if len(done) >= len(expected) or waited_s > begin_within_s + CHECK_WITHIN_S:
                 return done
@@ -139,6 +147,7 @@ class Checker:
                             await self._changed(item.key, item.mod)
 
     async def _changed(self, prefix: str, after: Revision) -> None:
+        """Wait until a key with this prefix changes after the given revision."""
         watch = self._store.watch(prefix, is_prefix=True, from_revision=Revision(after + 1))
         async with watch as batches:
             async for batch in batches:
@@ -147,6 +156,7 @@ class Checker:
 
     @asynccontextmanager
     async def _checked(self, request: Request) -> AsyncIterator[Answer]:
+        """Run the check in a process that lasts as long as the block, and yield its answer."""
         variables = environment()
         variables["PYTHONPATH"] = f"{SOURCES}:{variables.get('PYTHONPATH', '')}".rstrip(":")
         argv = [sys.executable, "-P", "-m", PROGRAM, str(self._path), self._node]
@@ -167,6 +177,7 @@ class Checker:
         try:
             if process.stdin is not None and process.stdout is not None:
                 process.stdin.write(msgspec.json.encode(request) + b"\n")
+                # Give up a little before the command does, so that it receives the reason.
                 async with asyncio.timeout(CHECK_WITHIN_S - 5):
                     line = await process.stdout.readline()
                 return msgspec.json.decode(line, type=Answer)
@@ -181,7 +192,7 @@ class Checker:
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:
-    """The end of its input makes the program clean up and exit."""
+    """Close the program's input, which makes it clean up and exit. Kill it if it does not."""
     if process.stdin is not None:
         process.stdin.close()
     try:

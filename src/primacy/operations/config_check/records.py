@@ -29,6 +29,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """Sixteen random hexadecimal digits."""
     text: str
     archive_owner: str = ""
+    """The id by which the cluster's archive names its owner, if the cluster has one yet."""
     archive_url: str = ""
     """Where the cluster has created its archive, if anywhere."""
 
@@ -71,7 +72,10 @@ def _different_files(answers: Sequence[Answer]) -> Iterator[Problem]:
 
 
 def _separate_archives(answers: Sequence[Answer]) -> Iterator[Problem]:
-    """Of two nodes that share the storage, the later one must have seen the other's marker."""
+    """Report each pair of nodes of which neither has seen the other's marker.
+
+    Of two nodes that share the storage, the later one must have seen that of the earlier one.
+    """
     seen = {each.node: each.markers for each in answers if each.markers is not None}
     pairs = [
         f"{a} and {b}" for a, b in combinations(seen, 2) if a not in seen[b] and b not in seen[a]

@@ -1,7 +1,8 @@
 """Reads which relations a database has, and whether its catalogs have changed.
 
-The excluded schemas and extensions are settings of the connection, so that every query which is
-built on `USER_SCHEMAS`, `RELATIONS` or `EXTENSIONS` skips them.
+The schemas and extensions that the user has excluded from the import are settings of the
+connection, so that every query which is built on `USER_SCHEMAS`, `RELATIONS` or `EXTENSIONS` skips
+them. `NAME` is the prefix of those settings, and the name of the import's own schema and triggers.
 """
 
 from collections.abc import Sequence
@@ -25,7 +26,8 @@ EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmedi
   AND CASE relreplident WHEN 'i' THEN indisreplident WHEN 'n' THEN false ELSE indisprimary END
   AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> ''
     AND (relreplident = 'f' OR attnum = ANY(indkey))))"""
-"""Publishing any other table would make its updates fail on the source, or stop the subscriber."""
+"""Whether the table `c` has an index by which logical replication can identify its rows. Publishing
+any other table would make its updates fail on the source, or stop the subscriber."""
 OWNER_CAN_APPLY = """
 relkind = 'r' AND relpersistence = 'p'
 AND NOT (relrowsecurity AND relforcerowsecurity
@@ -37,6 +39,7 @@ AND NOT EXISTS (SELECT FROM (SELECT (aclexplode(relacl)).* UNION ALL
 _COLUMNS = """
 ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0
   AND NOT attisdropped AND attgenerated = '' ORDER BY attname COLLATE "C")"""
+# Its columns are the fields of `Relation`, in order.
 _DESCRIPTIONS = f"""
 SELECT nspname, relname, relkind::text, {_COLUMNS}, '', pg_table_size(c.oid), relispopulated,
   {OWNER_CAN_APPLY} AND {_HAS_IDENTITY},
@@ -45,6 +48,7 @@ SELECT nspname, relname, relkind::text, {_COLUMNS}, '', pg_table_size(c.oid), re
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE c.oid IN ({RELATIONS}) AND strpos(%s, relkind::text) > 0 ORDER BY c.oid"""
 
+# A FROM clause with the tables whose rows an extension has marked for dumps.
 _CONFIGURATION = f"""
 ({EXTENSIONS}) AS kept, unnest(extconfig, extcondition) AS marked (id, condition)
 JOIN pg_class c ON c.oid = id JOIN pg_namespace n ON n.oid = relnamespace"""
@@ -63,6 +67,7 @@ class Relation(NamedTuple):
     schema: str
     name: str
     kind: str
+    """Its `relkind`, such as `r` for a table, `S` for a sequence or `m` for a materialized view."""
     columns: list[str]
     """Without generated ones, and in the order of their names, which a dump keeps."""
     condition: str
@@ -70,7 +75,9 @@ class Relation(NamedTuple):
     size_bytes: int = 0
     is_populated: bool = True
     can_be_followed: bool = False
+    """Whether logical replication can carry its changes."""
     has_gate: bool = False
+    """Whether it has the trigger by which the import can stop its writes."""
     has_full_owner: bool = True
     """Whether its owner has kept all its rights."""
 

@@ -1,7 +1,8 @@
 """Finds all that stands in the way of an import, and what it would leave out.
 
-The checks here concern what a rehearsal cannot try: the login's rights on the source, replication,
-and the conditions for the rehearsal itself. The source is only read.
+A *rehearsal* tries the import in the cluster without the tables' rows. The checks here concern what
+it cannot try: the login's rights on the source, replication, and the conditions for the rehearsal
+itself. The source is only read. `admin` is always the superuser's connection to the cluster.
 """
 
 from collections.abc import Iterator, Mapping
@@ -51,6 +52,7 @@ WHERE c.oid IN ({RELATIONS}) AND relkind = 'r' AND pg_has_role(relowner, 'USAGE'
 _IAM_USERS = """
 SELECT rolname FROM pg_roles
 WHERE NOT rolsuper AND pg_has_role(oid, to_regrole('rds_iam'), 'MEMBER')"""
+# Each entry has a query that lists offending objects, the problem and its remedy.
 _BLOCKING = (
     (
         f"SELECT oid::regclass::text FROM pg_class WHERE oid IN ({RELATIONS})"
@@ -139,7 +141,7 @@ def _check(
         problem = f"the source has version {version}, and the cluster {target.version}"
         remedy = f"The source needs at least {SOURCE_VERSION_MIN}, and the cluster no less."
         return Verdict([Finding(problem, remedy)], [])
-    if has_loader(admin):
+    if has_loader(admin):  # That role exists for as long as an import does.
         address = read_ledger(admin, record).source_address
         remedy = "Finish it with --cutover, or run `primacy import URL --cancel` with its URL."
         return Verdict([Finding(f"an import of {address} has not ended", remedy)], [])
@@ -171,7 +173,10 @@ def _check(
 def _suggested_options(
     source: Connection, admin: Connection, target: Target, roles: Roles
 ) -> list[str]:
-    """A schema seems to be the provider's if it is an obstacle and has no table of the login's."""
+    """Return the options that would leave out a provider's objects, or avoid a name in use.
+
+    A schema seems to be the provider's if it is an obstacle and has no table of the login's.
+    """
     schemas = {each.schema for each in roles.ownership if not each.is_held_by_login}
     schemas.update(column(source, _UNUSABLE_SCHEMAS))
     schemas -= {"", "public", *column(source, _SCHEMAS_WITH_LOGINS_TABLES)}
@@ -270,6 +275,7 @@ def _of_roles(source: Connection, admin: Connection, roles: Roles) -> Iterator[F
 def _of_following(
     source: Connection, admin: Connection, login: Mapping[str, str], target: Target
 ) -> Iterator[Finding]:
+    """Check that the cluster can follow the source by logical replication."""
     if target.version < FOLLOWING_VERSION_MIN:
         yield Finding(
             f"a cluster of version {target.version} would apply changes as a superuser",
@@ -283,6 +289,7 @@ def _of_following(
         )
     if value(source, _FREE_SLOTS) < 1:
         yield Finding("the source has no free slot", f"Raise max_replication_slots. {_OFFLINE}")
+    # These texts describe the step that is tried next, and are reported if it fails.
     problem = "the login cannot use replication"
     remedy = "Grant it REPLICATION, or the provider's role for that."
     try:  # Providers grant this right without the attribute, so it is tried.

@@ -1,6 +1,8 @@
 """Compares the copy with the source, and copies what logical replication does not carry.
 
-`copy` is always a connection of the loader, since reading or writing a row can run a user's code.
+The *source* is the database that is being imported, and the *copy* is its counterpart in the
+cluster. `copy` is always a connection of the *loader*, a role without a superuser's rights, since
+reading or writing a row can run a user's code.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,7 +27,7 @@ _HASHED_ROWS = """
 SELECT hashtextextended(textin(record_out(ROW({}))) COLLATE "C", 0) AS hash, ctid FROM ONLY {} {}"""
 _DIGEST = """
 SAVEPOINT locks; SELECT count(*), sum(hash) FROM ({}) AS hashed; ROLLBACK TO locks; RELEASE locks"""
-"""Locks on thousands of tables would fill the server's memory for them."""
+"""The rollback releases the table's lock. Thousands of them would fill the server's lock table."""
 _LARGE_OBJECTS = """
 SELECT oid::int8, md5(lo_get(oid)), pg_get_userbyid(lomowner), ARRAY(
   SELECT DISTINCT ARRAY[CASE WHEN grantee = 0 THEN '' ELSE pg_get_userbyid(grantee) END,
@@ -40,7 +42,7 @@ FROM unnest(%s::text[], %s::text[], %s::int8[], %s::bool[]) s (schema, name, num
 def require_equal(
     source: Connection, copy: Connection, tables: Sequence[Relation], report: Report
 ) -> None:
-    """Both connections must be in transactions."""
+    """Raise `Corrupt` if a table's rows differ. Both connections must be in transactions."""
     if found := [f"{it} ({rows})" for it, rows in _differences(source, copy, tables, report)]:
         raise Corrupt(
             f"the copy differs from the source in {', '.join(found[:NAMES_SHOWN])}",
@@ -63,7 +65,7 @@ def _differences(
 
 def _digest(server: Connection, query: Composed) -> tuple[object, ...]:
     cursor = server.execute(query)
-    cursor.nextset()
+    cursor.nextset()  # Skip the result of SAVEPOINT.
     return cursor.fetchall()[0]
 
 

@@ -18,7 +18,8 @@ The followed tables were equal in step 2, and by step 4 the subscription has car
 since. The rest is compared while nobody can write. A failure before step 5 lets the writers go on,
 and a failure within it leaves both sides closed, so the two never both accept writes.
 
-An offline import has closed the source already. It needs no pause, and all its tables are late.
+To *close* a database is to make the import's triggers, its *gate*, refuse writes. An offline import
+has closed the source already. It needs no pause, and all its tables are late.
 """
 
 from collections.abc import Callable, Sequence
@@ -47,6 +48,8 @@ class Cutover(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Switch:
+    """One cutover. Each `Watch` notices changes of the definitions on its side."""
+
     source: Connection
     copy: Connection
     """The loader's connection to the copy."""
@@ -88,7 +91,8 @@ class Switch:
                 " was written during this command. Refresh them if that matters."
             )
 
-        self._require_unchanged(self.copy_watch, self.source_watch)  # It spares the pause a dump.
+        # Checking now spares the pause a dump of the schema, unless a catalog changes again.
+        self._require_unchanged(self.copy_watch, self.source_watch)
         following.catch_up_closely(source, copy, report)
         paused_at_s = _CLOCK.now_s()
         with gate.paused(holder, pause_max_s):
@@ -103,6 +107,10 @@ class Switch:
         return self._open(found, paused_at_s, warnings)
 
     def _relations(self) -> list[Relation]:
+        """Return the source's tables, sequences and materialized views.
+
+        Raises `Conflict` if a table lacks the gate.
+        """
         if not all(each.has_gate for each in relations(self.source, "rp")):
             raise _changed_meanwhile()
         return relations(self.source, "rSm")

@@ -20,6 +20,7 @@ from primacy.operations.importing.servers import NAME, Connection, Target
 Definitions = dict[str, str]
 """The statements of each object, under a title such as `INDEX by_email in public`."""
 
+# The comment before each object: `-- Name: by_email; Type: INDEX; Schema: public; Owner: app`.
 _HEADING = re.compile(r"\n--\n-- Name: (.*); Type: (.*); Schema: (.*); Owner: .*\n--\n")
 _END = "--\n-- PostgreSQL database dump complete"
 _USUAL_METHOD = "SET default_table_access_method = heap;"
@@ -30,9 +31,11 @@ def parse(script: str) -> Definitions:
     script = script.rpartition(_END)[0].replace(_USUAL_METHOD, "", 1)
     fields = _HEADING.split(script)
     statements: dict[str, list[str]] = {}
+    # Splitting leaves four fields for each object: the heading's three groups, and the text.
     for start in range(1, len(fields), 4):
         name, kind, schema, text = fields[start : start + 4]
         if kind == "ACL":
+            # `NAME` is the import's own role, whose grants are temporary.
             grants = (line for line in text.split("\n") if not line.endswith(f" TO {NAME};"))
             text = "\n".join(sorted(grants))
         if text.strip():

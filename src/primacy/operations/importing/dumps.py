@@ -31,12 +31,16 @@ ERROR_CHARS_MAX = 600
 LOCK_WAIT_S = 60
 
 Part = Literal["foundation", "objects", "grants", "all"]
-"""The foundation consists of the schemas and the extensions."""
+"""The foundation consists of the schemas and the extensions. The superuser restores it and the
+grants. The other objects can run the source's code, so the import's own role, `NAME`, does that."""
 
+# The entries of a dump that are never restored: event triggers, grants on built-in objects, the
+# contents of materialized views, and the import's own triggers.
 _NEVER = (
     r"(COMMENT - )?EVENT TRIGGER |ACL pg_catalog |MATERIALIZED VIEW DATA "
     rf"|TRIGGER \S+ .+ {NAME} "
 )
+# These settings make both sides print their definitions alike.
 _PRINTING = (
     "-c lc_monetary=C -c TimeZone=UTC -c bytea_output=hex -c standard_conforming_strings=on"
     " -c quote_all_identifiers=off"
@@ -44,8 +48,11 @@ _PRINTING = (
 _LOADING = (
     f"{PINNED_NAMES} -c synchronous_commit=local -c lc_monetary=C -c maintenance_work_mem=256MB"
 )
-"""The commit that hands the database over waits for replicas, which then have all before it."""
+"""The load does not wait for replicas. The later commit that gives the database to its real owner
+does, and they then have everything before it."""
 _DEFINITIONS = ("--section=pre-data", "--section=post-data", f"--lock-wait-timeout={LOCK_WAIT_S}s")
+# Finds REASON and STATEMENT in `could not execute query: ERROR:  REASON ... Command was:
+# STATEMENT`.
 _FAILURE = re.compile(r"could not execute query: (?:\S+:  )?(.*)(?s:.*?)Command was: \s*(.*)")
 _EXTENSION_SCHEMAS = f"""
 SELECT nspname FROM pg_namespace WHERE oid IN (SELECT extnamespace FROM ({EXTENSIONS}) AS kept)"""
@@ -99,7 +106,10 @@ class Dumps:
         self._run("loading rows", dump, self._restore(target, NAME, "--exit-on-error"))
 
     def _dump(self, login: Mapping[str, str], *options: str) -> list[str]:
-        """An excluded schema remains if an extension needs it. `_divide` drops its own objects."""
+        """Return the `pg_dump` command for this login, without the excluded schemas.
+
+        An excluded schema remains if an extension needs it. `_divide` drops its own objects.
+        """
         command = [str(self._programs / "pg_dump"), f"--dbname={conninfo(login)}", "--no-password"]
         command += ["--format=custom", "--compress=0", "--no-sync", "-B", *options]
         command += ["--no-publications", "--no-subscriptions"]
@@ -137,6 +147,10 @@ class Dumps:
             archive.with_name(part).write_text("\n".join(numbers))
 
     def _entries(self, archive: Path, *options: str) -> dict[str, str]:
+        """Return the descriptions in the archive's table of contents, by the number of the entry.
+
+        A line there looks like `215; 1259 16386 TABLE public users app`.
+        """
         listing = self._read(archive, "--list", *options)
         return dict(re.findall(r"(?m)^(\d+); \d+ \d+ (.*)", listing))
 
@@ -181,7 +195,10 @@ class Dumps:
 
 
 def _find_programs(target: Target) -> Path:
-    """An older `pg_dump` cannot read the copy, and the dump of a newer one may not load."""
+    """Return the directory of a `pg_dump` that has the cluster's major version.
+
+    An older one cannot read the copy, and the dump of a newer one may not load.
+    """
     wanted = target.version
     places = (target.bin_dir, f"/usr/lib/postgresql/{wanted}/bin", f"/usr/pgsql-{wanted}/bin", None)
     for program in filter(None, (shutil.which("pg_dump", path=it) for it in places if it != "")):

@@ -5,6 +5,10 @@ tables with foreign keys, because the copy could not truncate a followed table w
 
 The import writes no row on the source, where it would reach the subscribers of all tables. It
 measures its progress by positions in the source's WAL instead.
+
+`source` is a connection to the database that is being imported. `admin` and `copy` lead to its
+counterpart in the cluster, as the superuser and as the import's own role. `NAME` is the name of
+the import's objects on both sides.
 """
 
 from collections.abc import Mapping
@@ -47,6 +51,7 @@ FROM pg_replication_slots WHERE slot_name = ({_SLOT_NAME})"""
 _IS_SUBSCRIBED = f"""
 SELECT true FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
 WHERE subname = '{NAME}' AND datname = current_database()"""
+# The settings under which the subscription's worker parses the values that it receives.
 _READING = {"lc_monetary": "C", "array_nulls": "on", "xmloption": "content"}
 _TRUNCATIONS = f"{NAME}_truncations"
 _PUBLICATIONS = f"SELECT pubname FROM pg_publication WHERE pubname IN ('{NAME}', '{_TRUNCATIONS}')"
@@ -131,7 +136,7 @@ def _create_publication(
 
 
 def drop_slot(source: Connection) -> None:
-    """The slot stays in use for a moment after its subscription has gone."""
+    """Drop the slot, with retries, since it stays in use for a moment after its subscription."""
     for _ in attempts(SLOT_FREE_WITHIN_S):
         with suppress(psycopg.errors.ObjectInUse):
             if read_slot(source) is not None:
@@ -146,7 +151,7 @@ def unpublish(source: Connection) -> None:
 
 
 def _address(source: Connection, login: Mapping[str, str]) -> Literal:
-    """The workers get the password that libpq has used, wherever it has found that."""
+    """Return the subscription's connection string, with the password that libpq has used."""
     password = {"password": source.info.password} if source.info.password else {}
     options = {"connect_timeout": "15", "options": "-c lc_monetary=C"}
     return Literal(conninfo({**options, **login, **password}))
@@ -201,7 +206,10 @@ def unsubscribe(admin: Connection) -> None:
 
 
 def followed_tables(source: Connection, admin: Connection) -> set[tuple[str, str]]:
-    """A table that has been created since the load, on either side, is not among them."""
+    """Return the schema and name of each table that is both published and subscribed.
+
+    A table that has been created since the load, on either side, is not among them.
+    """
     return set(source.execute(_PUBLISHED)) & set(admin.execute(_SUBSCRIBED))
 
 
@@ -228,7 +236,7 @@ def catch_up(source: Connection, copy: Connection, within_s: float, report: Repo
     for _ in attempts(within_s):
         if value(copy, _HAS_RECEIVED, position) and value(source, _HAS_CONFIRMED, position):
             return
-        if error_count(copy) > errors + 1:
+        if error_count(copy) > errors + 1:  # A single error may be a passing one.
             raise Unavailable(CANNOT_APPLY, hint=SEE_LOG)
         report("waiting for the cluster to catch up")
     what = f"the cluster has not caught up with the source within {within_s:g} s"

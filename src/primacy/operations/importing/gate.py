@@ -1,5 +1,8 @@
 """The triggers that stop every role's writes to a database, with only the rights of its owner.
 
+Together they are the *gate*. `primacy import` has one on the database that it moves, the *source*,
+and one on its *copy* in the cluster. `NAME` is the name of the triggers and of their schema.
+
 On the source, each takes a shared advisory lock and then reads whether the gate is closed. Taking
 that lock exclusively lets running writers finish, and makes new ones wait. The state is a sequence,
 because a transaction with an old snapshot must see it too. The copy has the same triggers, with a
@@ -35,6 +38,7 @@ LOCK_ATTEMPTS = 10
 BETWEEN_ATTEMPTS_S = 1.5
 
 _PAUSE = f"{LOCK_CLASS}, 1"
+"""The two keys of the advisory lock."""
 _REFUSE = "RAISE read_only_sql_transaction USING MESSAGE = 'primacy import: {}'"
 _FUNCTION = f"CREATE OR REPLACE FUNCTION {NAME}.gate() RETURNS trigger LANGUAGE plpgsql"
 _INSTALL = f"""
@@ -112,6 +116,7 @@ def briefly(server: Connection, statements: str | Composed) -> None:
 
 
 def _begin_with(server: Connection, lock: Callable[[], object]) -> None:
+    """Begin a transaction and call `lock` in it, trying again if it has to wait too long."""
     for _ in range(LOCK_ATTEMPTS):
         server.execute(f"BEGIN; SET LOCAL lock_timeout = {LOCK_WAIT_MS}")
         try:
@@ -122,7 +127,7 @@ def _begin_with(server: Connection, lock: Callable[[], object]) -> None:
                 server.execute("ROLLBACK")
             if not isinstance(error, LockNotAvailable | DeadlockDetected):
                 raise
-        for _ in attempts(BETWEEN_ATTEMPTS_S):
+        for _ in attempts(BETWEEN_ATTEMPTS_S):  # This only waits, so that writers can go on.
             pass
     raise Conflict("a long or prepared transaction holds a lock that the import needs", hint=AGAIN)
 
@@ -155,7 +160,10 @@ def is_source_closed(source: Connection) -> bool:
 
 
 def set_copy(admin: Connection, *, is_closed: bool) -> None:
-    """The copy cannot use a sequence, because a promotion may advance that."""
+    """Open or close the copy by replacing the triggers' function.
+
+    The copy cannot keep its state in a sequence, because a promotion may advance that.
+    """
     admin.execute(
         f"{_FUNCTION} AS $${_ONLY_REPLICATION if is_closed else 'BEGIN RETURN NULL; END'}$$"
     )

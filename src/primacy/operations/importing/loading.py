@@ -2,7 +2,9 @@
 
 The load, the rehearsal and the comparison of definitions all use `restore`, so they behave alike.
 The superuser creates the schemas and extensions while nothing else exists, and restores the grants
-at the end. The loader restores all that can run the source's code.
+at the end. The *loader*, a temporary role called `NAME`, restores all that can run the source's
+code. It owns the database until that is *handed over* to its real owner. An *archive* is here a
+file from `pg_dump` with the source's definitions.
 """
 
 import re
@@ -48,6 +50,7 @@ def restore(
     roles.create_database(target.database)
     with target.admin(target.database) as admin:
         failures = dumps.restore(archive, "foundation", target, *options)
+        # Each schema, with the roles that get all rights on it until the objects exist.
         lent = [
             (Identifier(name), SQL(", ").join(map(Identifier, {NAME, *roles.owners} - {owner})))
             for name, owner in admin.execute(_SCHEMAS)

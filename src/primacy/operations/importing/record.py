@@ -4,6 +4,10 @@ The *record* is a file beside the configuration, with the source's login and the
 *ledger* is the comment on the loader's role, and lists what the import has created in the cluster.
 It exists before anything else is created on either side, and is removed last. An import can
 therefore be undone without its record, and so can a rehearsal that was killed.
+
+The *source* is the database that is imported, and the *copy* its counterpart in the cluster. The
+*loader* is the temporary role, called `NAME`, that fills the copy. A *rehearsal* is a trial of the
+import without rows.
 """
 
 from collections.abc import Iterator
@@ -26,7 +30,9 @@ FORMAT = 2
 class Record(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     source: dict[str, str]
+    """The parameters of libpq for connecting to it."""
     is_offline: bool
+    """Whether the source is closed to writes before the load, instead of being followed."""
     database: str = ""
     """The name of the copy, if one was chosen."""
     excluded_schemas: tuple[str, ...] = ()
@@ -94,7 +100,7 @@ def read_ledger(admin: Connection, record: Record) -> Ledger:
 
 
 def write_ledger(admin: Connection, ledger: Ledger) -> None:
-    """Create the loader too, unless it exists."""
+    """Store the ledger, after creating the loader unless it exists."""
     with admin.transaction():
         if not has_loader(admin):
             admin.execute(f"CREATE ROLE {NAME} LOGIN")

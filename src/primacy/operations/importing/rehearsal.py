@@ -3,6 +3,9 @@
 No list of checks can foresee what a server will refuse. The rehearsal therefore runs the import's
 own code in the cluster: it creates the roles and the database, and runs the cutover's statements.
 The source is only read. The database has its real name, because an extension can insist on that.
+
+The *loader* is the import's temporary role. The *ledger*, a comment on that role, lists what has
+been created, so that `clear` can remove it even after a crash.
 """
 
 import shlex
@@ -52,7 +55,10 @@ WHERE refclassid = 'pg_proc'::regclass AND lanname NOT IN ('c', 'internal') AND 
 def rehearse(
     record: Record, source: Connection, admin: Connection, target: Target, report: Report
 ) -> list[Finding]:
-    """`admin` must hold the import's lock, and the cluster must have no other import."""
+    """Return what would make the import fail.
+
+    `admin` must hold the import's lock, and the cluster must have no other import.
+    """
     findings: list[Finding] = []
     try:
         write_ledger(admin, replace(read_ledger(admin, record), is_rehearsal=True))
@@ -114,6 +120,7 @@ def _finding_of(failure: Failure) -> Finding:
         " `primacy sql --admin`."
     )
     if failure.statement.startswith("CREATE EXTENSION IF NOT EXISTS "):
+        # The extension's name is the word after EXISTS.
         name = failure.statement.split()[5].strip('"')
         remedy = (
             "Put what it needs, such as shared_preload_libraries, into postgresql.settings."
@@ -123,9 +130,10 @@ def _finding_of(failure: Failure) -> Finding:
 
 
 def _try_functions(source: Connection, target: Target, report: Report) -> Iterator[Finding]:
-    """A function in a constraint or an index looks up its names only when it is given a row.
+    """Report the tables whose constraints or indexes call a function that cannot find a name.
 
-    A few rows therefore pass through a temporary table, which keeps them out of the WAL.
+    A function looks up its names only when it is given a row. A few rows therefore pass through a
+    temporary table, which keeps them out of the WAL.
     """
     if not value(source, FUNCTIONS_WITHOUT_PATH):
         return
@@ -153,6 +161,7 @@ def _try_functions(source: Connection, target: Target, report: Report) -> Iterat
 def _cut_over(
     record: Record, source: Connection, target: Target, report: Report
 ) -> Iterator[Finding]:
+    """Run the cutover's statements on tables without rows, and roll them back."""
     found = [each._replace(condition="LIMIT 0") for each in relations(source, "rSm")]
     with target.loader() as copy, source.transaction(), copy.transaction(force_rollback=True):
         followable = {str(each) for each in relations(copy, "r") if each.can_be_followed}

@@ -9,7 +9,10 @@ sides can use one name for different people, so these rules keep any role from g
 - Only new roles receive attributes and memberships, and only in new or predefined roles.
 - No role becomes, or joins, a *reserved* one, which is a superuser or can reach the host.
 - Before version 16, `CREATEROLE` lets a role join reserved ones, so it is left out.
-- The loader runs the source's code, so it joins only roles that the source's login is in.
+- The *loader*, the import's temporary role `NAME`, runs the source's code. So it joins only roles
+  that the source's login is in.
+
+The *ledger*, a comment on the loader, lists the new roles.
 """
 
 import re
@@ -107,6 +110,7 @@ class Roles:
         self._source = source
         self._admin = admin
         self._roles = source.execute(_ROLES).fetchall()
+        """Each row has the name, the connection limit, the expiry, and then the `_ATTRIBUTES`."""
         self._members = source.execute(_MEMBERS).fetchall()
         self._settings = source.execute(_SETTINGS).fetchall()
         self._grants = source.execute(_GRANTS).fetchall()
@@ -116,6 +120,7 @@ class Roles:
         self._in_cluster: dict[str, bool] = dict(
             admin.execute(_REACHES_HOST, [self._withholds_createrole]).fetchall()
         )
+        """For each role that the cluster has, whether it can reach the host."""
         self._existing = self._in_cluster.keys() - self._ledger.new_roles
         self._cluster_members = {(role, member) for role, member, *_ in admin.execute(_MEMBERS)}
         self._contexts: dict[str, str] = dict(admin.execute(_CONTEXTS).fetchall())
@@ -180,6 +185,7 @@ class Roles:
         return role in self._existing if role.startswith("pg_") else role not in self._existing
 
     def _can_set(self, name: str) -> bool:
+        """Whether a setting is safe to copy. A name with a dot is an application's own setting."""
         context = self._contexts.get(name.lower(), "user" if "." in name else "")
         is_harmless = context == "user" or (context == "superuser" and name.startswith("log_"))
         return (is_harmless or name == "role") and not _LEFT_OUT.fullmatch(name.lower())
@@ -222,6 +228,7 @@ class Roles:
         self._admin.execute(statement + composed("; ALTER ROLE {} RESET ALL", name))
 
     def equip_loader(self) -> None:
+        """Give the loader its memberships, and the rights that it needs to copy rows."""
         admin = self._admin
         if not value(admin, "SELECT true FROM pg_roles WHERE rolname = %s", READERS):
             admin.execute(composed("CREATE ROLE {}", READERS))
@@ -232,7 +239,7 @@ class Roles:
             admin.execute(f"ALTER ROLE {NAME} BYPASSRLS")
 
     def create_database(self, name: str) -> None:
-        """It belongs to the loader, and admits nobody else, until `hand_over`."""
+        """Create the copy. It belongs to the loader, and admits nobody else, until `hand_over`."""
         encoding, collation, ctype, provider, locale, rules, _ = self._database
         options = {"ENCODING": encoding, "LC_COLLATE": collation, "LC_CTYPE": ctype}
         options["LOCALE_PROVIDER"] = {"i": "icu", "b": "builtin"}.get(provider, "libc")
@@ -301,13 +308,13 @@ def _drop_unless_used(admin: Connection, names: Collection[str]) -> set[str]:
 
 
 def grant_of(what: Composed, grantee: str, privilege: str, is_grantable: Any) -> Composed:
-    """An empty `grantee` stands for everyone."""
+    """Return a GRANT statement. An empty `grantee` stands for everyone."""
     text = "GRANT {} ON {} TO {} WITH GRANT OPTION" if is_grantable else "GRANT {} ON {} TO {}"
     return composed(text, _PRIVILEGES.get(privilege, SQL("?")), what, grantee or SQL("PUBLIC"))
 
 
 def _with(is_admin: Any, inherits: Any, may_set: Any) -> str:
-    """Before version 16, a membership has only the first of these options."""
+    """Return the WITH clause of a membership. Before version 16, it has only the first option."""
     if inherits is None:
         return "WITH ADMIN OPTION" if is_admin else ""
     return f"WITH ADMIN {bool(is_admin)}, INHERIT {bool(inherits)}, SET {bool(may_set)}"

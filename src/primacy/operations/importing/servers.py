@@ -24,10 +24,13 @@ NAME = "primacy_import"
 """The name of the loader, and of the schema, triggers, publication and subscription."""
 URL_CHARS_MAX = 4096
 LOCK_CLASS = 1886546285
+"""The first key of the import's advisory locks. The second is 1 to pause writers, and 2 to keep
+other commands out."""
 OTHER_COMMAND_WAIT_MS = 5000
 PROGRESS_EVERY_S = 5.0
 POOLER_PROBES = 5
 SNAPSHOT = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"
+"""A transaction takes its snapshot only with its first query."""
 AGAIN = "Remove the cause, and run the command again. `primacy import --cancel` gives up."
 
 _EXAMPLE = "Write it as postgresql://USER@HOST:PORT/DATABASE?sslmode=require."
@@ -93,7 +96,10 @@ def with_local_authorities(login: Mapping[str, str]) -> dict[str, str]:
 
 
 def connect_source(login: Mapping[str, str], **more: str) -> Connection:
-    """Raise `PooledSource` before any setting is changed, since other clients would inherit it."""
+    """Connect to the source, and apply `_SETTINGS` unless the connection is for replication.
+
+    `PooledSource` is raised before any setting is changed, since other clients would inherit it.
+    """
     source = _open_source({**login, **more})
     if "replication" in more:
         return source
@@ -133,7 +139,7 @@ def _is_pooled(first: Connection, login: Mapping[str, str]) -> bool:
 
 
 def lock_out_other_commands(server: Connection) -> None:
-    """The lock ends with the connection."""
+    """Take the import's lock until the connection ends, or raise `Conflict`."""
     wait = f"SET LOCAL lock_timeout = {OTHER_COMMAND_WAIT_MS}"
     try:
         server.execute(f"{wait}; SELECT pg_advisory_lock({LOCK_CLASS}, 2)")
@@ -162,7 +168,7 @@ class Target:
                 raise Unavailable("the cluster's primary is changing", hint="Try again.")
 
     def admin(self, database: str = "") -> Connection:
-        """Statements can have passwords, so none is logged."""
+        """Connect as the superuser. Statements can have passwords, so none is logged."""
         quiet = (
             "-c log_statement=none -c log_min_error_statement=panic -c track_activities=off"
             " -c log_min_duration_statement=-1 -c pg_stat_statements.track=none"
@@ -184,9 +190,8 @@ class Target:
 
 def _pinned(opened: Connection) -> Connection:
     opened.execute(_SET, (list(_SETTINGS), list(_SETTINGS.values())))
-    opened.execute(
-        f"SET {NAME}.schemas = '{{}}'; SET {NAME}.extensions = '{{}}'"
-    )  # See catalog.py.
+    # The queries of `catalog.py` read the excluded schemas and extensions from these settings.
+    opened.execute(f"SET {NAME}.schemas = '{{}}'; SET {NAME}.extensions = '{{}}'")
     return opened
 
 

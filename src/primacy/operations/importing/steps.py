@@ -1,5 +1,10 @@
 """The commands of an import. Each can be interrupted and repeated.
 
+The *source* is the database that is imported, and the *copy* its counterpart in the cluster. The
+*loader* is the temporary role, called `NAME`, that fills the copy. A *gate* is a set of triggers
+that can refuse writes. The *record* is a file with the import's options, and the *ledger* a list
+in the cluster of what the import has created there.
+
 The state is read from the cluster, where one transaction leads from each state to the next:
 
 - *loading*: the copy is missing, or belongs to the loader. Nobody else can have used it.
@@ -91,6 +96,8 @@ def recovered_record(given: Record, target: Target) -> Record:
     with target.admin() as admin, given.connect() as source:
         ledger = read_ledger(admin, given)
         if has_loader(admin) and not ledger.is_rehearsal:
+            # An empty digest would mean that the load has not ended, so that the copy could be
+            # dropped unchecked.
             return replace(given, database=ledger.copy_name, digest="unknown")
         slot = following.read_slot(source)
         if gate.is_source_closed(source) or (slot and slot.is_active):
@@ -131,7 +138,7 @@ class Import:
 
     @contextmanager
     def _source(self) -> Iterator[Connection]:
-        """The source has a lock too, because the cluster's ends with a failover."""
+        """Connect to the source and lock it too, since the cluster's lock ends with a failover."""
         with self._record.connect() as source:
             lock_out_other_commands(source)
             yield source
@@ -145,7 +152,7 @@ class Import:
         return self._target.admin(self._target.database)
 
     def _state(self) -> State:
-        """A copy that has lost its gate counts as open, so that nothing drops it."""
+        """Return the state. A copy without its gate counts as open, so that nothing drops it."""
         if not self._record.digest or self._target.owner() in (None, NAME):
             return "loading"
         with self._copy_admin() as admin:
@@ -252,7 +259,7 @@ class Import:
             )
 
     def _definition_problems(self, source: Connection, admin: Connection) -> list[str]:
-        """While another command is running, the last comparison stands."""
+        """Describe the differences, after comparing again unless another command is running."""
         if try_locking_out_other_commands(admin) and self._state() == "copied":
             source_roles = self._copy_roles(source, admin)
             dumps = Dumps(self._record, source, self._target, self._report)
@@ -373,7 +380,7 @@ class Import:
                 following.unpublish(source)
 
     def cancel(self) -> None:
-        """The copy goes first, so that the two databases are never both open."""
+        """Undo the import. The copy goes first, so that the two databases are never both open."""
         with self._cluster() as admin, self._source() as source:
             if (state := self._state()) == "open":
                 self._save()

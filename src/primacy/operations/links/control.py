@@ -97,6 +97,7 @@ async def is_site(store: Store, config: Config) -> bool:
         from primacy.engines.mariadb.sites.identity import SERVER_ID_BASE
 
         node, _ = await read(store, NODES_PREFIX + config.data_nodes[0], NodeStatus)
+        # A site writes under a server id above `SERVER_ID_BASE`, which no ordinary node has.
         latest = parse_list(node.position_text if node else "")
         if any(not each.domain and each.server_id > SERVER_ID_BASE for each in latest):
             return True
@@ -107,7 +108,10 @@ async def is_site(store: Store, config: Config) -> bool:
 async def site_control(
     config: Config, own: Credentials | None = None
 ) -> AsyncIterator["SiteControl"]:
-    """`own` is how the site logs in to its own database, if it cannot do so by default."""
+    """Yield the control of the cluster's site, with its record loaded.
+
+    `own` is how the site logs in to its own database, if it cannot do so by default.
+    """
     _check_database(config)
     with tempfile.TemporaryDirectory(prefix="primacy-link-") as scratch:
         async with store_of(config) as store:
@@ -163,6 +167,7 @@ class SiteControl:
         name = self.own_name(name)
         check_site(self.config, (await read(self.store, POLICY_KEY, DurabilityPolicy))[0])
         await require_level(self.store, Level.V3, "linking sites")
+        # The lineage changes whenever the cluster may have lost writes that its peers have.
         lineage = await current_lineage(self.store, self.config.cluster.id)
         peer_url = peer.url() if peer else ""
         is_new = await asyncio.to_thread(self.engine.join, name, lineage, number, peer_url)
@@ -186,6 +191,7 @@ class SiteControl:
     async def resolve(self, name: str | None, keep: str, progress: Callable[[str], None]) -> str:
         """Settle the conflicts, and restart the links so that the next report is current."""
         site = self.record
+        # Without a name, take every link that the topology can use. Paused ones are left out.
         names = set([_check_link(site, name)] if name else sources(site, site.links)) - site.blocked
         urls = {it: await stored_url(self._records, it, self._scratch) for it in sorted(names)}
         work = asyncio.get_running_loop().run_in_executor(None, self.engine.resolve, urls, keep)
@@ -194,6 +200,7 @@ class SiteControl:
         done = await work
 
         def change(site: SiteRecord) -> SiteRecord:
+            # A new id makes the side process restart the link.
             links = {each: replace(it, id=secrets.token_hex(4)) for each, it in site.links.items()}
             return replace(site, links=links)
 
@@ -251,7 +258,10 @@ class SiteControl:
     async def wait_for_effect(
         self, within_s: float = EFFECT_WITHIN_S, *, states: Sequence[str] = ()
     ) -> None:
-        """If `states` are given, also wait until every link is in one of them."""
+        """Wait until the primary reports on the last change, and no link is still connecting.
+
+        If `states` are given, every link must be in one of them instead.
+        """
         deadline_s = self._clock.now_s() + within_s
         while self.site is not None:
             report, _ = await read(self.store, REPORT_KEY, Report)
@@ -279,6 +289,7 @@ class SiteControl:
             urls[name] = await stored_url(self._records, _check_link(site, name), self._scratch)
         if len(urls) == 1:
             raise Rejected("there is no other site to compare", hint="See `primacy link status`.")
+        # If every link is paused, the sites cannot converge, so there is nothing to wait for.
         within_s = 0 if site.blocked >= site.links.keys() else within_s
         return await verify(
             self.engine, urls, within_s=within_s, clock=self._clock, progress=progress

@@ -20,6 +20,7 @@ FILE_OPTIONS = ("tls_ca", "tls_cert", "tls_key")
 FILE_BYTES_MAX = 64 << 10
 URL_CHARS_MAX = 8192
 
+# The groups are those of SCHEME://LOGIN@PLACE?QUERY, where the login and the query are optional.
 _URL = re.compile(r"([a-z+]+://)(?:([^/?#]*)@)?([^?#@]+)(?:\?(.*))?")
 
 

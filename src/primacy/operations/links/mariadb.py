@@ -68,6 +68,7 @@ class MariaDbSite:
             before = read_identity(self._data)
             identity = before or Identity(number=number or 1)
             origins |= catalog.origins(sql) if before else set()
+            # Each site needs a number of its own, which is its auto-increment offset.
             others = [each for each in origins if each.domain != identity.domain]
             identity = replace(identity, number=catalog.free_number(others, name, identity.number))
             if is_new := before is None or catalog.local_origin(sql) is None:
@@ -75,7 +76,7 @@ class MariaDbSite:
             write_identity(self._data, identity)
             catalog.set_variables(sql, identity.variables)
             if is_new:
-                catalog.set_baseline(sql)
+                catalog.set_baseline(sql)  # An id of the data with which this site begins.
             catalog.remember(sql, others)
             catalog.set_local(sql, name, identity)
             catalog.create_account(sql, self._account, "SELECT, REPLICATION SLAVE")
@@ -89,6 +90,7 @@ class MariaDbSite:
                 channels.remove_all(sql)
                 catalog.drop_accounts(sql, keep=())
                 rows(sql, "DROP DATABASE IF EXISTS primacy_site")
+                # Domain 0 has the agent's own writes. Every link that has run has skipped it.
                 has_run = channels.skips_domain_0(sql)
                 channels.set_position(sql, "")
                 write_identity(self._data, None)
@@ -108,6 +110,7 @@ class MariaDbSite:
         if site is None:
             return
         self._blocked = site.blocked
+        # The blocked sites are those whose links are paused or removed.
         readers = [f"{ACCOUNT}_{name}" for name in site.links.keys() - site.blocked]
         with self._local() as sql, channels.exclusive(sql):
             channels.remove(sql, *site.blocked)

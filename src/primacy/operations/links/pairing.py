@@ -1,4 +1,8 @@
-"""Set up a link between two clusters, for `primacy link add`."""
+"""Set up a link between two clusters, for `primacy link add`.
+
+A cluster with links is a *site*. `joining` makes a cluster a site, and undoes that if the check of
+the peer inside its block fails.
+"""
 
 from primacy.errors import Rejected
 from primacy.operations.links.control import SiteControl

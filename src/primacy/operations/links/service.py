@@ -1,8 +1,9 @@
 """The side process that runs a site's links.
 
-It starts on each data node when the cluster becomes a site, and runs the links while its node is
-the primary. Two processes may overlap during a failover; the positions in the database make that
-harmless.
+A *site* is a cluster that exchanges writes with others, and a *link* receives the changes of one of
+them. The process starts on each data node when the cluster becomes a site, and runs the links while
+its node is the primary. Two processes may overlap during a failover; the positions in the database
+make that harmless.
 """
 
 import asyncio
@@ -111,7 +112,7 @@ class LinkSupervisor:
             self._refusal = str(error)
         else:
             self._refusal = ""
-            self._site_revision = Revision(0)
+            self._site_revision = Revision(0)  # So that `_step` applies the record again.
 
     async def _step(self, site: SiteRecord, revision: Revision) -> None:
         """Apply the site's record to the database, and on the primary run and report the links.
@@ -135,6 +136,7 @@ class LinkSupervisor:
             self._stop_all()
             if primary is None or primary.node != parts.node:
                 return
+            # The lineage changes whenever the cluster may have lost writes that its peers have.
             lineage = await current_lineage(self._store, parts.config.cluster.id)
             await asyncio.to_thread(self._engine.begin_epoch, site.name, lineage)
             self._primary_revision = primary_revision

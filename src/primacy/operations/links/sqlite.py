@@ -64,10 +64,12 @@ class SqliteSite:
 
     def forget_peer(self, name: str) -> None:
         with _site(self.url) as site:
+            # The database lists the peers of an older release. This one no longer counts.
             if name in state_of(site).older_sites:
                 site.note_peer(name, is_older=False)
 
     def configure(self, node: NodeId, site: SiteRecord | None) -> None:
+        """Write the names of the sites to which this node must send nothing."""
         directory = self._config().state_dir(node)
         if site is None:
             (directory / BLOCKED_FILE).unlink(missing_ok=True)
@@ -76,12 +78,14 @@ class SqliteSite:
             replace_file(directory / BLOCKED_FILE, ["\n".join(site.blocked).encode()], mode=0o644)
 
     def begin_epoch(self, name: str, lineage: str) -> None:
+        """Record the lineage, which changes whenever the cluster may have lost writes."""
         with _site(self.url) as site:
             if state_of(site).lineage != lineage:
                 site.enable(name, lineage=lineage)
 
     def run_link(self, run: LinkRun, node: NodeId) -> None:
         config = self._config()
+        # Apply the default of each timeout that the URL's query does not set.
         timeouts = {
             key: value
             for key, value in PEER_TIMEOUTS_S.items()
@@ -106,6 +110,7 @@ class SqliteSite:
             state = state_of(site)
             withheld = site.withheld_count()
             before = self._summary
+            # List the recent conflicts again only if the site's id or a count has changed.
             if (state.origin, state.conflicts, withheld) != (*before[:2], before.withheld):
                 found = site.conflicts(limit=RECENT_CONFLICTS)
                 recent = tuple(RecentConflict(it.time_s, it.table[:200], it.kind) for it in found)

@@ -58,7 +58,8 @@ class NodeChange(msgspec.Struct, frozen=True, kw_only=True):
 def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | None = None) -> str:
     """Update node tables, keeping comments. None deletes a node or a key.
 
-    `cluster.nodes_version` is raised if anything changed, so repeating an edit has no effect.
+    `cluster.nodes_version` is raised if anything changed, so repeating an edit has no effect. The
+    edit is also made to a plain dictionary, against which the text from tomlkit is checked.
     """
     import tomlkit  # The agent imports this module, and does not edit the file.
 

@@ -1,7 +1,8 @@
 """Refuses a change of nodes that would lose the majority or break the durability policy.
 
 A change passes through two configuration files: `first_text` applies while it runs, and
-`final_text` afterwards. Both must be valid. `after` is the final configuration.
+`final_text` afterwards. Both must be valid. `after` is the final configuration. Its *active* nodes
+are the data nodes that count for durability.
 """
 
 from collections.abc import Collection
@@ -52,7 +53,11 @@ def require_raft(config: Config) -> None:
 
 
 def check_majority(after: Config, change: NodeChange, reachable: Collection[NodeId]) -> None:
-    """`reachable` are the members of the store that are running and know a leader."""
+    """Raise `Conflict` unless a majority of the voters would be running during the change.
+
+    `reachable` are the members of the store that are running and know a leader. A node that is to
+    be replaced must not be among them.
+    """
     if change.action == "add":
         return  # New voters are promoted only once they have caught up.
     if change.action == "replace" and (running := sorted(change.nodes.keys() & set(reachable))):
@@ -74,7 +79,10 @@ def check_majority(after: Config, change: NodeChange, reachable: Collection[Node
 def check_durability(
     after: Config, change: NodeChange, healthy: Collection[NodeId], *, override: int | None
 ) -> None:
-    """`override` is the number of acknowledgements set by `primacy durability set`, if any."""
+    """Raise unless a primary and enough replicas would be left to acknowledge writes.
+
+    `override` is the number of acknowledgements set by `primacy durability set`, if any.
+    """
     if override is not None and change.acks is not None:
         raise Rejected(
             "--acks would have no effect, because `primacy durability set` overrides the file",

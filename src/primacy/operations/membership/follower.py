@@ -78,6 +78,7 @@ class NodeFollower:
                 await self._retire(f"the cluster was recovered without node {node}")
             elif node not in newer.nodes:
                 await self._retire(f"node {node} was removed from the cluster")
+            # `take_over` writes the file. Its second result is the reason for a refusal.
             elif not (await asyncio.to_thread(take_over, self._parts.path, record))[1]:
                 await self._adopt(newer)
         return config.cluster.nodes_version > 0 and not changes(config, newer)
@@ -105,7 +106,10 @@ class NodeFollower:
         await asyncio.Event().wait()
 
     async def run(self) -> None:
-        """Ask the other nodes directly, since a node that was away may not know the leader."""
+        """Keep looking for news of this node's removal, or of a newer node list.
+
+        The other nodes are asked directly, since a node that was away may not know the leader.
+        """
         if self._server is None:
             return
         await self._server.is_open.wait()
@@ -137,6 +141,7 @@ class NodeFollower:
         All nodes in the file must be running with it. Returns whether nothing is left to do.
         """
         config = self._parts.config
+        # The target names the voters and learners that the Raft leader should establish.
         stored, mod = await read(self._store, TARGET_KEY, Target)
         wanted = records.target_of(config)
         if stored is None or stored == wanted:
@@ -176,6 +181,7 @@ async def stop_services(config: Config, node: str) -> None:
         process = None if found is None else watch(found.pid, started=found.started)
         if process is not None:
             exited = process.exit_future(asyncio.get_running_loop())
+            # SIGKILL matters only if the process has not ended in time after SIGTERM.
             for number in (signal.SIGTERM, signal.SIGKILL):
                 process.kill(number)
                 await asyncio.wait([exited], timeout=STOP_WITHIN_S)

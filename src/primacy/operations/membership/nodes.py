@@ -21,6 +21,7 @@ async def describe_nodes(config: Config, path: Path) -> dict[str, Any]:
         members = (stored or config).members
         levels = await features.node_levels(store, config.members)
         reachable = await reachable_members(config)
+        # A learner is meant to vote, but the store has not made it a voter yet.
         roles = {n: "learner" if n in config.voters else "non-voter" for n in members}
         roles |= dict.fromkeys(voters, "voter")
         nodes = [
@@ -37,7 +38,11 @@ async def describe_nodes(config: Config, path: Path) -> dict[str, Any]:
 
 
 def assign_ports(config: Config, tables: dict[str, Table], base_port: int | None) -> None:
-    """Give a node that shares its host with another one the ports above those in use there."""
+    """Give a node that shares its host with another one the ports above those in use there.
+
+    `tables` has the new nodes' sections of the configuration, and is changed in place. A given
+    `base_port` is used instead for the first new node on each host.
+    """
     highest: dict[str, int] = {}
     for name in config.nodes.keys() - tables.keys():
         node = config.nodes[name]

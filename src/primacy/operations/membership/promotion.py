@@ -66,6 +66,7 @@ class Promotion(msgspec.Struct, frozen=True, kw_only=True):
 async def plan_promotion(config: Config, text: str, context: ControlContext) -> Promotion:
     """Choose the node and the method, and work out the loss. Changes nothing."""
     snapshot = await _settled_snapshot(config, context)
+    # These nodes answered, but with a certificate that this machine refuses.
     if snapshot.untrusted:
         node, reason = min(snapshot.untrusted.items())
         raise Conflict(f"{node} is running, but {reason}", hint="Nothing was changed.")
@@ -75,6 +76,7 @@ async def plan_promotion(config: Config, text: str, context: ControlContext) -> 
         nodes = [name for name in config.dr_nodes if name in snapshot.stores]
     else:
         nodes = _recoverable_nodes(config, snapshot)
+        # No member could be read, so take the last reports from this host's stopped store.
         if not snapshot.nodes:
             with stopped_store(
                 config.state_dir(nodes[0]) / "store", cluster=config.cluster.name, node=nodes[0]
@@ -121,6 +123,7 @@ async def _settled_snapshot(config: Config, context: ControlContext) -> ClusterS
 
 
 def _recoverable_nodes(config: Config, snapshot: ClusterStatus) -> list[NodeId]:
+    """Return the site's nodes on this host, or raise if a recovery is not the right method."""
     if config.store.url:
         raise Unavailable("the external store does not answer", hint="Restore it first.")
     require_raft(config)
@@ -175,6 +178,7 @@ def promoted_text(text: str, config: Config, plan: Promotion) -> str:
         document["cluster"],
         {"dr_site": None, "preferred_site": plan.site, "nodes_version": version},
     )
+    # None deletes a key, so the site's nodes lose their restrictions.
     for name in config.dr_nodes:
         update_table(document["nodes"][name], dict.fromkeys(("voter", "never_promote", "upstream")))
     if plan.method == "failover":
@@ -183,6 +187,7 @@ def promoted_text(text: str, config: Config, plan: Promotion) -> str:
         update_table(
             document["durability"], {"acks": min(config.acks, len(survivors) - 1), "ack_from": None}
         )
+    # Drop the objectives that the remaining nodes cannot meet.
     for problem in parsed(tomlkit.dumps(document), config.directory)[1]:
         if problem.key in ("durability.rpo_s", "durability.rto_s"):
             del document["durability"][problem.key.removeprefix("durability.")]

@@ -24,10 +24,12 @@ REPORT_WITHIN_S = 5.0
 
 
 def target_of(config: Config) -> Target:
+    """Return the voters and the learners that the store should have under this configuration."""
     return Target(config.voters, tuple(sorted(set(config.members) - set(config.voters))))
 
 
 async def files_seen(store: Store) -> dict[NodeId, ConfigSeen]:
+    """Return each node's report of which configuration file it has."""
     records = await read_prefix(store, CONFIG_SEEN_PREFIX, ConfigSeen)
     return {seen.node: seen for seen in records.values()}
 

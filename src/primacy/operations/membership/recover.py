@@ -1,7 +1,9 @@
 """Turns one stopped, surviving node into a new cluster of one, after the majority is lost.
 
 The database is not touched. The node's store is rewritten with the node as its only voter and
-without a durability record, so that the planner promotes it by the rule for a restored store.
+without a durability record, so that the planner promotes it by the rule for a restored store. The
+epoch and the store's revision jump ahead by a *gap*, so that no number is used again which the lost
+nodes may have issued.
 """
 
 import asyncio
@@ -79,7 +81,7 @@ async def recover(
     name = config.cluster.name
     store = state_dir / "store"
     new = state_dir / "store.recovered"
-    if new.exists() and not store.exists():
+    if new.exists() and not store.exists():  # A recovery was interrupted between its two renames.
         new.rename(store)
     await _check(config, node, may_run)
     with stopped_store(store, cluster=name, node=node) as kv:
@@ -138,7 +140,10 @@ async def _check(config: Config, node: NodeId, may_run: Collection[NodeId]) -> N
 
 
 def _refuse_discarded(kv: Kv, node: NodeId, state_dir: Path) -> None:
-    """The planner never elects such a node, so the recovered cluster would not start."""
+    """Refuse a node whose data dates from before the last restore in place.
+
+    The planner never elects such a node, so the recovered cluster would not start.
+    """
     first = kv.get(FIRST_EPOCH_KEY)
     sealed_epoch = NodeStateFile(Layout(state_dir).notes).notes.sealed_epoch
     if first is not None and sealed_epoch < decoded(int, first.value):
@@ -172,6 +177,7 @@ def possible_losses(kv: Kv, node: NodeId) -> list[str]:
 
 
 def _recovered_text(text: str, config: Config, plan: Recovery) -> str:
+    """Return the configuration file of the cluster of one. In the tables, None deletes a key."""
     tables: dict[str, Table | None] = dict.fromkeys(plan.dropped_nodes)
     tables[plan.node] = dict.fromkeys(
         ("never_promote", "upstream", "voter", "passive", "purpose", "delay_s")
@@ -189,6 +195,7 @@ def _recovered_text(text: str, config: Config, plan: Recovery) -> str:
 
 
 def _recovered_keys(kv: Kv, plan: Recovery, text: str) -> list[KeyValue]:
+    """Return the new store's keys, without leases, node reports and any unfinished node job."""
     config = records.ConfigRecord(version=1, text=text, base="", digest=digest(text))
     written = {
         records.EPOCH_KEY: encoded(Epoch(plan.epoch)),

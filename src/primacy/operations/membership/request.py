@@ -54,6 +54,7 @@ async def change_nodes(
         try:
             await refresh_file(store, config, path)
         except Unavailable as error:
+            # If some members answer when asked directly, it is only the majority that is missing.
             async with singles_of(config) as singles:
                 if not await read_statuses(singles):
                     raise
@@ -120,6 +121,7 @@ async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:
     """Return the unfinished job for this change, if any. Raises `Conflict` for another one."""
     for job in await jobs.unfinished():
         if job.group == JOB_GROUP:
+            # The job also has the file as it was at its start, which a new request lacks.
             if job.params | {"text": ""} == msgspec.to_builtins(change):
                 return job
             raise Conflict(

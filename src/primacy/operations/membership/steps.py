@@ -52,6 +52,7 @@ STOP_WITHIN_S = 20.0
 WAIT_FOR = "Wait for"
 """Starts the name of the step during which new nodes have to be started."""
 
+# Each node has a record under these prefixes, which is deleted when it leaves.
 NODE_PREFIXES = (
     keys.NODES_PREFIX,
     keys.SEALS_PREFIX,
@@ -130,6 +131,7 @@ class NodeJob:
             await run.progress(waiting_for)
 
     async def _write(self, run: JobRun, compares: list[Compare], *ops: Op) -> None:
+        """Commit `ops` if this process owns the job and `compares` hold, or raise `Conflict`."""
         if not (await self._store.txn(Txn((run.fence, *compares), ops))).is_success:
             raise Conflict("the cluster changed meanwhile", hint="Run the command again.")
 
@@ -226,7 +228,7 @@ class NodeJob:
                 put = Put(TARGET_KEY, encoded(target))
                 await self._write(run, [unchanged(TARGET_KEY, mod)], put)
             membership = (await self._store.status()).membership
-            if membership is None or membership.outgoing:
+            if membership is None or membership.outgoing:  # A joint consensus has not ended yet.
                 return "waiting for the store's leader"
             if absent := sorted((voters | learners).difference(membership.members)):
                 return f"waiting for {', '.join(absent)} to start with an empty state directory"
@@ -354,6 +356,7 @@ class NodeJob:
             if moving := await self._move_primary():
                 return moving
             record, _ = await read(self._store, keys.DURABILITY_KEY, DurabilityRecord)
+            # Heirs were elected under this record, and had every acknowledged write then.
             holders = (record.primary, *record.members, *record.heirs) if record else ()
             needed = sorted({each.node for each in holders}.intersection(self._names))
             return f"waiting for {', '.join(needed)} to leave the sync set" if needed else ""

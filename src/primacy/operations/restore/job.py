@@ -90,6 +90,7 @@ class _Steps:
         self._starts = 0
 
     async def stop(self, run: JobRun) -> Outcome:
+        """Create the restore's record, and wait until the primary has stopped writes."""
         view = await protocol.read_view(self._store)
         if view.restore is None and view.primary is not None:
             await self._begin(run, view, view.primary.node)
@@ -107,6 +108,7 @@ class _Steps:
         )
 
     async def withdraw(self, run: JobRun) -> Outcome:
+        """Undo the first step, so that writes resume."""
         view = await protocol.read_view(self._store)
         if view.restore is None:
             return DONE
@@ -119,6 +121,10 @@ class _Steps:
         return [each for each in nodes if each in self._config.candidates]
 
     async def archive(self, run: JobRun) -> Outcome:
+        """Wait until the archive has the log up to the stop, so that nothing is lost for good.
+
+        A *forward* restore, to an archive that is newer than the nodes, skips this.
+        """
         record = (await protocol.read_view(self._store)).restore
         state = await read_state(self._store)
         if record is not None and record.stopped_at is None and run.job.data.get("is_stranded"):
@@ -146,7 +152,10 @@ class _Steps:
         return waiting or await self._missing_replicas(view, view.restore.node) or DONE
 
     async def _missing_replicas(self, view: StoreView, node: NodeId) -> Waiting | None:
-        """The restored cluster takes no writes until enough replicas have copied its data."""
+        """Return a `Waiting` while too few replicas are running.
+
+        The restored cluster takes no writes until enough replicas have copied its data.
+        """
         policy = configured_policy(self._config).under(view.policy).led_by(node)
         needed = policy.acks if policy.on_timeout == "block" else 0
         running = (set(self._alive()) & set(policy.ack_nodes)) - {node}
@@ -159,6 +168,7 @@ class _Steps:
         )
 
     async def start(self, run: JobRun) -> Outcome:
+        """Make the switch, and wait until the cluster runs on the restored data."""
         view = await protocol.read_view(self._store)
         record = view.restore
         if record is None:
@@ -176,6 +186,8 @@ class _Steps:
     def _switch_txn(self, run: JobRun, view: StoreView, record: RestoreRecord) -> Txn:
         if not self._goal.is_forward:
             return protocol.switch_txn(view, record)
+        # The store takes over the claim of the archive's last writer, so that the cluster may
+        # continue that archive.
         epoch, claim = run.job.data["head"]
         txn = protocol.switch_txn(view, record, epoch)
         return Txn(txn.compares, (*txn.then, put_claim(epoch, claim)))
@@ -260,6 +272,7 @@ class _Steps:
             status, _ = await read(self._store, NODES_PREFIX + view.primary.node, NodeStatus)
             if status is not None and not status.is_read_only:
                 return DONE
+        # "opening" is no key of the store, so it measures the time since the first call.
         return (
             Waiting("enabling writes")
             if self._silent_s("opening", Revision(0)) < OPEN_WITHIN_S
@@ -278,7 +291,7 @@ class _Steps:
         )
 
     async def _commit(self, run: JobRun, txn: Txn) -> None:
-        """The next poll shows whether it took effect."""
+        """Try `txn` if this process owns the job. The next poll shows whether it took effect."""
         await self._store.txn(Txn((run.fence, *txn.compares), txn.then))
 
     async def _doing(self, node: NodeId) -> Waiting:
@@ -297,7 +310,10 @@ class _Steps:
         return sorted(able, key=lambda name: (name < node, name))
 
     def _alive(self) -> list[NodeId]:
-        """A status that was only read once may be that of a node which has failed."""
+        """Return the nodes whose status has just been seen to change.
+
+        A status that was only read once may be that of a node which has failed.
+        """
         now_s = self._clock.now_s()
         return [name for name, at_s in self._alive_s.items() if now_s - at_s < ALIVE_S]
 

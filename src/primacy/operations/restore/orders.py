@@ -2,6 +2,9 @@
 
 The administrator's host may have neither the archive nor the engine's programs, so a node does all
 such work. It reports in the order's own key, and stops when that key is deleted.
+
+A restore in place first *stages* the restored data beside the running server. The *switch* then
+makes it the cluster's, which discards the current *history* of the log and begins a new one.
 """
 
 from typing import Literal
@@ -52,7 +55,8 @@ class Staged(msgspec.Struct, frozen=True, kw_only=True):
     """The last recoverable point of the history that will be discarded."""
     head_epoch: Epoch = Epoch(0)
     head_claim: str = ""
-    """Of the archive's newest head, which a cluster that rolls forward takes for its own."""
+    """The epoch and the token of the archive's last writer. A cluster that rolls forward to a newer
+    archive takes them for its own."""
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,9 @@
 
 This is the command's side. It need not have access to the archive, because it leaves an *order* in
 the store for a node's backup process to answer. `staging.py` has that side, and `job.py` the steps.
+
+The *switch* is the moment at which the restored data becomes the cluster's, and begins a new
+*history* of the log. A *forward* restore goes to an archive that is newer than all nodes.
 """
 
 import secrets
@@ -148,7 +151,7 @@ async def _let_archive_catch_up(jobs: Jobs) -> None:
     deadline_s = jobs.clock.now_s() + CATCH_UP_S
     while (state := await read_state(jobs.store)) and jobs.clock.now_s() < deadline_s:
         rounds.add(state.current_at_s)
-        if len(rounds) > 2:
+        if len(rounds) > 2:  # The first report is old, and the second round may have begun earlier.
             return
         await jobs.clock.sleep(POLL_S / 4)
     if state is None:
@@ -198,6 +201,7 @@ async def first_backup(jobs: Jobs, epoch: int, report: Callable[[str], None]) ->
     while jobs.clock.now_s() - working_s < BACKUP_STARTS_WITHIN_S:
         for job in await jobs.all():
             is_taken = job.kind == BACKUP_KIND and job.state == "done"
+            # A position is written as EPOCH/SEQUENCE.
             if is_taken and int(job.data["position"].partition("/")[0]) >= epoch:
                 return str(job.data["id"])
         active = await active_job(jobs)

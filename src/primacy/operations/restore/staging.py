@@ -74,6 +74,7 @@ class Staging:
         if self.order.is_rollback:  # It goes back to the data from which this history began.
             current = self.archive.catalog()
             return self._summarise(current, [Stretch(current, 0, math.inf)], None)
+        # `is_discarding` means that the cluster still has a history which the restore would end.
         is_running = self.order.is_discarding or self.order.goal.is_forward
         if is_running and self._adapter.is_shard(self.config, self.order.node):
             raise shard_refusal()
@@ -81,8 +82,10 @@ class Staging:
         self._check_space(plan)
         histories = [current, *self.archive.discarded(current)]
         target = plan.target
+        # For a target in time, `timed_after` is the sequence up to which the log is included
+        # anyway.
         sequence = target.timed_after if target.sequence is None else target.sequence
-        if target == Target():
+        if target == Target():  # A restore to the end of the archive discards none of its log.
             return self._summarise(current, [], plan)
         stretches = discarded_stretches(histories, self.order.origins, plan.catalog, sequence)
         return self._summarise(current, stretches, plan)
@@ -176,9 +179,13 @@ class Staging:
         return current, plan
 
     def _check_abandoned(self, before: Catalog, now: Catalog) -> None:
-        """A copy of a running cluster looks the same, and must not take its archive away."""
+        """Raise `Rejected` unless the archive has been left alone for a while, and since `before`.
+
+        A copy of a running cluster also finds an archive that is newer than its nodes, and must not
+        take it away from the original.
+        """
         silence_s = SILENCE_MIN_S + 2 * self.config.backup.log_every_s
-        if now.head.write_within_s:
+        if now.head.write_within_s:  # Its writer holds back the log while it is idle.
             silence_s += IDLE_UPLOAD_S
         has_changed = (now.head.claim, now.end) != (before.head.claim, before.end)
         if has_changed or self.clock.wall_s() - now.end_s < silence_s:
@@ -190,6 +197,7 @@ class Staging:
             )
 
     def _emptied_tables(self) -> list[str]:
+        """Return the unlogged tables, whose rows are in no backup."""
         if not self.order.is_discarding and not self.order.is_rollback:
             return []  # No server is running.
         adapter = backup_adapter(self.config.cluster.engine)
@@ -239,6 +247,7 @@ class Staging:
             is_after = False
             for each in self._transactions(stretch, report):
                 start = each.before.sequence
+                # Undecided prepared transactions are listed after all others, out of order.
                 if each.is_prepared:
                     if stretch.after <= start < stretch.until:
                         yield each
@@ -250,7 +259,10 @@ class Staging:
                     yield each
 
     def _transactions(self, stretch: Stretch, report: Report) -> Iterator[LoggedTransaction]:
-        """Begin at a base backup if there is one before, since it tells the names of the tables."""
+        """Yield the transactions in a stretch's log, and possibly some before it.
+
+        Reading begins at a base backup if there is one before, since it tells the tables' names.
+        """
         history = stretch.history
         engine = self._adapter.in_place_restorer(self.config)
         earlier_bases = [each for each in history.bases if each.sequence <= stretch.after]

@@ -1,7 +1,8 @@
 """Recognises a cluster that has lost the only copy of its restored data.
 
-The other nodes discard their data at the switch, and need a while to clone the restoring node. If
-that is lost meanwhile, no node can be elected, and the restore has to be repeated.
+A restore in place builds the data on one node, and begins a new history at `first_epoch`. The other
+nodes then discard their data, and need a while to clone that node. If it is lost meanwhile, no node
+can be elected, and the restore has to be repeated.
 """
 
 from collections.abc import Collection
@@ -18,6 +19,7 @@ REPORTS_WITHIN_S = 6.0
 
 
 def lacks_history(status: NodeStatus, first_epoch: int) -> bool:
+    """Whether the node has no data, or has not been part of any epoch since `first_epoch`."""
     has_current_data = status.state != "absent" and status.sealed_epoch >= first_epoch
     return not has_current_data
 
@@ -36,6 +38,7 @@ async def nodes_to_restore_on(
     """
     if not view.first_epoch and not is_forward:
         return []
+    # A node is running if its status changes between two readings.
     before = await read_prefix(store, NODES_PREFIX, NodeStatus)
     await clock.sleep(REPORTS_WITHIN_S)
     after = await read_prefix(store, NODES_PREFIX, NodeStatus)

@@ -57,6 +57,7 @@ class RestoreWorker:
         record, _ = await read(self._store, RESTORE_KEY, RestoreRecord)
         is_there = seed_path(self._directory, order.id).exists()
         again, _ = await read(self._store, RESTORE_KEY, RestoreRecord)  # The switch moves the data.
+        # The switch sets `first_epoch`.
         if record is None or record != again or record.first_epoch or record.attempt != order.id:
             return
         if is_there:
@@ -72,7 +73,11 @@ class RestoreWorker:
                 shutil.rmtree(path)
 
     async def _serve(self, order: Order) -> None:
-        """Wait for the work even if it is withdrawn, since its files cannot be deleted before."""
+        """Work on an order, and publish its progress and its answer.
+
+        The work is awaited even if the order is withdrawn, since its files cannot be deleted
+        before.
+        """
         self._progress = "reading the archive"
         self._is_withdrawn = threading.Event()
         try:
@@ -106,6 +111,7 @@ class RestoreWorker:
         staging = Staging(config, archive, order, self._parts.clock, self._report)
         if order.kind == "preview":
             is_begun = (await read(self._store, RESTORE_KEY, RestoreRecord))[0] is not None
+            # A forward restore is allowed only to an archive that is newer than the nodes.
             if order.goal.is_forward and not is_begun and not await newer_end(self._store, archive):
                 raise Rejected("the archive is not newer than the nodes", hint="Try again shortly.")
             return replace(order, preview=await in_thread(staging.preview))

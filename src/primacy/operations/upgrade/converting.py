@@ -3,9 +3,12 @@
 The agents carry out the pause by themselves. The job asks for it, and takes the cluster back to the
 old version if the new one does not reach the point of accepting writes.
 
-The *held replica* keeps the old version's data until `--finish`. `replication/upgrade.py` describes
-the phases. The cluster starts from converted or old data as after a restore in place, so
+The *held replica* keeps the old version's data until `--finish`, and `record.holds` while it does.
+The *switch* makes the converted data the cluster's. `replication/upgrade.py` describes the phases
+before and after it. The cluster starts from converted or old data as after a restore in place, so
 `view.restore` exists until that start is complete.
+
+Each step is a poll, which is called again with a fresh view until it returns `DONE`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -106,7 +109,10 @@ class Converting(Steps):
     async def _after_void_attempt(
         self, run: JobRun, view: StoreView, record: UpgradeRecord
     ) -> Outcome:
-        """The agents elect a primary as usual. Routers hold their clients until the record ends."""
+        """End an attempt that has failed before the switch.
+
+        The agents elect a primary as usual. Routers hold their clients until the record ends.
+        """
         if not record.failure:  # This also fails a switch that the reads above have missed.
             failure = f"{record.node} stopped being the primary"
             await self.commit(run, put_txn(view, replace(record, failure=failure)))
@@ -133,6 +139,7 @@ class Converting(Steps):
     def _reason_to_go_back(
         self, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
     ) -> str:
+        """Return why the cluster should give up the new version, or an empty string to wait."""
         if attempt.failure:
             return f"{attempt.node} could not start the new version: {attempt.failure}"
         if self._is_cancelled and self.silent_s(record.node) > SILENT_S:
@@ -145,6 +152,7 @@ class Converting(Steps):
             return f"{record.node} does not respond"
         current = policy(self.config).under(view.policy).led_by(record.node)
         needed = set(current.ack_nodes) - {record.node, record.held}
+        # A node with a donor is being cloned, or is about to be.
         lost = sorted(n for n in needed if self.silent_s(n) > SILENT_S or self.nodes[n].donor)
         if len(needed) - len(lost) < current.acks:
             return f"{', '.join(lost)} cannot acknowledge writes in the new version"
@@ -188,6 +196,7 @@ class Converting(Steps):
         return list(dict.fromkeys(filter(None, (record.held, record.node, *record.replicas))))
 
     def _start_txn(self, view: StoreView, record: UpgradeRecord, node: NodeId, why: str) -> Txn:
+        """Return the transaction that starts the cluster from `node`. A rollback overrides this."""
         return go_back_txn(view, record, node, record.failure or why)
 
     def _settling(self, view: StoreView, record: UpgradeRecord) -> Waiting | None:

@@ -1,6 +1,12 @@
 """The steps of each kind of upgrade job.
 
-docs/contributors/protocols/upgrade.md explains why they are safe.
+- An automatic minor update (`METHOD`) restarts one server, or switches over.
+- A rolling upgrade restarts the servers in turn with the new programs.
+- Any other upgrade pauses writes and converts the data. One replica is *held* at the old version,
+  until a later job either finishes the upgrade or rolls it back.
+
+`polling` makes a step of a function that is called until its work is done.
+docs/contributors/protocols/upgrade.md explains why the steps are safe.
 """
 
 from collections.abc import Sequence

@@ -23,11 +23,13 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     kind: Kind
     node: NodeId
     attempt: str = ""
+    """The id of the upgrade to which the order belongs, if it has begun."""
     bin_dir: str = ""
+    """The directory of the new version's programs."""
     progress: str = ""
     """Rewritten every second, which shows that the node is at work."""
     answer: Assessment | None = None
-    """A failure is one of its blockers."""
+    """What the node has found. Its `blockers` say what prevents the upgrade, or what has failed."""
 
     @property
     def key(self) -> str:

@@ -57,6 +57,7 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def read_cluster(jobs: Jobs) -> StoreView:
+    """Read the cluster's records as an agent sees them, but on behalf of no node."""
     found = await read_all(jobs.store, PREFIX)
     records = Records(NodeId(""), jobs.clock.now_s())
     records.load(found.items, found.revision, jobs.clock.now_s())
@@ -105,6 +106,7 @@ async def propose(config: Config, jobs: Jobs, bin_dir: str, report: Report) -> P
         return Proposal(bin_dir=bin_dir, running=running, blockers=blockers)
     version = max(versions.values(), key=numbers_of)
     is_major = any(series_of(each) != series_of(version) for each in running.values())
+    # The configured policy with the operator's overrides, as it applies under this primary.
     policy = configured_policy(config).under(view.policy).led_by(view.primary.node)
     warnings = _merged(answers, "warnings")
     method, held, pause_s = "rolling", None, SWITCHOVER_S
@@ -189,6 +191,7 @@ def _of_versions(running: Mapping[NodeId, str], found: Mapping[NodeId, str]) -> 
 def _of_rolling(config: Config, policy: Policy) -> Iterator[str]:
     if len(config.candidates) < 2:
         yield "a rolling upgrade needs another node that can be primary. See `primacy node add`."
+    # Neither the primary nor the restarting replica can acknowledge.
     elif policy.on_timeout == "block" and policy.acks > len(policy.ack_nodes) - 2:
         yield (
             f"writes need {policy.acks} acknowledgement(s), and would wait while a replica is"

@@ -1,6 +1,8 @@
 """The steps of a rolling upgrade: each replica in turn, one switchover, then the former primary.
 
-While the record is in the phase `rolling`, a request to restart a server also changes its programs.
+While the upgrade's record in the store is in the phase `rolling`, a request to restart a server
+also changes its programs. A node is *due* until it runs the record's version. Each step is a poll,
+which is called again with a fresh view of the store until it returns `DONE`.
 """
 
 from collections import Counter
@@ -62,7 +64,7 @@ class Rolling(Steps):
         return Waiting("switching over")
 
     async def withdraw(self, run: JobRun) -> None:
-        """Nodes keep the version that they have reached."""
+        """End the upgrade when it is cancelled. Nodes keep the version that they have reached."""
 
         async def poll(run: JobRun, view: StoreView) -> Outcome:
             record = view.upgrade
@@ -77,6 +79,7 @@ class Rolling(Steps):
         self, run: JobRun, view: StoreView, record: UpgradeRecord
     ) -> Waiting | None:
         """Upgrade one replica if all nodes are healthy. Return None if all have been upgraded."""
+        # A task, such as a restart, is still under way on that node.
         for item in (await self.store.range(TASKS_PREFIX, is_prefix=True)).items:
             return self.doing(NodeId(item.key.removeprefix(TASKS_PREFIX)))
         if (problem := self._problem(view)) or view.primary is None:

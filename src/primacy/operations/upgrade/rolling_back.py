@@ -121,6 +121,7 @@ class RollingBack(Converting):
         """
         old_policy = policy(self.config).under(view.policy).led_by(self._held_replica)
         replicas = set(old_policy.ack_nodes) - {self._held_replica}
+        # `heard` has the nodes whose status this process has seen change.
         live_nodes = {node for node in self.heard if self.silent_s(node) <= ALIVE_S}
         obstacle = ""
         if self._held_replica not in self.config.data_nodes:
@@ -154,10 +155,12 @@ class RollingBack(Converting):
         return None
 
     async def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
+        """Try the held replica, and then the last primary with the new version's data."""
         can_carry_on = await cluster_level(self.store) >= Level.V5
         return [self._held_replica, record.node] if can_carry_on else [self._held_replica]
 
     def _start_txn(self, view: StoreView, record: UpgradeRecord, node: NodeId, why: str) -> Txn:
+        """Start the old version on the held replica, or else carry on with the new one."""
         if node == self._held_replica:
             return go_back_txn(view, replace(record, held=node), node, "")
         return carry_on_txn(view, record, why)

@@ -29,6 +29,7 @@ from primacy.replication.records import NODES_PREFIX, NodeStatus
 from primacy.replication.upgrade import Phase, UpgradeRecord
 
 BIN_DIRS_KEPT = 8
+"""How many program directories of earlier upgrades the record keeps, for nodes that missed them."""
 SILENT_S = 20.0
 """How long a node may be silent before a job stops counting on it."""
 
@@ -45,7 +46,7 @@ class Steps:
         self.nodes: dict[NodeId, NodeStatus] = {}
         self._heard_s: dict[NodeId, float] = {}
         self.heard: set[NodeId] = set()
-        """The nodes whose status has changed since it was first read. That may be a dead node's."""
+        """The nodes whose status has been seen to change, since a dead node's stays behind."""
 
     def polling(self, poll: Poll) -> Callable[[JobRun], Awaitable[None]]:
         """Make a step of `poll`, which gets a fresh view and fresh statuses each time."""
@@ -106,11 +107,15 @@ class Steps:
         return [Step("Take a base backup", self.polling(self._back_up), is_irreversible=True)]
 
     async def _back_up(self, run: JobRun, view: StoreView) -> Outcome:
-        """The nodes keep trying after a failure, so that does not hold up the job."""
+        """Wait for a base backup that was taken in the current epoch or a later one.
+
+        The nodes keep trying after a failure, so that only causes a warning.
+        """
         if "backup_epoch" not in run.job.data:
             await run.save(backup_epoch=view.epoch)
         backups = [job for job in await self.jobs.all() if job.kind == BACKUP_KIND]
         for job in (each for each in backups if each.state == "done"):
+            # A position is written as EPOCH/SEQUENCE.
             if int(job.data["position"].partition("/")[0]) >= run.job.data["backup_epoch"]:
                 await run.save(backup=job.data["id"])
                 return DONE

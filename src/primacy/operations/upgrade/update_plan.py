@@ -43,6 +43,10 @@ class Wait(msgspec.Struct, frozen=True):
 
 
 def is_minor_update(status: NodeStatus) -> bool:
+    """Whether the running server's programs have been replaced, within its major version.
+
+    `status.replacement` describes such programs. A downgrade does not count.
+    """
     running, installed = status.version, status.installed_version
     if status.replacement is None or series_of(installed) != series_of(running):
         return False
@@ -110,6 +114,7 @@ def _policy(evidence: Evidence) -> Policy:
 
 
 def _waits_for_others(evidence: Evidence) -> Iterator[Wait]:
+    """Yield the jobs and the states of the cluster that go before an update."""
     for job in sorted(evidence.jobs, key=lambda job: job.group != UPDATE_GROUP):
         if job.kind == COMPARISON and job.params.get("is_background"):
             continue  # It may take hours, and outlasts restarts and switchovers.
@@ -148,6 +153,10 @@ def restart_by_hand(evidence: Evidence, node: NodeId) -> str:
 
 
 def _successor(snapshot: ClusterStatus, policy: Policy, primary: NodeStatus) -> NodeId | Wait:
+    """Return the updated replica that should take over, or the reason to wait for one.
+
+    A switchover must leave nothing behind, that is, no object that only the primary has.
+    """
     cascading = policy.upstreams.keys() - policy.ack_nodes
     barred = {primary.node, *policy.never_promote, *cascading}
     updated = [

@@ -1,4 +1,8 @@
-"""The agent task that starts the steps of an automatic update. Only the primary's does."""
+"""The agent task that starts the steps of an automatic update. Only the primary's does.
+
+An update is due when the package manager has replaced the programs of a running server, which the
+node's status shows as its `replacement`. A step restarts one replica, or switches over.
+"""
 
 import asyncio
 import importlib
@@ -31,6 +35,7 @@ async def schedule_updates(
             step = await _due_step(parts, jobs, snapshots) if gate.allows(Level.V6) else None
             if step is not None and step == previous:
                 parts.events(Event("update-started", {"of": step.node, "version": step.version}))
+                # Import it in a thread, so that the renewal of the lease is not delayed.
                 module = "primacy.operations.upgrade.updating"
                 updating = await asyncio.to_thread(importlib.import_module, module)
                 await updating.take_step(parts.config, jobs, step)
@@ -43,7 +48,10 @@ async def schedule_updates(
 
 
 async def _due_step(parts: Components, jobs: Jobs, snapshots: SnapshotSlot) -> UpdateStep | None:
-    """Also dismiss a failed job once the operator has completed the update by other means."""
+    """Return the step to take now, or None if there is none or this node is not the primary.
+
+    This also dismisses a failed job once the operator has completed the update by other means.
+    """
     if snapshots.newest is None or not snapshots.newest.view.is_primary:
         return None
     is_replaced = any(each.replacement for each in snapshots.newest.view.store.nodes.values())

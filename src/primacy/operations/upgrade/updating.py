@@ -112,7 +112,11 @@ class Updating(Rolling):
         return Waiting(f"{node}: {problem.description}")
 
     async def _is_still_due(self, run: JobRun) -> bool:
-        """Withdraw the job if the step has to wait after all. A new job takes it later."""
+        """Whether this job's step is still the next one.
+
+        If it has not begun and has to wait after all, the job is withdrawn. A new job takes it
+        later.
+        """
         step = next_step(await self._evidence())
         if step not in (None, self._step) and not run.job.data.get("is_begun"):
             reason = step.reason if isinstance(step, Wait) else "another step comes first"
@@ -120,6 +124,7 @@ class Updating(Rolling):
         return step == self._step
 
     async def _evidence(self) -> Evidence:
+        """Read the evidence without this job, which would otherwise wait for itself."""
         evidence = await read_evidence(self.config, self.store, self.clock)
         if not evidence.has_store:
             raise Unavailable("the store cannot be read", hint="It is tried again.")

@@ -71,6 +71,7 @@ class _Worker:
         if record is None or (wanted := record.bin_dirs) == self._registered:
             return
         try:
+            # The last directory is that of the newest upgrade.
             for bin_dir in wanted[:-1]:
                 with suppress(PrimacyError):  # The programs of earlier versions may be gone.
                     await self._upgrader.register(bin_dir)
