@@ -56,9 +56,11 @@ class Control:
         self.sessions: dict[str, ShardSession] = {}
         self._connected: dict[str, Shard] = {}
         self._blocked_since_s: dict[str, float] = {}
+        """By shard, since when every attempt in `locking` has timed out."""
         self._failing_since_s: float | None = None
 
     def call(self, request: Coroutine[Any, Any, T]) -> T:
+        """Run a request to the store in the event loop, and wait for its result."""
         return asyncio.run_coroutine_threadsafe(request, self._loop).result()
 
     def connect(self, shard: Shard, timeout_s: float = 30.0) -> ShardSession:
@@ -90,7 +92,11 @@ class Control:
             self.retry(partial(self.raise_fence, name, self.map.version))
 
     def publish_schema_change(self, change: Callable[[ShardMap], ShardMap]) -> None:
-        """Change the map in a way that moves no rows, so that open transactions can go on."""
+        """Change the map in a way that moves no rows, so that open transactions can go on.
+
+        It raises the *schema fence*, which is checked only when a transaction starts to use a
+        shard. SQLite, and clusters below feature level 6, use the ordinary fence instead.
+        """
         is_supported = self.call(storage.level_of_store(self.store)) >= Level.V6
         if DIALECTS[self.map.engine].locks_whole_shard or not is_supported:
             self.publish(change, self.map.shards)
@@ -142,6 +148,8 @@ class Control:
         since_s = self._blocked_since_s.pop(shard, now_s)
         try:
             if now_s - since_s > EVICT_AFTER_S:
+                # Version 0 leaves the fence as it is, so this only disconnects the old
+                # transactions.
                 session.raise_fence(0, wait_s=LOCK_WAIT_S, evict=True)
             yield session
         except LockTimeout as error:
@@ -173,6 +181,7 @@ class Control:
             raise Rejected("a schema change has not finished", hint=hint)
 
     def made_progress(self) -> None:
+        """Start the period of `RETRY_FOR_S` again."""
         self._failing_since_s = None
 
     def check_running(self) -> None:

@@ -16,6 +16,7 @@ from primacy.sharding.map.storage import PREFIX, read_map
 OBSERVATIONS_KEY = f"{PREFIX}observations"
 
 
+# A transaction that is prepared on `shard`, and whose outcome the shard `decider` records.
 class InDoubt(msgspec.Struct, frozen=True):
     id: str
     shard: str
@@ -43,6 +44,7 @@ class ShardState(msgspec.Struct, kw_only=True):
 class Observations(msgspec.Struct, omit_defaults=True):
     shards: dict[str, ShardState] = {}
     in_doubt: list[InDoubt] = []
+    # The differences between the shards' catalogs, one line for each.
     drift: list[str] = []
     copies: list[CopyDifference] = []
     notes: list[str] = []
@@ -193,12 +195,14 @@ def _ranges(current: ShardMap) -> list[RangeState]:
 
 
 async def _jobs(store: Store) -> list[JobState]:
+    """Describe the unfinished jobs. A running job whose lock nobody holds is interrupted."""
     jobs = []
     for active in (await store.range(f"{ACTIVE_PREFIX}shard", is_prefix=True)).items:
         for item in (await store.range(RECORDS_PREFIX + active.value.decode())).items:
             job = msgspec.json.decode(item.value, type=Job)
             runners = (await store.range(f"{LOCKS_PREFIX}{job.id}/", is_prefix=True)).items
             state = "interrupted" if job.state == "running" and not runners else job.state
+            # The next step, or "" if all are done.
             step = "".join(job.steps[job.steps_done :][:1])
             jobs.append(JobState(job.id, job.title, state, step, job.error or job.progress))
     return jobs

@@ -2,6 +2,9 @@
 
 Clients must be able to log in to the new shard, and the user with which each shard is registered
 must have the privileges that moving rows needs.
+
+A shard's *registered user* is the one in the URL with which it was added. The *gateway* serves
+PostgreSQL's protocol in front of the shards, and logs in to each as its client.
 """
 
 from dataclasses import replace
@@ -34,6 +37,7 @@ def check_login(control: Control, shard: Shard, timeout_s: float) -> None:
     client = replace(control.url, user=user, secret=password)
     try:
         with open_session(client.shard_url(shard), timeout_s=timeout_s) as session:
+            # A session logs in only at its first statement.
             session.query("SELECT 1")
             obstacle = session.obstacle_to_gateway()
     except (InterfaceError, Rejected) as error:
@@ -50,8 +54,13 @@ def check_login(control: Control, shard: Shard, timeout_s: float) -> None:
 
 
 def check_privileges(control: Control, shard: Shard, report: Report) -> None:
-    """Refuse if the declared tables could not be moved, and warn if other tables could not."""
+    """Check that the registered users may move rows, on the present shards and on `shard`.
+
+    A privilege that a sharded or reference table needs is required. One that only an unsharded
+    table would need, if it were distributed later, is reported as a note.
+    """
     catalog = control.catalog(control.map.first_shard)
+    # A table without columns has been declared, but not created yet.
     tables = [each for each in control.map.tables.values() if each.columns]
     declared = [each for each in tables if each.scheme != "unsharded"]
     for wanted in (declared, tables):

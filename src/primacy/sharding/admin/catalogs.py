@@ -35,10 +35,13 @@ class Mismatch(msgspec.Struct, frozen=True):
 
 
 class CatalogRepair(msgspec.Struct, frozen=True):
+    """The plan of a repair, as it is shown to the user."""
+
     differences: list[str]
     statements: dict[str, list[str]]
     """By shard."""
     manual: list[Mismatch]
+    """The differences that the user has to remove."""
     notes: list[str]
 
     def lines(self) -> Iterator[str]:
@@ -85,6 +88,7 @@ def repair_catalogs(
         differing = differences(dumps)
         if _plan(dumps, differing).statements != approved.statements:
             raise Conflict("a catalog has changed meanwhile", hint="Run the command again.")
+        # `is_right` means that the entry is a role, an owner or a privilege.
         if control.map.job and not all(e.entry.is_right for e in differing if e.is_repairable):
             hint = "Wait for the job, or cancel it."
             raise Conflict(f"the schema cannot change while job {control.map.job} runs", hint=hint)
@@ -100,6 +104,7 @@ def repair_catalogs(
 
 
 def _repair(original: Dump, copy: Dump, differing: list[Difference]) -> None:
+    """Change the catalog of `copy` to match `original`, until their rights are equal too."""
     for _ in range(COPY_ROUNDS):
         if not (steps := in_order(differing)):
             return
@@ -134,7 +139,7 @@ def _mismatch(difference: Difference) -> Mismatch:
 
 
 def _notes(dumps: Mapping[str, Dump]) -> list[str]:
-    """A note that several shards have is given once."""
+    """Say what could not be compared, with one line for a note that several shards have."""
     notes = dict.fromkeys(note for each in dumps.values() for note in each.notes)
     shards = (", ".join(name for name in dumps if note in dumps[name].notes) for note in notes)
     return [f"on {names}, {note}" for names, note in zip(shards, notes, strict=True)]

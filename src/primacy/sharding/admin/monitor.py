@@ -7,6 +7,8 @@
   closed (see `Control.switch`), and deletes old abort rows (see `transactions/commit.py`).
 - `_keep_protected` brings the guards of unsharded tables (`guards/`) up to date when the schema or
   the list of shards has changed.
+
+A shard's *fence* is the lowest map version that it serves.
 """
 
 import asyncio
@@ -91,7 +93,7 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
 
 
 def observe_for_store(control: Control) -> Observations:
-    """The observations in a form that every node of the cluster knows."""
+    """Observe the shards, leaving out what nodes below feature level 6 must not find stored."""
     observations = observe(control)
     if observations.other_passwords and control.call(level_of_store(control.store)) < Level.V6:
         observations.other_passwords = []
@@ -109,6 +111,7 @@ def forget_aborts(control: Control) -> None:
             session = control.connect(control.map.shard(name), ANSWER_WITHIN_S)
             aborts = session.aborts(ABORTS_AT_ONCE_MAX)
             if len(aborts) > ABORTS_KEPT:
+                # Raise the shard's fence, and store the same map under the next version.
                 control.switch([name], lambda old: old)
                 for start in range(0, len(aborts), FORGET_ROWS_MAX):
                     session.forget(aborts[start : start + FORGET_ROWS_MAX])
@@ -133,6 +136,7 @@ async def monitor(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
 
 async def _keep_protected(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
     """Create the guards after an upgrade, and follow the schema changes of older routers."""
+    # The schema version, shards and pending change for which the guards were last updated.
     protected_state: object = None
     while True:
         await clock.sleep(OBSERVE_EVERY_S)
@@ -149,6 +153,7 @@ async def _keep_protected(store: DeclaredStore, url: ShardedUrl, clock: Clock) -
 
 
 async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: Claim) -> None:
+    """Store the observations whenever they change, under the lease of the monitor's lock."""
     published = None
     forgot_s = clock.now_s()
     while True:
@@ -160,4 +165,5 @@ async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: C
             await store.txn(Txn(then=(put,)))
             published = seen
         await clock.sleep(OBSERVE_EVERY_S)
+        # A fence that is still above the map's version after this pause has lost its mover.
         await reopen(store, max(each.fence or 0 for each in seen.shards.values()))

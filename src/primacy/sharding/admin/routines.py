@@ -23,6 +23,7 @@ def declare_routine(
     wanted: RoutineDeclaration, control: Control, *, withdraw: bool = False
 ) -> RoutineDeclaration:
     """Record the declaration on all shards, or remove the one of that name. Safe to repeat."""
+    # Declarations are kept by the bare name: `public."Total"` becomes `total`.
     name = wanted.name.replace('"', "").rpartition(".")[2].lower()
     if not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
         hint = f"Use up to {NAME_CHARACTERS_MAX} characters."
@@ -45,7 +46,10 @@ def declare_routine(
 
 
 def _checked(wanted: RoutineDeclaration, control: Control, catalog: Catalog) -> RoutineDeclaration:
-    """Check the declaration's table and parameter, and return it with the map's table name."""
+    """Check the declaration's table and parameter, and return it with the map's table name.
+
+    A declaration without a table needs no check.
+    """
     if not wanted.table:
         return wanted
     table = find_table(control.map, catalog, wanted.table)
@@ -54,6 +58,7 @@ def _checked(wanted: RoutineDeclaration, control: Control, catalog: Catalog) -> 
         raise Rejected(f"{table.name} is not a sharded table", hint=hint)
     if wanted.parameter and control.map.engine == "sqlite":
         raise Rejected("SQLite has no stored functions", hint="Use --per-row for a trigger.")
+    # Each overload of the function has its own list of parameter names.
     for names in catalog.parameters.get(wanted.name, ()) if wanted.parameter else ():
         if wanted.position(names) is None:
             raise Rejected(

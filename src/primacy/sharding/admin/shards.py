@@ -62,11 +62,13 @@ async def add_shard(
         await operate(store, url, partial(_install, shard, report), current)
         if current.shards:
             await jobs.run(await jobs.create(title, [Addition(current.first_shard, shard)]), report)
+        # Revision 0 requires that the store has no map yet.
         elif not await swap_map(store, replace(current, shards={shard.name: shard}), Revision(0)):
             raise Conflict("another first shard was added meanwhile", hint="Try again.")
     current = await read_map(store)
     if len(current.shards) > 1:
         await operate(store, url, protect)
+    # Version 0 means that the first shard's tables have not been read into the map yet.
     return current if current.schema_version else await publish_schema(store, url)
 
 
@@ -84,6 +86,7 @@ def _install(shard: Shard, report: Report, control: Control) -> None:
         check_login(control, shard, CONNECT_WITHIN_S)
         check_privileges(control, shard, report)
     session.install()
+    # The fence, the lowest map version that a shard serves, is 0 until a map has used it.
     if session.fence():
         raise Rejected("that database is or was a shard already", hint="Add a new, empty one.")
     with suppress(Rejected):  # Only consistent reads need it, and they report what is missing.
@@ -99,6 +102,7 @@ def _install(shard: Shard, report: Report, control: Control) -> None:
 def _update(shard: Shard, control: Control) -> None:
     """Record a new address or password, after checking that it leads to the same database."""
     session = control.connect(shard, CONNECT_WITHIN_S)
+    # Log in first, so that a refused login is not taken for a missing identity table.
     session.query("SELECT 1")
     try:
         identities = session.query(f"SELECT name FROM {_identity_table(control)}")
@@ -118,6 +122,7 @@ def remove_shard(name: str, control: Control) -> ShardMap:
     """Take a shard that owns no range out of the map. Its cluster is left running."""
 
     def without(old: ShardMap) -> ShardMap:
+        """Return the map without the shard, or raise an error if it is still needed."""
         require_idle(old)
         if old.shard(name).name == old.first_shard:
             raise Rejected("the first shard cannot be removed", hint="It holds unsharded tables.")
@@ -132,5 +137,6 @@ def remove_shard(name: str, control: Control) -> ShardMap:
     # Check first, so that a refusal does not close the shard.
     control.retry(lambda: without(control.map))
     control.retry(lambda: control.switch([name], without))
+    # Make the remaining shards refuse the maps that still have the removed one.
     control.publish(lambda old: old, control.map.shards)
     return control.map

@@ -2,6 +2,9 @@
 
 A *declaration* is the table's entry in the shard map: its scheme, its key, and its *keyspace*, the
 ranges that it shares with co-located tables. An undeclared table has its rows on the first shard.
+
+A table's `columns` are empty until it has been created. A `Declaration` is the move that gives a
+table its entry, and its `apply` returns the map as it will be afterwards.
 """
 
 from collections.abc import Sequence
@@ -124,6 +127,7 @@ def _change_map(
 
     if not needs_move():
         # No transaction can be using a table that does not exist.
+        # `switch` closes the shards while the map changes, which only an existing table needs.
         switch = partial(control.switch, before.shards)
         (switch if old.columns else control.publish_schema_change)(change)
         return table.name, None
@@ -137,6 +141,7 @@ def _change_map(
 
 
 def _check(control: Control, catalog: Catalog, old: Table, after: ShardMap) -> None:
+    """Raise `Rejected` unless the table's definition and rows suit its declaration in `after`."""
     table = after.tables[old.name]
     before = control.map
     check_table(catalog, after, table.name)
@@ -151,6 +156,7 @@ def _check(control: Control, catalog: Catalog, old: Table, after: ShardMap) -> N
 
 
 def find_table(current: ShardMap, catalog: Catalog, name: str) -> Table:
+    """Return the map's entry for a name that the user gave, or a new unsharded one."""
     if not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable() or is_internal(name):
         hint = f"Use up to {NAME_CHARACTERS_MAX} characters, not starting with _primacy_."
         raise Rejected("the table's name is not valid", hint=hint)
@@ -172,6 +178,7 @@ def _declaration(current: ShardMap, old: Table, request: TableRequest) -> Declar
         return Declaration(current.first_shard, table, None)
     move = Declaration(current.first_shard, table, _new_keyspace(current, request))
     for other in current.tables.values():
+        # Place the requested keys with the other table's key type, and compare the ranges.
         if other.keyspace == name and other is not old:
             if replace(move, table=other).apply(current).keyspaces[name] != current.keyspaces[name]:
                 raise Rejected(
@@ -197,11 +204,13 @@ def _keyspace_name(current: ShardMap, request: TableRequest) -> str:
 
 
 def _new_keyspace(current: ShardMap, request: TableRequest) -> Keyspace:
+    """Build the keyspace of a request. Its keys stay pending until their type is known."""
     is_ordered = request.scheme in ORDERED_SCHEMES
     if request.bounds and not is_ordered:
         raise Rejected("--bounds needs --by range or --by time", hint="Use --place KEY=SHARD.")
     shards = [each for each in current.shards if each not in dedicated_shards(current)]
     keys = [
+        # The first shard has the range below the first bound, so the turns start at the second.
         *zip(request.bounds, cycle(shards[1:] + shards[:1])),
         *((key, current.shard(shard).name) for key, shard in request.places),
     ]

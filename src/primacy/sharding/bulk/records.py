@@ -28,6 +28,7 @@ These are the groups of `Reader`'s pattern. The third is filled only by a final 
 """
 
 _END = re.compile(rb"\\\.\r?\n")
+"""The end marker, a line with only a backslash and a dot."""
 _ESCAPED = {b"\b": b"b", b"\f": b"f", b"\n": b"n", b"\r": b"r", b"\t": b"t", b"\v": b"v"}
 
 
@@ -36,6 +37,7 @@ class BadFormat(DataError):
 
 
 def _hex(character: bytes) -> bytes:
+    """Write a byte as a hexadecimal escape, which has no special meaning in a pattern."""
     return b"\\x%02x" % character[0]
 
 
@@ -63,6 +65,7 @@ class Reader:
         self._text = text = _text_pattern(layout, b"")
         field = _text_pattern(layout, layout.delimiter)
         before = (field + _hex(layout.delimiter)) * key_index
+        # Either a row that is not the end marker, with its key as a group, or else the rest.
         row = rb"(?!\\\.\r?\n)(%b(%b)%b\r?\n)|(.+)" % (before, field, text)
         self._rows = re.compile(row, re.DOTALL).findall
         self._newline = b""
@@ -71,6 +74,7 @@ class Reader:
         """The number of the first row of the current block. A header counts as a row."""
 
     def blocks(self, chunks: Iterable[bytes]) -> Iterator[list[Record]]:
+        """Yield the rows of `chunks`, which may be divided anywhere, about a block at a time."""
         parts: list[bytes] = []
         size = 0
         split_at_bytes = self._block_bytes
@@ -117,10 +121,11 @@ class Reader:
         return b"\r\n" if row.endswith(b"\r\n") and not is_escaped else b"\n"
 
     def _checked_rest(self, rest: bytes) -> bytes:
-        """Raises unless it is the end marker, or more input can make it a row."""
+        """Return the rest if more input can make it a row, or b"" at the end marker, or raise."""
         if _END.match(rest):
             self._has_ended = True
             return b""
+        # The bytes at which the text of the row stops tell why it did not match.
         stop = re.sub(self._text, b"", rest, count=1, flags=re.DOTALL)[:4]
         if stop.startswith((b"\n", b"\r\n")):
             raise self._bad("missing data for the shard key", "Check the delimiter.")
@@ -151,7 +156,11 @@ def decode_field(layout: Format, written: bytes, *, may_be_null: bool = True) ->
 def field_writer(
     layout: Format, *, is_forced: bool = False, is_alone: bool = False
 ) -> Callable[[bytes | None], bytes]:
-    """`is_forced` quotes every value, and `is_alone` says that the rows have one column."""
+    """Return a function that formats one value, or None for NULL.
+
+    `is_forced` quotes every CSV value. `is_alone` says that the rows have one column, in which case
+    a value that looks like the end marker is quoted too.
+    """
     null, mark = layout.null, layout.quote
     controls = re.compile(rb"[\\\x08-\x0d%b]" % _hex(layout.delimiter))
     special = re.compile(rb"[\r\n%b%b]" % (_hex(layout.delimiter), _hex(mark))).search

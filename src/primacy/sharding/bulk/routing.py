@@ -28,6 +28,8 @@ _ZERO = ord("0")
 
 
 class KeyRouter:
+    """Finds the shards for the keys of one COPY. `column` is the table's shard key."""
+
     def __init__(self, shard_map: ShardMap, table: Table, column: Column, layout: Format) -> None:
         if {table.key, "*"} & set(layout.force_null):
             raise refused("FORCE_NULL cannot apply to the shard key", "Leave that column out.")
@@ -36,6 +38,7 @@ class KeyRouter:
         self._layout = layout
         self._keyspace = shard_map.keyspaces[table.keyspace]
         self._kind = table.key_type.kind if table.key_type else ""
+        # A column with a negative scale, such as numeric(5, -2), rounds even integers.
         is_rounded = table.key_type is not None and (table.key_type.scale or 0) < 0
         has_special_digits = layout.null.isdigit() or layout.quote.isdigit()
         self._has_plain_integers = self._kind == "number" and not (is_rounded or has_special_digits)
@@ -45,6 +48,7 @@ class KeyRouter:
         """Map each key, as it is written, to its shard, or to "" if it needs `owners_by_cast`."""
         shard_of = dict.fromkeys(keys, "")
         if self._has_plain_integers:
+            # `encode_digits` takes up to 19 digits, without a leading zero.
             numbers = [k for k in shard_of if k.isdigit() and k[0] != _ZERO and len(k) < 20]
             positions = self._table.positions(encode_digits(numbers))
             # `bisect_right` returns a range's index plus one, so the first item is never used.
@@ -95,6 +99,7 @@ class KeyRouter:
         return first_half | self.owners_by_cast(run, keys[half:], line_of)
 
     def _cast(self, run: Run, keys: list[bytes]) -> dict[bytes, str]:
+        """Convert the keys to the column's type in one query, and return the shard of each."""
         if any(map(RELATIVE_TIME.search, keys)) and self._kind in ("date", "time", "instant"):
             raise refused("a shard key cannot be a relative time in COPY", "Write out the time.")
         value = f"CAST(k AS {self._column.type})"

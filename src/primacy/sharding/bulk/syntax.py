@@ -25,6 +25,7 @@ from primacy.sqlwire.lexer import Token
 
 ENGINE = "postgresql"
 _ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|(.))", re.DOTALL)
+r"""An escape in octal, in hexadecimal or of one character, such as `\101`, `\x41` or `\t`."""
 _CONTROLS = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
 _STRING_OPTIONS = ("delimiter", "null", "quote", "escape")
 _LIST_OPTIONS = ("force_quote", "force_not_null", "force_null")
@@ -54,6 +55,7 @@ class Format:
     def options(self) -> str:
         """The options with which a shard reads the rows, which have no header."""
         items = ["FORMAT csv" if self.is_csv else "FORMAT text"]
+        # The text format has only a delimiter and a null string.
         for name in _STRING_OPTIONS if self.is_csv else _STRING_OPTIONS[:2]:
             escaped = "".join(f"\\x{each:02x}" for each in getattr(self, name))
             items.append(f"{name} E'{escaped}'")
@@ -67,6 +69,7 @@ class Format:
 @dataclass(frozen=True, slots=True)
 class Copy:
     is_load: bool
+    """True for COPY FROM, and false for COPY TO."""
     format: Format
     schema: str = ""
     table: str = ""
@@ -106,6 +109,7 @@ def parse_copy(sql: str) -> Copy:
         schema, table, index = qualified_name(tokens, 1, ENGINE)
         if index < len(tokens) and tokens[index].kind == "group":
             columns, index = _names(top_level(tokens[index].text[1:-1], ENGINE)), index + 1
+    # The empty strings stand in for missing words.
     direction, place, *_ = [each.keyword for each in tokens[index : index + 2]] + ["", ""]
     if direction not in ("FROM", "TO") or (query and direction == "FROM"):
         raise syntax_error("expected FROM STDIN or TO STDOUT")
@@ -119,6 +123,7 @@ def parse_copy(sql: str) -> Copy:
 
 
 def _names(found: Sequence[Token]) -> tuple[str, ...]:
+    """Parse column names that are separated by commas, with or without parentheses."""
     if len(found) == 1 and found[0].kind == "group":
         found = top_level(found[0].text[1:-1], ENGINE)
     if not len(found) % 2 or any(each.text != "," for each in found[1::2]):
@@ -148,6 +153,7 @@ def _options(found: list[Token]) -> Iterator[tuple[str, list[Token]]]:
         found = found[len(words.split()) or 1 :]
         if found and found[0].keyword == "AS":
             found = found[1:]
+        # HEADER and FREEZE take no argument. A list goes on by a comma and a name at a time.
         argument_length = int(name not in ("header", "freeze"))
         while (
             name in _LIST_OPTIONS and found[argument_length:] and found[argument_length].text == ","
@@ -165,14 +171,17 @@ def _text(argument: list[Token], name: str) -> bytes:
     if argument[0].kind != "string" or text.startswith("'"):
         return identifier(argument[0], ENGINE).encode()
     if text.startswith("$"):
+        # The length of the opening `$tag$`.
         size = text.index("$", 1) + 1
         return text[size:-size].encode()
     if re.search(r"\\[uUv]", text):
         raise _unsupported(f"this escape sequence in {name}")
+    # What remains is E'...', in which a doubled quote stands for one.
     return unescaped(re.sub(r"(\\.)|''", lambda each: each[1] or "'", text[2:-1]).encode())
 
 
 def _format(given: dict[str, list[Token]]) -> Format:
+    # The options that take a single word. One without an argument is true.
     words = {
         n: _text(a, n).lower() if a else b"true"
         for n, a in given.items()

@@ -34,6 +34,8 @@ class WouldRun(Exception):
 
 
 class ImaginedMap(ShardMap, frozen=True, kw_only=True):
+    """A real map's tables on the shards `SHARDS`, with keys placed as they are first seen."""
+
     @classmethod
     def of(cls, real: ShardMap) -> "ImaginedMap":
         shards = {name: Shard(name=name, url="imagined://") for name in SHARDS}
@@ -47,7 +49,12 @@ class ImaginedMap(ShardMap, frozen=True, kw_only=True):
         return {}
 
     def shard_for(self, table: Table, value: object) -> str:
-        """No key is on the first shard, and no list of keys covers all."""
+        """Give each new key of the statement the next shard in turn, skipping the first.
+
+        The first shard has the unsharded tables, and a key there would hide a statement that needs
+        two shards. Skipping it also keeps a list of keys from looking like a statement for every
+        shard.
+        """
         key = table.keyspace, value if isinstance(value, Placeholder) else table.position(value)
         return self.placed.setdefault(key, SHARDS[1 + len(self.placed) % (len(SHARDS) - 1)])
 
@@ -77,6 +84,7 @@ class ImaginedShards(Executor):
         self.sessions.opener = _would_run
 
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:  # noqa: ARG002 - the answers are short.
+        """Answer the planner's queries from the real shard, with NULL for unknown parameters."""
         results = []
         for _, sql, parameters in requests:
             result = self._session.execute(sql, _with_nulls(parameters), write=False)
@@ -85,6 +93,7 @@ class ImaginedShards(Executor):
 
 
 def _would_run(_name: str, _url: str) -> NoReturn:
+    """Stands in for opening a shard's session, which happens only to run a statement."""
     raise WouldRun
 
 

@@ -4,6 +4,9 @@
 The real planner runs against `ImaginedShards`, and the verdict comes from the shards that its
 explained plan names. `WouldRun` means that a statement was accepted and was about to be sent. A
 statement is "unchecked" if it fails for another reason than sharding, such as a missing table.
+
+The *effects* of a statement are what it does besides reading and writing rows, such as changing a
+setting. A plan is explained as a list of steps, each with its action and its shards.
 """
 
 import re
@@ -45,7 +48,7 @@ ONE_SHARD = Verdict("one shard")
 
 
 class Judge:
-    """Judges as the Python driver does."""
+    """Gives the verdicts that apply to a client of the Python driver."""
 
     def __init__(self, shards: ImaginedShards) -> None:
         self.engine = shards.map.engine
@@ -53,15 +56,20 @@ class Judge:
         self._control = Control(shards)
 
     def verdict(self, sql: str) -> Verdict:
-        """Raises `Unavailable` if the real shard is. The reason can quote values."""
+        """Judge one statement. The reason may quote its values.
+
+        Raises `Unavailable` if the real shard, which answers questions about types, is down.
+        """
+        # Forget on which shards the previous statement's keys were placed.
         self._shards.map.placed.clear()
         try:
             return self._judge(sql)
         except WouldRun:
             return ONE_SHARD
         except NotSupportedError as error:
-            is_servers = error.__cause__ is not None
-            return Verdict("unchecked" if is_servers else "refused", error.what, error.hint)
+            # An error that wraps a driver's comes from the database, and not from the planner.
+            is_from_server = error.__cause__ is not None
+            return Verdict("unchecked" if is_from_server else "refused", error.what, error.hint)
         except Rejected as error:
             return Verdict("unchecked", error.what)
         except RecursionError:
@@ -70,7 +78,10 @@ class Judge:
             self._shards.transaction.rollback()
 
     def in_session(self, _session: str, _sql: str, verdict: Verdict) -> Verdict:
-        """The verdict in view of the session's earlier statements. Call it for each in turn."""
+        """Adjust a verdict for what the same session has done before. Call it in their order.
+
+        The driver needs no adjustment. The gateway's judge overrides this.
+        """
         return verdict
 
     def _judge(self, sql: str) -> Verdict:
@@ -80,7 +91,9 @@ class Judge:
                     return ONE_SHARD
             except NotSupportedError:
                 raise
-            except Rejected:  # Its savepoint or transaction is missing only here.
+            # Statements are judged singly, so the savepoint or transaction that it needs is
+            # missing.
+            except Rejected:
                 return ONE_SHARD
         parameters = _placeholders(sql, self.engine)
         statement = self._shards.plan(sql, parameters)
@@ -91,6 +104,7 @@ class Judge:
         run = Run(context, self._shards, statement.template.values(parameters))
         plan = context.plan(text)
         if effects := effects_of(context, text):
+            # For these two, the shards are those of the query that supplies the arguments.
             if effects.setval:
                 return self._spread(run, effects.setval[0])
             if effects.notification and effects.notification.has_rows:
@@ -99,6 +113,7 @@ class Judge:
         if isinstance(plan, SchemaChange):
             for each in plan.statements or [text]:
                 check_without_running(context, each)
+        # A command for all shards, such as a schema change or TRUNCATE, is not worth a finding.
         if isinstance(plan, Broadcast):
             return ONE_SHARD
         if plan.names_unknown_table:
@@ -110,9 +125,11 @@ class Judge:
         """Judge a statement by the number of shards in its explained plan."""
         steps = run.explain(text)
         plan = run.context.plan(text)
+        # `ACTION` is the step that writes to a reference table, which does need every shard.
         may_go_anywhere = steps[-1].action != ACTION and len(steps[-1].shards) == len(SHARDS)
         if isinstance(plan, InsertPlan) and may_go_anywhere:
-            # Each row goes to one shard, although its key is not known yet.
+            # Each row goes to one shard, although its key is not known yet. Count one shard for a
+            # single row, and two for more. They skip the first shard, as all imagined keys do.
             steps[-1] = Step("", list(SHARDS[1 : 2 if plan.row_count == 1 else 3]))
         if any(len(each.shards) == len(SHARDS) for each in steps):
             return Verdict("every shard", _reason(run, text, steps))
@@ -141,13 +158,17 @@ def _reason(run: Run, text: str, steps: list[Step]) -> str:
 def _placeholders(sql: str, engine: str) -> Parameters:
     """Unknown values for the placeholders of a statement that comes without its parameters."""
     code = without_data(sql, engine)
-    signs = r"%s|\$[0-9]" if engine == "postgresql" else r"%s|\?"
+    # Positional placeholders are `%s`, `$1` or `?`, and named ones `%(name)s` or `:name`.
+    positional = r"%s|\$[0-9]" if engine == "postgresql" else r"%s|\?"
     named = r"%\(\w+\)s" + (r"|[:@$][A-Za-z_]" if engine == "sqlite" else "")
+    # `template_of` looks for placeholders only if it gets parameters, and takes their style from
+    # the parameters' type. It is therefore given a dummy dict here, and a dummy list below.
     if re.search(named, code):
         return {
             str(name): Placeholder() for name in template_of(sql, {"": 0}, engine).slots.values()
         }
-    if re.search(signs, code):
+    if re.search(positional, code):
         slots = template_of(sql, [0], engine).slots.values()
+        # A number such as $999999999 must not create more values than a server would accept.
         return [Placeholder() for _ in range(min(max(map(int, slots), default=-1) + 1, 65_535))]
     return None

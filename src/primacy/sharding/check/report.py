@@ -21,6 +21,7 @@ SHAPE_CHARS_MAX = 10_000
 VERDICTS_KEPT = 200_000
 _LISTED: tuple[Outcome, ...] = ("refused", "unchecked", "every shard")
 _DEPENDS_ON_VALUES = re.compile(r"(?i)^(SET|DO|CREATE|ALTER|PRAGMA|COPY)\b|set_config")
+"""Statements whose verdict can depend on their values, and is cached by their full text."""
 
 
 class Finding(msgspec.Struct):
@@ -45,6 +46,7 @@ class CheckReport(msgspec.Struct):
 def check_statements(
     statements: Iterable[Sent], judge: Judge, progress: Callable[[int], None]
 ) -> CheckReport:
+    """Judge each statement, and call `progress` with the number that have been judged so far."""
     counts = Counter[Outcome](dict.fromkeys((*_LISTED, "some shards", "one shard"), 0))
     findings: dict[tuple[str, Verdict], Finding] = {}
     verdicts: dict[int, Verdict] = {}
@@ -73,6 +75,9 @@ def check_statements(
 
 
 def _pattern(values: list[str]) -> tuple[int, ...]:
-    """Which values are equal. That is all that a verdict takes from most statements' values."""
+    """Number the values so that equal ones get the same number: 7, 9, 7 gives (0, 1, 0).
+
+    Most verdicts depend on the values only through which of them are equal.
+    """
     numbers: dict[str, int] = {}
     return tuple(numbers.setdefault(each, len(numbers)) for each in values)

@@ -5,9 +5,13 @@ import re
 from primacy.sqlwire.lexer import enclosed_tokens
 
 _VALUE = re.compile(r"(?<![\w$])\$?\.?[0-9][\w.]*(?:(?<=[eE])[+-][0-9]+)?|%(?:\(\w+\))?s|\?[0-9]*")
+"""A number or a placeholder: `42`, `1.5e-3`, `$1`, `%s`, `%(name)s` or `?`."""
 _LIST = re.compile(r"(\?(?:::\w+)?)(?: ?, ?\1(?!:))+")
+"""Equal items in a row, such as `?, ?, ?` or `?::int, ?::int`."""
 _ROWS = re.compile(r"(\((?:[^()]|\([^()]*\))*\))(?: ?, ?\1)+")
+"""Equal groups in a row, such as `(?, now()), (?, now())`."""
 _QUOTED = re.compile(r"""(?<![\w'"`])(['"`])""")
+"""An opening quote, as opposed to an apostrophe within a word."""
 
 
 def shape_of(sql: str, engine: str) -> tuple[str, list[str]]:
@@ -22,6 +26,7 @@ def shape_of(sql: str, engine: str) -> tuple[str, list[str]]:
     end = 0
     for token in enclosed_tokens(sql, engine):
         parts.append(_VALUE.sub(take, sql[end : token.start]))
+        # A quoted name stays, a comment becomes a space, and a string is a value.
         if token.kind == "quoted" or token.is_blank:
             parts.append(" " if token.is_blank else token.text)
         else:
@@ -33,7 +38,7 @@ def shape_of(sql: str, engine: str) -> tuple[str, list[str]]:
 
 
 def shortened(shape: str) -> str:
-    """Statements that differ only in the lengths of their lists get the same text."""
+    """Shorten `?, ?, ?` to `?, ...`, and rows likewise, so that a list's length does not count."""
     return _ROWS.sub(r"\1, ...", _LIST.sub(r"\1, ...", shape))
 
 

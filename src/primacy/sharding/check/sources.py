@@ -29,16 +29,23 @@ _HEAD_BYTES = 1 << 16
 _FIELD = re.compile(
     r"(?!\t)(.*?)\b(LOG|DETAIL|ERROR|FATAL|WARNING|NOTICE|HINT|CONTEXT|STATEMENT):  (.*)", re.DOTALL
 )
+"""The first line of a message in a text log: its prefix, its label and its text."""
 _STATEMENT = re.compile(
     r"(?:\w{5}: )?(?:duration: [\d.]+ ms  )?(?:statement|execute (?!fetch from )[^:\n]*): (.*)",
     re.DOTALL,
 )
+"""A message that logs a statement, such as `duration: 0.1 ms  statement: SELECT 1`."""
 _PARAMETER = re.compile(r"\$([0-9]+) = (NULL|'(?:[^']|'')*')")
+"""One value in a message's detail, such as `$1 = '7'`."""
 _PROCESS = re.compile(r"\[([0-9]+)")
+"""The process ID in a line's prefix, such as `[4711]`. It identifies the session."""
 _CSV_START = re.compile(r"[0-9]{4}-[0-9-]{5} [0-9:.]+ [\w+:-]+,")
+"""The timestamp with which a CSV log begins."""
 _CSV_PROCESS, _CSV_MESSAGE, _CSV_DETAIL = 3, 13, 14
 _FENCE = re.compile(r"\b_primacy_map_[0-9]+ AS \(SELECT [\w.()]* ?FROM [\w.]+\)(,?) ")
+"""The WITH query by which primacy checks that a statement was routed with a current map."""
 _PSQL_COMMAND = re.compile(rf"{syntax('postgresql').not_code}|(?P<command>\\[^\n]*)", re.DOTALL)
+"""A backslash command of psql. Strings and comments are matched only to skip them."""
 _OWN = re.compile(r"\bprimacy_shard\b|\b_primacy_|'primacy:|\bprimacy\.heartbeat\b")
 """Matches the statements that primacy itself sends."""
 
@@ -59,7 +66,10 @@ class _Record(NamedTuple):
 
 
 def read_statements(path: Path, engine: str) -> Iterator[Sent]:
-    """A log's parameters become literals, and primacy's own statements are left out."""
+    """Yield the statements of a script or a log, without those that primacy itself has sent.
+
+    The parameters that a log shows are put into the statement as literals.
+    """
     try:
         with io.BufferedReader(io.FileIO(path), _HEAD_BYTES) as file:
             head = file.peek(_HEAD_BYTES).decode("utf-8-sig", errors="replace")
@@ -162,6 +172,7 @@ def _without_fence(sql: str) -> str:
     """Undo what the gateway or the driver has added to a statement for a single shard."""
     if (fence := _FENCE.search(sql)) is None:
         return sql
+    # With a comma after it, it had joined the application's own WITH clause, which must stay.
     return (sql[: fence.start()] if fence[1] else "") + sql[fence.end() :]
 
 

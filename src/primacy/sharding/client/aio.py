@@ -118,7 +118,10 @@ class AsyncShardedConnection:
         await self.call(self.blocking.__exit__, kind)
 
     async def call(self, work: Callable[..., T], *arguments: Any, is_statement: bool = False) -> T:
-        """Run `work` in the connection's thread."""
+        """Run `work` in the connection's thread.
+
+        With `is_statement`, cancelling the caller also interrupts it and aborts the transaction.
+        """
         if self._is_closed:
             raise ConnectionClosed("the connection is closed", hint="Open another one.")
         if self._is_busy:
@@ -130,6 +133,7 @@ class AsyncShardedConnection:
         try:
             return await asyncio.shield(waiting)
         except asyncio.CancelledError:
+            # Retrieve a late error, or asyncio would log that nobody has seen it.
             waiting.add_done_callback(lambda done: done.cancelled() or done.exception())
             if is_statement and not self._is_closed:
                 self._cancel(running)

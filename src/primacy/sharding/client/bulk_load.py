@@ -53,10 +53,14 @@ from primacy.sharding.sessions.results import CopyInput
 _TIMELESS_TYPE = re.compile(
     r"(smallint|integer|bigint|numeric|real|double|text|character|boolean|uuid|bytea|json|jsonb)\b"
 )
+"""The types that cannot read an input such as `now` as the current time."""
 
 
 def chunks_of(source: Any, _width: int) -> Iterator[bytes]:
-    """The data of a file or an iterable, in pieces of at most one block."""
+    """Yield the data of a file or an iterable, in pieces of at most one block.
+
+    `_width` is the number of columns, which `load` passes to every source of input.
+    """
     if isinstance(source, str | bytes):
         source = [source]
     elif hasattr(source, "read"):
@@ -72,9 +76,10 @@ def chunks_of(source: Any, _width: int) -> Iterator[bytes]:
 
 
 def load(executor: Executor, sql: str, start: Callable[[int], Iterable[bytes]]) -> int:
-    """Returns the number of rows. `start` takes the number of columns and returns the input.
+    """Run the COPY statement `sql`, and return the number of rows loaded.
 
-    It is called once, when the shards have accepted the statement.
+    `start` takes the number of columns and returns the input. It is called once, when the shards
+    have accepted the statement.
     """
     if (engine := executor.sessions.url.engine) != "postgresql":
         raise refused(f"COPY needs PostgreSQL, and the shards run {engine}", "Use executemany().")
@@ -82,6 +87,7 @@ def load(executor: Executor, sql: str, start: Callable[[int], Iterable[bytes]]) 
         raise refused("only COPY ... FROM STDIN loads rows", "Read rows with a query.")
 
     def attempt() -> int:
+        # Planning any statement yields the context, which has the current map and catalog.
         context = executor.plan("SELECT 1", None).context
         executor.transaction.is_open |= executor.begins_at_write
         with ExitStack() as stack:
@@ -102,6 +108,7 @@ class Loader:
         self._context = context
         self._copy = copy
         self._stack = stack
+        # An unknown table gets an empty relation, so that `begin` lets a shard report the error.
         self._relation = relation = context.catalog.find(copy.schema, copy.table) or Relation("")
         self._table = table = context.table_of(relation)
         self._shards = context.map.shards_of(table)
@@ -136,6 +143,8 @@ class Loader:
         names = ", ".join(map(context.quote, self._names))
         values = ", ".join(["NULL"] * self.width)
         text = f"INSERT INTO {self._copy.table_sql} ({names}) VALUES ({values})"
+        # Planning the equivalent INSERT and finding its effects raise whatever it would be refused
+        # for.
         context.plan(text)
         effects_of(context, text)
         insert = parse_insert(text, top_level(text, context.engine), context.engine)
@@ -152,7 +161,11 @@ class Loader:
         return self._stack.enter_context(SpooledTemporaryFile(BLOCK_BYTES))
 
     def _load_reference(self, chunks: Iterable[bytes]) -> None:
-        """If the copies could read the input differently, they get the first shard's rows."""
+        """Load a reference table, whose copies on all shards must end up equal.
+
+        Normally every shard gets the input. If triggers or a time such as `now` could make them
+        store different rows, only the first shard gets it, and the others get that shard's rows.
+        """
         relation = self._relation
         has_times = not all(_TIMELESS_TYPE.match(each.type) for each in relation.columns)
         may_differ = bool(triggers_of(self._context, relation))
@@ -160,6 +173,7 @@ class Loader:
         end = b""
         for chunk in chunks:
             may_differ |= has_times and bool(RELATIVE_TIME.search(end + chunk))
+            # Keep enough to find a word such as `yesterday` that is divided between two chunks.
             end = (end + chunk)[-10:]
             spool.write(chunk)
         if not may_differ:
@@ -177,13 +191,14 @@ class Loader:
         self._count = write_reference(self._run(), write).rowcount
 
     def _load_blocks(self, chunks: Iterable[bytes]) -> None:
+        """Send each shard its rows, block by block, or at the end if they need one statement."""
         table, relation = self._table, self._relation
         has_key = table.is_sharded and table.key in self._names
         reader = Reader(self._copy.format, self._names.index(table.key) if has_key else 0)
         column = self._context.catalog.column(relation, table.key) if table.is_sharded else None
         router = KeyRouter(self._context.map, table, column, self._copy.format) if column else None
         # Foreign keys are checked and statement triggers run at the end of each statement.
-        is_whole = bool(triggers_of(self._context, relation)) or any(
+        needs_one_statement = bool(triggers_of(self._context, relation)) or any(
             each.parent == table.name for each in relation.foreign_keys
         )
         spools = defaultdict[str, IO[bytes]](self._spool)
@@ -196,7 +211,7 @@ class Loader:
                     block = self._with_defaults(block, reader)
                 parts = self._divided(block, router, reader.line, sent)
                 sent.result()
-                if is_whole:
+                if needs_one_statement:
                     for shard, part in parts.items():
                         spools[shard].writelines(part.chunks())
                 else:
@@ -212,6 +227,7 @@ class Loader:
         if router is None:
             data = [b"".join([each[0] for each in block])]
             return dict.fromkeys(self._shards, CopyInput(data.__iter__, (line - 1).__add__))
+        # A record is a row and its key as it is written. An owner of "" needs the server's cast.
         keys = [each[1] for each in block]
         owners = router.owners(keys)
         if unread := [key for key, shard in owners.items() if not shard]:

@@ -59,6 +59,7 @@ class ShardedConnection:
             self._check_url()
         except PrimacyError as error:
             raise as_database_error(error) from None
+        # It keeps the shard map current, and is None once the connection has been closed.
         self._subscription: Subscription | None = subscription
         self._transaction = self._executor.transaction
         self._control = Control(self._executor)
@@ -168,6 +169,7 @@ class ShardedConnection:
         if self._subscription is not None:
             self._executor.open_query = None  # Its remaining rows are lost.
             self._call(self._executor.sessions.close)
+            # The connections of the commit barrier close when nothing refers to their pool.
             self._executor.snapshots.pool = None
             self._transaction.rollback()
             self._subscription = None
@@ -249,6 +251,7 @@ class ShardedConnection:
             raise exceptions.ProgrammingError(
                 f"the statement is of type {type(sql).__name__}", hint="Pass the SQL as str."
             )
+        # The iterator of an `executemany` is running this statement, which must see its rows.
         if (batches := self._executor.batches) is not None:
             self._call(batches.flush)
         if first_word(sql, self.engine) in CONTROL_WORDS:
@@ -256,6 +259,7 @@ class ShardedConnection:
             if result is not None:
                 result.lastrowid = self._executor.last_rowid
                 return result
+        # The rest is `_run`, written out because every statement passes here.
         if self._subscription is None or not self._calling.acquire(False):  # noqa: FBT003 - as in `_call`.
             raise self._unusable()
         try:
@@ -270,6 +274,7 @@ class ShardedConnection:
         return self._call(self._executor.run_many, sql, rows)
 
     def _run(self, statement: Callable[[], T]) -> T:
+        """Like `_call`, but repeat `statement` if that is safe and a newer map may help."""
         return self._call(lambda: self._executor.run(statement))
 
     def discard(self, result: Result) -> None:
@@ -291,6 +296,10 @@ class ShardedConnection:
         )
 
     def _call(self, work: Callable[..., T], *arguments: Any) -> T:
+        """Run `work` unless the connection is closed or in use by another thread.
+
+        An earlier query whose rows are still arriving gives up its snapshot first.
+        """
         if self._subscription is None or not self._calling.acquire(False):  # noqa: FBT003 - a keyword is slower.
             raise self._unusable()
         try:
@@ -310,6 +319,7 @@ def _cursor_closed() -> Any:
 
 _EMPTY = Result(iter(()))
 _CLOSED: Iterator[Row] = iter(_cursor_closed, None)
+"""The rows of a closed cursor. Every attempt to read one raises an error."""
 
 
 class ShardedCursor:

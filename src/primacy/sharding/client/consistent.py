@@ -46,6 +46,7 @@ from primacy.sqlwire.lexer import first_word
 T = TypeVar("T")
 
 QUICK_S = 0.1
+"""A query that is faster than this may be run twice. See `_alone`."""
 _ONLY_LOCKS = re.compile(
     r"(?is)\s*(?:INSERT|UPDATE|DELETE|REPLACE|SELECT(?!.*\bSELECT\b).*\b(?:UPDATE|SHARE)\b)"
 )
@@ -75,8 +76,13 @@ class ConsistentExecutor(Executor):
         self._requested: list[str] = []
         """The shards that the latest query has read, up to the first that it has read again."""
         self._checked: set[tuple[str, int]] | None = None
-        """The shards and statements of a block that have met no rewritten table, if any could."""
+        """The shards and statement hashes for which a block has ruled out rewritten tables.
+
+        On PostgreSQL, a table that is truncated or rewritten looks empty to an older snapshot. It
+        is None outside a block and on other engines.
+        """
         self._is_on_one_version = False
+        """Whether `on_one_version` is running, so that a nested call adds nothing."""
         self._is_consistent = options.reads == "consistent"
         # A transaction that locks each shard that it reads cannot see half of another one.
         self._locks_shards = DIALECTS[options.url.engine].locks_whole_shard
@@ -116,12 +122,16 @@ class ConsistentExecutor(Executor):
             self.snapshots.align(self.transaction)
 
     def _note_level(self, shard: str) -> None:
-        """The other engines are serializable across shards by their locks."""
+        """Record whether the transaction needs tickets (`tickets.py`) to be serializable.
+
+        Only PostgreSQL does. The other engines are serializable across shards by their locks.
+        """
         if self.sessions.url.engine == "postgresql" and len(self.sessions.map.shards) > 1:
             level = self.snapshots.level(self.transaction, shard)
             self.transaction.needs_tickets = level == "SERIALIZABLE"
 
     def _note_rows_used(self, shard: str, sql: str) -> None:
+        """Record, for the tickets, whether `sql` reads only reference tables or other rows too."""
         participant = self.transaction.enlist(shard)
         if not participant.has_used_own_rows:
             tables = copies_read(cast("Context", self._context), sql) if self._context else set()
@@ -129,7 +139,10 @@ class ConsistentExecutor(Executor):
             participant.has_read_copies |= bool(tables)
 
     def _before_second_shard(self, shard: str, sql: str) -> None:
-        """Two queries for one shard each must agree, as the parts of one query do."""
+        """Align a repeatable transaction before a query takes its snapshot on a second shard.
+
+        Two queries for one shard each must agree, as the parts of one query do.
+        """
         early_snapshots = self.snapshots.early_snapshots
         is_second = (
             early_snapshots and shard not in early_snapshots and not self.transaction.is_aligned
@@ -145,7 +158,10 @@ class ConsistentExecutor(Executor):
             self.snapshots.align_late(self.transaction)
 
     def _before_read(self, shard: str) -> None:
-        """At MySQL's default level, a shard takes its snapshot when it is first read."""
+        """Record an *early snapshot*, which a shard takes by itself when it is first read.
+
+        That happens at the default level of MariaDB and MySQL.
+        """
         transaction = self.transaction
         if transaction.is_aligned or shard in self.snapshots.early_snapshots:
             return
@@ -221,7 +237,7 @@ class ConsistentExecutor(Executor):
             self._is_on_one_version = False
 
     def _consistently(self, query: Callable[[], Result]) -> Result:
-        """Run a query after which the sessions may be needed for writing."""
+        """Run a query on snapshots that agree, and leave the sessions free for writing."""
         transaction = self.transaction
         if was_open := transaction.is_open:
             if self._locks_shards:
@@ -264,6 +280,7 @@ class ConsistentExecutor(Executor):
         a quick query, which may be run twice, with one request to each shard.
         """
         pool = self.snapshots.pool
+        # `pool.quiet` is set if nothing was committed across shards between the last two barriers.
         if plan in self._simple and pool is not None and (stamps := pool.quiet) is not None:
             result = self._observed(plan, query)
             if self._has_one_request_each() and self.snapshots.is_unchanged(stamps):
@@ -298,9 +315,9 @@ class ConsistentExecutor(Executor):
         return super().read(requests, stream=stream)
 
     def _needs_no_snapshot(self, sql: str) -> bool:
-        """A locking read, such as a write makes to compare copies, sees the latest rows.
+        """Whether `sql` is a locking read, which sees the latest rows, after a write.
 
-        Before any write, it counts as a read all the same, so that no restart drops its locks.
+        Before any write it counts as an ordinary read, so that no restart drops its locks.
         """
         if not (sql.endswith(_LOCKING_CLAUSES) and _ONLY_LOCKS.match(sql)):
             return False
@@ -309,7 +326,7 @@ class ConsistentExecutor(Executor):
         return last.end == len(sql) and any(each.has_written for each in participants)
 
     def _on_own_snapshot(self, query: Callable[[], Result]) -> Result:
-        """Like a query without a snapshot, it is repeated after a failover until rows have left."""
+        """Run a query on new snapshots, and again after a failover unless rows have left."""
         deadline_s = monotonic_s() + self.sessions.timeout_s
         while True:
             self.snapshots.open(is_block=False)
@@ -344,6 +361,7 @@ class ConsistentExecutor(Executor):
 
     def _rows(self, first: list[Row], source: Result, query: OpenQuery) -> Iterator[Row]:
         with closing(source):
+            # `_start` consumes this empty row to start the generator.
             yield ()
             yield from first
             try:
@@ -368,7 +386,11 @@ class ConsistentExecutor(Executor):
         return any(not session.has_begun for session in self.sessions.values())
 
     def _check_map(self, error: Error) -> None:
-        """A move that has ended since the snapshot may have dropped tables that the query uses."""
+        """Raise `StaleMap` if the end of a move may have caused `error`.
+
+        `hidden` names the shards with temporary lists of moving keys. Queries read those lists, and
+        the move drops them when it ends.
+        """
         current = self.sessions.map
         for name in current.hidden:
             with suppress(Unavailable):
@@ -399,7 +421,10 @@ class ConsistentExecutor(Executor):
     def _checked_on_shard(
         self, shard: str, sql: str, parameters: Parameters, *, stream: bool
     ) -> Result:
-        """A table cannot be rewritten once the snapshot has used it, so one check is enough."""
+        """Run a query of a block, and raise `TableRewritten` if it has read such a table.
+
+        A table cannot be rewritten once the snapshot has used it, so one check is enough.
+        """
         run = partial(super().on_shard, shard, parameters=parameters, write=False)
         # A stream occupies its connection, so EXPLAIN locks its tables beforehand.
         is_early = stream and first_word(sql, self.sessions.url.engine) in ("SELECT", "WITH")

@@ -41,7 +41,10 @@ CONTROL_WORDS = frozenset(
     {"BEGIN", "START", "COMMIT", "END", "ROLLBACK", "ABORT", "SAVEPOINT", "RELEASE"}
     | {"SET", "RESET", "PRAGMA", "XA", "USE", "DISCARD", ""}
 )
-"""A statement that starts with another word goes straight to the planner."""
+"""A statement that starts with another word goes straight to the planner.
+
+The empty string is for a text that starts with no word, such as an empty statement.
+"""
 
 _PLAIN_FORMS = (
     "Use COMMIT, ROLLBACK, SAVEPOINT, RELEASE, and BEGIN with ISOLATION LEVEL or READ ONLY."
@@ -55,6 +58,7 @@ _MODE = (
 _MODES = f"(?: ,| (?:{_MODE}))*"
 _BEGIN = f"(?:BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?{_NOISE}|START TRANSACTION){_MODES}"
 _ASSIGNMENT = re.compile(r"(?:(?:SESSION|LOCAL) |@ @ (?:(?:SESSION|LOCAL) \. )?)?(\w+) (?:: )?= ")
+"""The start of an assignment to a system variable, such as `SESSION X = ` or `@ @ X : = `."""
 _TRANSACTION_SETTINGS = ("transaction_isolation", "transaction_read_only", "transaction_deferrable")
 _MYSQL_FORMS = re.compile(r"SET (ROLE|NAMES|CHAR(?:ACTER)? ?SET) ")
 """Each of these replaces its own earlier value."""
@@ -68,9 +72,10 @@ class Control:
         self._engine = executor.sessions.url.engine
         self._state = executor.state
         self._is_begun_by_savepoint = False
+        """Whether SAVEPOINT opened the transaction, so that releasing the last one commits it."""
 
     def execute(self, sql: str, parameters: Parameters) -> Result | None:
-        """Returns None if the statement is one for the planner."""
+        """Run a statement of this module's kinds. Returns None if it is one for the planner."""
         parts = list(without_comments(sql, self._engine))
         while parts and parts[-1].text == ";":
             parts.pop()
@@ -109,6 +114,11 @@ class Control:
         self._transaction.modes = ", ".join({mode.split()[0]: mode for mode in modes}.values())
 
     def _transaction_statement(self, text: str, name: str) -> None:
+        """Run BEGIN, COMMIT, ROLLBACK, SAVEPOINT or RELEASE.
+
+        `text` has the statement's words, with `_` for other tokens. `name` is its last token, which
+        names the savepoint if there is one.
+        """
         transaction = self._transaction
         if (
             text == "BEGIN DEFERRED"
@@ -154,6 +164,7 @@ class Control:
             return None
         if name == "foreign_keys" and self._transaction.is_open:
             return Result(iter(()))  # SQLite ignores it inside a transaction.
+        # Only `defer_foreign_keys` ends with the transaction.
         if name != DEFER:
             return self._set_everywhere(name, sql, None)
         self._set_local(sql, None)
@@ -193,6 +204,7 @@ class Control:
             self._state.set(sql, command)
 
     def _set_in_mysql(self, text: str, sql: str, parameters: Parameters) -> None:
+        # Keep only the setting's name: `SET SESSION SQL_MODE = ''` gives `SQL_MODE`.
         name = re.sub(r"^(?:RE)?SET (?:SESSION |LOCAL )?| (?:=|TO) .*", "", text, flags=re.DOTALL)
         form = _MYSQL_FORMS.match(text)
         name = form[1] if form and "=" not in text else name.replace(" . ", ".")
@@ -201,6 +213,7 @@ class Control:
             name, f"{text} {parameters}".upper() if "SQL_MODE" in text else without_strings
         )
         is_list = without_strings.count(" = ") > 1
+        # A parenthesis or a variable may have another value on each shard.
         is_computed = re.search(r"[(@]", without_strings.replace("SET @ @", "")) and name != "ROLE"
         if DIALECTS[self._engine].is_mysql and (
             is_computed or (is_list and not form and "DEFAULT" not in without_strings)
@@ -236,6 +249,7 @@ class Control:
         self._state.copy_variables(shard, list(dict.fromkeys(names)))
 
     def _check_value(self, query: Statement) -> None:
+        """Refuse a value in SET that reads tables or has effects that need one shard."""
         context = query.context
         effects = effects_of(context, query.template.text) or Effects()
         tables = reach(context.catalog, query.template.text).reads

@@ -41,6 +41,7 @@ def repair_copies(
 
 @contextmanager
 def _connect(url: str) -> Iterator[Executor]:
+    """Open an executor whose sessions all print times and floats alike, for the checksums."""
     options = options_of(url, {})
     subscription = subscribe(options.url.store, options.connect_timeout_s)
     executor = Executor(options, subscription.watcher)
@@ -56,6 +57,10 @@ def _connect(url: str) -> Iterator[Executor]:
 
 
 def _tables(run: Run, names: Sequence[str] = (), *, is_locked: bool) -> list[CopiedTable]:
+    """Return the named reference tables, or all, with parents before their children.
+
+    Partitions and SQLite's virtual tables are left out.
+    """
     context = run.context
     references = {
         name: relation
@@ -72,6 +77,7 @@ def _tables(run: Run, names: Sequence[str] = (), *, is_locked: bool) -> list[Cop
 
 
 def _new_run(executor: Executor) -> Run:
+    """Return a `Run` for queries of our own. Planning any statement loads the map and catalog."""
     return Run(executor.plan("SELECT 1", None).context, executor, {})
 
 
@@ -95,6 +101,7 @@ def _count_lasting(table: CopiedTable, first: str, shard: str, original: Counter
             break
         pause(pause_s)
         ours, theirs = (table.checksums(each, keys) for each in (first, shard))
+        # A row that has changed on either shard since the first reading is being written.
         keys = [k for k in keys if (ours[k], theirs[k]) == (original[k], copy[k])]
     return len(keys)
 

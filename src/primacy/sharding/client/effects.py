@@ -36,6 +36,7 @@ def run_with_effects(
     effects: Effects,
     parameters: Parameters,
 ) -> Result:
+    """Run a statement, and take the further steps that its `effects` need."""
     run = Run(statement.context, executor, statement.template.values(parameters))
     transaction = executor.transaction
     if effects.password:
@@ -56,7 +57,9 @@ def run_with_effects(
 
 
 def _use_password(executor: Connection, run: Run, change: NewPassword) -> None:
+    """If the connection's own user has a new plain-text password, use it from the commit on."""
     password = change.value.value(run.values)
+    # An empty name stands for the current user.
     is_own = executor.user() and change.user in ("", executor.user())
     if is_own and isinstance(password, str) and not HASHED.fullmatch(password):
         keep = partial(executor.change_password, password)
@@ -69,6 +72,7 @@ def _use_password(executor: Connection, run: Run, change: NewPassword) -> None:
 def _hold_back(executor: Connection, run: Run, notification: Notification) -> Result:
     """Let a server check the notification and undo it. The commit sends it again."""
     sql = notification.statement
+    # For pg_notify(), the statement yields channels and payloads, which become constants.
     if notification.column:
         rows = list(run.collect([run.execute(sql)]))
         lists = (", ".join(postgresql_literal(row[n] or "") for row in rows) for n in (0, 1))
@@ -76,6 +80,7 @@ def _hold_back(executor: Connection, run: Run, notification: Notification) -> Re
         sql = f"SELECT pg_catalog.pg_notify({', '.join(arguments)}) AS {notification.column}"
     transaction = executor.transaction
     shard = next(iter(transaction.participants), run.context.map.first_shard)
+    # The empty name is that of primacy's own savepoints.
     transaction.savepoint("")
     try:
         with executor.bookkeeping():
@@ -95,6 +100,7 @@ def _run(
     effects: Effects,
     parameters: Parameters,
 ) -> Result:
+    """Run a statement that changes settings, variables, locks, sequences or id counters."""
     template = statement.template
     run = Run(statement.context, executor, template.values(parameters))
     if effects.restarted:
@@ -120,7 +126,10 @@ def _run(
 
 
 def check_effects(state: SessionState, effects: Effects, run: Run, shard: str | None) -> None:
-    """`shard` is the one that can run the whole statement, if there is one."""
+    """Refuse effects that cannot be passed on to the other shards.
+
+    `shard` is the one that can run the whole statement, or None if it needs several.
+    """
     if shard is None and effects.needs_one_shard:
         raise refused(
             "a statement that runs on several shards cannot change settings, variables or locks",
@@ -144,10 +153,14 @@ def _set_sequence(executor: Connection, run: Run, query: str, name: str) -> Resu
 def _restarting_counters(
     executor: Connection, statement: Statement, run: Run, tables: list[str]
 ) -> Result:
-    """Once the schema change has ended, no client can use a block that it reserved before."""
+    """Run a schema change, and restart the id counters of those `tables` that it leaves empty.
+
+    Once the change has ended, no client can use a block of ids that it reserved before.
+    """
     counters = [executor.with_store(partial(ids.counters_of, table=each)) for each in tables]
     result = executor.run_plan(statement, None)
     for table, keys in zip(tables, counters, strict=True):
+        # Planning any statement loads the new catalog, from which the table may be gone.
         if keys and executor.plan("SELECT 1", None).context.catalog.find("", table):
             query = f"SELECT 1 FROM {run.context.quote(table)} LIMIT 1"
             if not list(executor.execute(query, None, stream=False).rows):

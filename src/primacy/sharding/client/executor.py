@@ -61,6 +61,7 @@ class Executor:
         self.transaction = Coordinator(self.sessions, options.deadlock_timeout_s)
         self.router = Router(options.url.engine, memory_bytes=options.query_memory_bytes)
         self.begins_at_write = True
+        """Whether a write opens a transaction, which is the opposite of autocommit mode."""
         self.last_rowid = 0 if options.url.engine == "sqlite" else None
         """On SQLite, `lastrowid` belongs to the connection and outlasts other statements."""
         self.batches: RowBatches | None = None
@@ -68,10 +69,13 @@ class Executor:
         self.state = SessionState(self)
         self._maps = maps
         self._is_planning = False
+        """While true, requests do not make their shard join the transaction."""
         self._context: object = None
+        """The planner's context for the latest statement."""
         self._catalog_readers: dict[str, ShardSession] = {}
         """The sessions that the running planner has opened. See `_planning_session`."""
         self._changed_sessions: set[str] = set()
+        """The shards for which a `setting` block is running."""
         self._effects = WeakKeyDictionary[Statement, Effects | None]()
         self._schema_version = maps.current.schema_version
         self._found_rows = FoundRows(self) if DIALECTS[options.url.engine].is_mysql else None
@@ -80,6 +84,7 @@ class Executor:
         """Call `work` as one statement, again if that is safe and a new map may help."""
         transaction = self.transaction
         sessions = self.sessions
+        # It is set at the first failure, so that a successful statement need not read the clock.
         deadline_s = 0.0
         was_open = transaction.is_open
         had_started = bool(transaction.participants)
@@ -140,7 +145,11 @@ class Executor:
             self.sessions.adopt(latest)
 
     def _follows_moves(self, latest: ShardMap) -> bool:
-        """A shard that the transaction has used cannot have lost rows, since it holds the fence."""
+        """Whether the open transaction can change to `latest`, although rows may have moved.
+
+        It must see the latest rows. A shard that it has used cannot have lost any, since the fence
+        there cannot be raised until the transaction ends.
+        """
         ours = self.sessions.map.shards
         is_same = all(ours[n] == latest.shards.get(n) for n in self.transaction.participants)
         return is_same and self._sees_latest_rows()
@@ -233,7 +242,7 @@ class Executor:
         return plan
 
     def _plan(self, sql: str, parameters: Parameters) -> Statement:
-        """Planning may read the catalog, which must not add a shard to the transaction."""
+        """Plan a statement. Reading the catalog for that adds no shard to the transaction."""
         shard_map = self.sessions.map
         self._is_planning = True
         try:
@@ -336,7 +345,7 @@ class Executor:
     def change_password(self, password: str) -> None:
         self.sessions.change_password(password)
 
-    # The `Shards` interface.
+    # The `Shards` interface. `query/api.py` describes its methods.
 
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:
         send = partial(self._send, write=False, stream=stream)
@@ -394,6 +403,7 @@ class Executor:
                 session.close()
             if is_outermost:  # The application may have given it a value of its own.
                 self._changed_sessions.remove(shard)
+                # The session runs the connection's settings again before its next statement.
                 session.is_configured = False
 
     def atomic(self) -> AbstractContextManager[object]:

@@ -16,12 +16,18 @@ _CALL = re.compile(r"FOUND_ROWS\s*\(\s*\)", re.IGNORECASE)
 
 
 class FoundRows:
+    """Counts the rows with a query of its own, and puts that number in place of FOUND_ROWS()."""
+
     def __init__(self, executor: Connection) -> None:
         self._executor = executor
         self._count: int | None = None
+        """The count of the last query, or None unless that had SQL_CALC_FOUND_ROWS."""
 
     def rewritten(self, sql: str, parameters: Parameters) -> str:
-        """The statement to run instead. Counts the rows if it asks for that."""
+        """Return `sql` without SQL_CALC_FOUND_ROWS, and with FOUND_ROWS() replaced by the count.
+
+        If it had SQL_CALC_FOUND_ROWS, its rows are counted now. Any other query discards the count.
+        """
         if not _MENTION.search(sql):
             if self._count is not None and first_word(sql, self._executor.sessions.url.engine) in (
                 "SELECT",
@@ -40,6 +46,7 @@ class FoundRows:
                 is_counted = True
             elif token.keyword and count is not None and (call := _CALL.match(sql, token.start)):
                 is_alone = re.fullmatch(rf"(?i)\s*SELECT\s+{_CALL.pattern}[\s;]*", sql)
+                # A call that is the whole select list keeps its column name.
                 value = f"{count} AS `{call[0]}`" if is_alone else f"({count})"
                 sql = sql[: token.start] + value + sql[call.end() :]
         if is_counted:
@@ -47,6 +54,7 @@ class FoundRows:
         return sql
 
     def _count_rows(self, statement: Statement, parameters: Parameters) -> int:
+        """Count the rows that the query has without its LIMIT, locking or INTO clause."""
         text = statement.template.text
         found = top_level(text, "mysql")
         end = find(found, "LIMIT", "FOR UPDATE", "FOR SHARE", "LOCK IN", "INTO")

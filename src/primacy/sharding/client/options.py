@@ -8,6 +8,7 @@ from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map.url import ShardedUrl
 
 VALUE_MAX = 86_400
+"""The upper limit of every numeric option. In seconds, it is one day."""
 _IGNORED = ("timeout", "uri", "cached_statements", "check_same_thread")
 """Arguments of `sqlite3.connect` that mean nothing here."""
 
@@ -28,7 +29,10 @@ class Options:
 
 
 def options_of(text: str, given: dict[str, object]) -> Options:
-    """Options that are not known here are passed on to the shards' driver."""
+    """Read the options from the URL `text`, overridden by the keyword arguments in `given`.
+
+    Options that are not known here are passed on to the shards' driver.
+    """
     try:
         url = ShardedUrl.parse(text)
     except Rejected as error:

@@ -21,6 +21,7 @@ from primacy.sharding.query.sql.lexer import (
 from primacy.sharding.sessions.qualified import qualified
 
 ALL = "all"
+"""The name that stands for every setting, as in RESET ALL."""
 IDENTITY = ("session_authorization", "role")
 """RESET ALL leaves these alone. Setting the first one resets the second."""
 
@@ -42,9 +43,11 @@ SELECT n, current_setting(n, true), current_setting('role'), current_schemas(tru
   CASE WHEN strpos(n, '.') = 0 AND current_setting('role') <> 'none'
     THEN (SELECT context <> 'user' FROM pg_settings WHERE lower(name) = n) END
 FROM unnest(ARRAY[{}]::text[]) n""")
+"""See `read_query`. The braces take the settings' names."""
 _DEFINE = qualified("""
 SELECT set_config(n, '', true) FROM unnest(ARRAY[{}]::text[]) n
 WHERE current_setting(n, true) IS NULL""")
+"""Sets each custom setting that the session does not know yet to the empty string."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,7 @@ def command_of(sql: str) -> Command:
     if is_local or (words[:1] == ["SESSION"] and " ".join(words[:2]) not in _FORMS):
         skipped = words[1:2] != ["."]
         rest, words = rest[skipped:], words[skipped:]
+    # Find the end of a dotted name, whose parts alternate with the dots.
     end = 1
     while words[end : end + 1] == ["."]:
         end += 2
@@ -126,6 +130,7 @@ class SettingValues:
         statements += ["RESET ROLE", "RESET ALL"]
         if unset := sorted(self.custom_names - values.keys()):
             statements.append(_DEFINE.format(", ".join(map(postgresql_literal, unset))))
+        # The user and role come last, since they may lack the privilege for the other settings.
         for name in [
             *(n for n in values if n not in IDENTITY),
             *(n for n in IDENTITY if n in values),

@@ -52,6 +52,7 @@ _HELD_LOCKS = qualified(
     " WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
     f" AND (classid::int, objsubid::int) <> ({KEY_LOCK_CLASS}, 2) ORDER BY 1, 2, 3, 4"
 )
+"""The session's advisory locks, except those that primacy takes on shard keys."""
 _MYSQL_LOCKS_MAX = 100
 
 
@@ -76,6 +77,7 @@ class SessionState:
 
         `text` is the statement or the name, in upper case.
         """
+        # A name such as `app.schema` or `@identity` may contain a refused word.
         user_defined_name = (
             r"\w+ ?\. ?\w+" if self._engine == "postgresql" else r"(?<!@ )(?<!@)@ \w+"
         )
@@ -94,6 +96,7 @@ class SessionState:
             )
 
     def check_room(self, name: str) -> None:
+        """Refuse a further setting if the connection already keeps `SETTINGS_MAX`."""
         kept = self._values.values or self._settings
         if len(kept) >= SETTINGS_MAX and not kept.keys() & {name, name.lower()}:
             raise StatementRefused(
@@ -107,9 +110,11 @@ class SessionState:
         self._settings.pop(name, None)
         self._settings[name] = (sql, parameters)
         self._sessions.settings[:] = self._settings.values()
-        self._reconfigure("" if "LOCK_WAIT_TIMEOUT" in name else source)  # Ours has to follow it.
+        # primacy's own lock timeout has to be set again after this one, also on `source`.
+        self._reconfigure("" if "LOCK_WAIT_TIMEOUT" in name else source)
 
     def _reconfigure(self, source: str) -> None:
+        """Make every session but that of `source` run the settings before its next statement."""
         for shard, session in self._sessions.items():
             session.is_configured &= shard == source
 
@@ -145,7 +150,10 @@ class SessionState:
                     self._change(key, Value(text), sql, "", is_local=True)
 
     def _run_once(self, sql: str, names: tuple[str, ...]) -> tuple[str, list[Row]]:
-        """Returns the shard on which it has stayed in effect, if any, and the new values."""
+        """Run SET or RESET on one shard, and read the values of `names` there.
+
+        Returns that shard, or "" if the statement was undone there, and the rows of `read_query`.
+        """
         transaction = self._transaction
         statements = [sql, settings.read_query(names)]
         shard = self.any_shard()
@@ -218,7 +226,10 @@ class SessionState:
         self._reconfigure(source)
 
     def check_value(self, name: str, value: str) -> None:
-        """Refuse a value that the server has accepted. Both are in lower case."""
+        """A hook in which a subclass can refuse a value that the server has accepted.
+
+        The name and the value are in lower case.
+        """
 
     def _note_schemas(self, schemas: str) -> None:
         """Called with the schemas in which names are now looked up, or "" if they are unknown."""
@@ -315,5 +326,6 @@ class SessionState:
 
 def _lock_call(high: int, low: int, keys: int, is_shared: bool) -> str:  # noqa: FBT001 - a row.
     """Return the call that takes the lock which a row of `_HELD_LOCKS` describes."""
+    # A lock has either two 32-bit keys, or one 64-bit key that pg_locks shows in halves.
     arguments = f"{high}, {low}" if keys == 2 else f"'{high << 32 | low & 0xFFFFFFFF}'::bigint"
     return f"pg_catalog.pg_advisory_xact_lock{'_shared' if is_shared else ''}({arguments})"

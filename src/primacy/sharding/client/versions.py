@@ -8,6 +8,9 @@ undone and runs once more while it holds the barrier.
 If all those tables are reference tables, only a write to one of them counts as a change. Otherwise
 any commit across shards does. A statement that runs twice also draws sequence values twice. It
 fails with `Conflict` if the servers release the barrier and another transaction commits.
+
+The *commit barrier* (`transactions/barrier.py`) holds back commits across shards. On some engines,
+each shard has a *stamp* that changes with every such commit.
 """
 
 from collections.abc import Callable, Sequence
@@ -58,7 +61,11 @@ class OneVersion:
             )
 
     def _repeat(self, statement: Callable[[], Result]) -> Result:
-        """It is called again if the barrier was lost, when its writes are still in place."""
+        """Run the statement for the second time, under the barrier.
+
+        If the barrier is lost, this is called again while the statement's writes are still in
+        place. It then fails instead of writing twice.
+        """
         if self._is_repeated:
             raise VersionsDiffer(self._tables)
         self._is_repeated = True
@@ -82,7 +89,10 @@ class OneVersion:
         return lambda barrier: barrier.has_decided_since(began_s, self._executor.transaction.name)
 
     def _write_counts(self, barrier: Barrier) -> list[list[Row]]:
-        """The row that the writers of a reference table lock also counts their writes."""
+        """Read on each shard how often each reference table has been written.
+
+        The writers of such a table lock a row among the decisions, and count in its `decided_s`.
+        """
         ids = ", ".join(f"'{lock_id(each.name)}'" for each in self._tables)
 
         def read(shard: str) -> list[Row]:

@@ -2,6 +2,9 @@
 
 The catalog is everything that decides what a statement does or who may run it. The first shard has
 the original. `base.py` defines what an engine supplies.
+
+A `Difference` has the first shard's entry as `wanted` and the other shard's as `actual`, either of
+which may be missing. An entry `is_right` if it is a role, an owner or a privilege.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -64,9 +67,9 @@ def copy_catalog(original: Dump, new: Dump, report: Callable[[str], None]) -> No
     for _ in range(COPY_ROUNDS):
         if not (differing := new.compare(original)):
             return
-        if foreign := [each for each in differing if each.actual and not each.entry.is_right]:
+        if conflicting := [each for each in differing if each.actual and not each.entry.is_right]:
             hint = f"Drop these objects on {new.shard}, or add an empty database instead."
-            raise drift_error(described(foreign), hint)
+            raise drift_error(described(conflicting), hint)
         steps = in_order(differing)
         for part in (
             [s for s in steps if s.is_for_roles],
@@ -78,13 +81,19 @@ def copy_catalog(original: Dump, new: Dump, report: Callable[[str], None]) -> No
 
 
 def check_effect(dump: Dump, remaining: list[Difference]) -> None:
-    """PostgreSQL only warns of a GRANT or REVOKE on an object that the user does not own."""
+    """Raise `Rejected` if rights still differ after their statements have run without an error.
+
+    PostgreSQL only warns of a GRANT or REVOKE on an object that the user does not own.
+    """
     if steps := in_order([each for each in remaining if each.entry.is_right]):
         raise needs_administrator(dump, steps, Rejected("its statements had no effect", hint=""))
 
 
 def _run_each(dump: Dump, steps: list[Step], report: Callable[[str], None]) -> None:
-    """Keep what succeeds, so that an administrator has to run only the rest."""
+    """Run each step in its own transaction, and raise at the end if any has failed.
+
+    What succeeds is kept, so that an administrator has to run only the rest.
+    """
     failures: list[tuple[Step, Rejected]] = []
     for number, step in enumerate(steps):
         report(f"{dump.shard}: copied {number:,} of {len(steps):,} parts of the catalog")

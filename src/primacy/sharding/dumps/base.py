@@ -44,6 +44,7 @@ class Entry:
     role: str = ""
     """The role that it describes. Roles that the first shard does not use are not compared."""
     kind: str = ""
+    """The engine's own word for it, such as "VIEW", by which its `Dump` chooses statements."""
     secret: str = field(default="", repr=False)
     """What replaces `PASSWORD` in its statements, if the registered user may read that."""
 
@@ -80,6 +81,7 @@ class Difference:
     wanted: Entry | None
     actual: Entry | None
     first: str
+    """The name of the first shard. `shard` is that of the one that differs."""
     shard: str
     before: Sequence[str]
     """The statements that remove the shard's own version."""
@@ -111,7 +113,10 @@ def in_order(differing: Sequence[Difference]) -> list[Step]:
 
 
 def by_label(entries: Iterable[Entry]) -> dict[str, Entry]:
-    """Two objects can have one label if their names contain dots or spaces."""
+    """Index entries by label, adding an apostrophe to a label that is already taken.
+
+    Two objects can have one label if their names contain dots or spaces.
+    """
     labelled: dict[str, Entry] = {}
     for each in entries:
         label = each.label
@@ -143,6 +148,7 @@ class Dump(ABC):
                     self.session.execute(sql)
 
     def _prepared(self, step: Step) -> list[str]:
+        """Return the statements to run for a step. An engine may add its own around them."""
         return step.executable()
 
     @abstractmethod
@@ -177,6 +183,7 @@ def compared(
     """List how `copy` differs from the shard named `first`. The mappings are keyed by label."""
     roles = {"", *(each.role for each in wanted.values())}
     differing = []
+    # The first shard's entries in their order, followed by those that only the copy has.
     for label, entry in ({**wanted, **actual} | dict(wanted)).items():
         on_first, on_copy = wanted.get(label), actual.get(label)
         change: tuple[Sequence[str], Sequence[str]]

@@ -31,7 +31,9 @@ SELECT trigger_name, action_timing, event_manipulation, event_object_table, acti
 FROM information_schema.triggers WHERE trigger_schema = database() ORDER BY action_order"""
 _NAME = "`(?:[^`]|``)*`"
 _DEFINER = re.compile(rf"^CREATE (?:ALGORITHM=\w+ )?(DEFINER={_NAME}(?:@{_NAME})? )")
+"""Captures a clause such as "DEFINER=`app`@`%` " at the start of a CREATE statement."""
 _GUARD = re.compile(rf"{GUARD_LABEL}: BEGIN SIGNAL [^;]*; (.*)\n; END$", re.DOTALL)
+"""The block that a guard has put around a routine. It captures the original body."""
 
 
 class MySqlDump(Dump):
@@ -46,6 +48,7 @@ class MySqlDump(Dump):
         default = [f"ALTER DATABASE COLLATE {collation}"]
         objects = [self._object(*row) for row in self.session.query(_OBJECTS) if _is_users(row[1])]
         self._objects = [
+            # This phase makes it precede the objects, which take their defaults from it.
             Entry("default collation", collation, default, Phase.ROLE_PROPERTY),
             *(each for each in objects if each.kind != "VIEW"),
             *_by_dependency([each for each in objects if each.kind == "VIEW"]),
@@ -71,6 +74,7 @@ class MySqlDump(Dump):
         if kind in ("TABLE", "SEQUENCE"):
             sql = row[1].replace(f"nextval({self._database}.", "nextval(")
             return Entry(label, _comparable_table(sql), ["SET sql_mode = ''", sql], kind=kind)
+        # SHOW CREATE VIEW has no column for the SQL mode.
         mode, sql, _, collation = ("", *row[1:4]) if kind == "VIEW" else row[1:5]
         if sql is None:
             return Entry(label, "code that the registered user may not see", (), kind=kind)
@@ -110,6 +114,7 @@ class MySqlDump(Dump):
                 create=list(map(renamed, each.create)),
             )
             for each in self._accounts
+            # `other` has a note if its accounts could not be read.
             if not other.notes and each.role != other._user
         ]
         return [*self._objects, *accounts]
@@ -149,7 +154,11 @@ def _is_users(name: str) -> bool:
 
 
 def _comparable_table(sql: str) -> str:
-    """Leave out what depends on the table's history and rows."""
+    """Remove from CREATE TABLE what depends on the table's history and rows.
+
+    That is the AUTO_INCREMENT value, character sets and collations that are implied, and the order
+    of keys and constraints, whose lines start with a keyword instead of a quoted name.
+    """
     sql = re.sub(r"(?m)^(\) ENGINE=\w+) AUTO_INCREMENT=\d+", r"\1", sql)
     sql = re.sub(r" CHARACTER SET \w+(?= COLLATE )", "", sql)
     if default := re.search(r"(?m)^\) ENGINE=.* COLLATE=(\w+)", sql):
@@ -160,7 +169,7 @@ def _comparable_table(sql: str) -> str:
 
 
 def _by_dependency(views: list[Entry]) -> Iterator[Entry]:
-    """A view comes after those that it mentions."""
+    """Order the views so that each comes after those that it mentions."""
     pending = {f"`{each.label.removeprefix('view ')}`": each for each in views}
     while pending:
         name = min(pending, key=lambda view: sum(other in pending[view].text for other in pending))

@@ -25,15 +25,18 @@ _PARTIAL_REVOKE = re.compile(r"REVOKE (.*) FROM (.*)")
 _LOGIN_OPTIONS = re.compile(
     r" (?:IDENTIFIED|REQUIRE|WITH(?= MAX_)) .*?(?= WITH GRANT OPTION|$)|(?<= GRANT OPTION) MAX_.*"
 )
-"""MariaDB repeats them in an account's first grant."""
+"""The password, TLS options and limits, which MariaDB repeats in an account's first grant."""
 _SECRET = re.compile(r"(?:(?<= AS )|(?<= PASSWORD )|(?<= USING ))(?:0x\w+|'[^']*')")
+"""The password hash in SHOW CREATE USER, as in `IDENTIFIED BY PASSWORD '*1A2B'`."""
 _DEFAULT_ROLES = re.compile(rf" DEFAULT ROLE {_ACCOUNT}(?:, ?{_ACCOUNT})*")
 _OPTIONS = re.compile(r" ((?:REQUIRE |WITH MAX_|ACCOUNT |PASSWORD EXPIRE).*?)(?: ATTRIBUTE '.*)?$")
+"""The options at the end of SHOW CREATE USER, such as `REQUIRE SSL ACCOUNT LOCK`."""
 _RESETS = {
     "REQUIRE ": "REQUIRE NONE",
     "ACCOUNT ": "ACCOUNT UNLOCK",
     "PASSWORD EXPIRE ": "PASSWORD EXPIRE DEFAULT",
 }
+"""By the start of an option, the clause that restores its default."""
 _LIMIT = re.compile(r"\b(?:MAX_\w+|FAILED_LOGIN_ATTEMPTS|PASSWORD_LOCK_TIME)\b")
 
 
@@ -51,6 +54,7 @@ def read_accounts(
         default_roles = ""
         if account == user:
             continue
+        # An account without a host is one of MariaDB's roles.
         if host:
             entry, default_roles = _user(
                 account, session.query(f"SHOW CREATE USER {account}")[0][0]
@@ -80,6 +84,7 @@ def _user(account: str, sql: str) -> tuple[Entry, str]:
 
 
 def _right(account: str, line: str, database: str) -> Entry | None:
+    """Return the entry for a line of SHOW GRANTS, or None if it does not concern `database`."""
     sql = _LOGIN_OPTIONS.sub("", line)
     change = _GRANT.fullmatch(sql) or _PARTIAL_REVOKE.fullmatch(sql)
     if sql.startswith("SET DEFAULT ROLE "):
@@ -120,12 +125,17 @@ def removal(entry: Entry) -> list[str]:
         return revoke
     if revocation := _PARTIAL_REVOKE.fullmatch(entry.text):
         return [f"GRANT {revocation[1]} TO {revocation[2]}"]
+    # SET DEFAULT ROLE ends in `TO account` on MySQL, and in `FOR account` on MariaDB.
     preposition = entry.text.removesuffix(entry.role).split()[-1]
     return [f"SET DEFAULT ROLE NONE {preposition} {entry.role}"]
 
 
 def alter_user(wanted: Entry, actual: Entry) -> list[str]:
-    """SHOW CREATE USER leaves out the options that have their defaults, so those are reset."""
+    """Return the statements that give an account the options of `wanted`.
+
+    SHOW CREATE USER leaves out options that have their defaults, so one that only `actual` shows is
+    reset.
+    """
     limits = (name for name in _LIMIT.findall(actual.text) if name not in wanted.text)
     options = [
         wanted.text,

@@ -90,6 +90,7 @@ class PostgresDump(Dump):
         return [*postgresql_text.parse(self._text, user, theirs.user), *self._key_triggers, *roles]
 
     def is_equivalent(self, wanted: Entry, actual: Entry) -> bool:
+        # Roles, owners and privileges are equal only if their texts are.
         if wanted.is_right:
             return False
         if postgresql_text.canonical(wanted.text) == postgresql_text.canonical(actual.text):
@@ -99,7 +100,10 @@ class PostgresDump(Dump):
         return False
 
     def _read_back(self, view: Entry) -> list[str]:
-        """A view's query can change when it is read back, so let the server do that to both."""
+        """Return the view's definition as the server prints it after parsing it once more.
+
+        A view that was created from a dump can print differently from its original.
+        """
         sql, *rest = view.create
         parts = top_level(sql, "postgresql")
         start = parts[find(parts, "AS")].start
@@ -123,6 +127,7 @@ class PostgresDump(Dump):
         if wanted.kind == "ACL":
             extra = [each for each in actual.create if each not in wanted.create]
             return self.removal(Entry("", "", extra, kind="ACL")), wanted.create
+        # A routine's `kind` goes on with its signature.
         if wanted.kind.startswith(("FUNCTION ", "PROCEDURE ")) or wanted.kind == "VIEW":
             sql, *rest = wanted.create
             return (), [sql.replace("CREATE", "CREATE OR REPLACE", 1), *rest]

@@ -32,7 +32,10 @@ WITH RECURSIVE used (oid) AS (
 SELECT rolname, oid IN (TABLE used), rolname = current_user,
   jsonb_strip_nulls(to_jsonb(r) - '{{oid,rolname,rolpassword,rolconfig}}'::text[])
 FROM pg_roles r WHERE rolname !~ '^(pg_|primacy_(agent$|node_))' ORDER BY 1"""
-"""For each role: its name, whether it is used, whether it is the current user, its attributes."""
+"""For each role: its name, whether it is used, whether it is the current user, its attributes.
+
+Objects with an OID below 16384 are built in.
+"""
 _MEMBERS = """
 SELECT pg_get_userbyid(member), pg_get_userbyid(roleid), bool_or(admin_option),
   bool_or((to_jsonb(m) -> 'inherit_option')::bool), bool_or((to_jsonb(m) -> 'set_option')::bool)
@@ -59,6 +62,7 @@ FROM (SELECT 'DATABASE', '', datdba, coalesce(datacl, acldefault('d', datdba))
 WHERE grantee <> owner AND (kind, grantee, privilege_type) <> ('TABLE', 0, 'SELECT')
 GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4"""
 _PARAMETERS = "UNION ALL SELECT 'PARAMETER', parname, 10, paracl FROM pg_parameter_acl"
+"""Privileges on settings, from PostgreSQL 15 on. The bootstrap superuser, 10, is their owner."""
 _ATTRIBUTES = {
     "rolsuper": "SUPERUSER",
     "rolinherit": "INHERIT",
@@ -198,9 +202,14 @@ def _member(names: Names, first_user: str, member: str, *grant: Any) -> Entry | 
 
 
 def _setting(names: Names, role: str, is_local: bool, assignment: str) -> Entry:  # noqa: FBT001 - a row.
+    """Return the entry of a default such as `work_mem=8MB`.
+
+    An empty `role` means all roles, and `is_local` limits it to the current database.
+    """
     name, _, value = assignment.partition("=")
     items = [value]
     if _LIST_SETTING.fullmatch(name):
+        # Split `"$user", public` into its items, each of which needs quotes of its own.
         listed = re.findall(r'"((?:[^"]|"")*)"|([^,\s]+)', value)
         items = [quoted.replace('""', '"') or plain for quoted, plain in listed] or [""]
     target = f"ROLE {_name(role) if role else 'ALL'}"
@@ -214,6 +223,7 @@ def _setting(names: Names, role: str, is_local: bool, assignment: str) -> Entry:
 
 
 def _privilege(names: Names, kind: str, name: str, role: str, *grant: Any) -> Entry:
+    """Return the entry of a privilege. An empty `name` is the database, and `role` PUBLIC."""
     privilege, is_grantable = grant
     target = f"{kind} {name or _name(names.database)}"
     sql = f"GRANT {privilege} ON {target} TO {_name(role) if role else 'PUBLIC'}"

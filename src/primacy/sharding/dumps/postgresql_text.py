@@ -27,6 +27,7 @@ ENGINE = "postgresql"
 
 _HEADER = re.compile(r"-- Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: (.*)")
 _LAST_LINE = re.compile(r"\n\\unrestrict \w+\s*\Z")
+"""Newer versions of pg_dump end with a psql command that has a random key."""
 _NAME = rf"(?:{syntax(ENGINE).quoted_name}|[^\s.\"]+)"
 _PATH = rf"{_NAME}(?:\.{_NAME})*"
 _OWNER = re.compile(rf"ALTER (.*) OWNER TO ({_NAME})", re.DOTALL)
@@ -86,6 +87,7 @@ def _is_own(name: str, kind: str, schema: str) -> bool:
 
 
 def _entries(name: str, kind: str, schema: str, owner: str, parts: list[str]) -> Iterator[Entry]:
+    """Yield the entries for one object of the dump, whose statements are `parts`."""
     prefix = "" if schema in ("public", "-") else f"{schema}."
     if kind in ("ACL", "DEFAULT ACL", "COMMENT"):
         word, _, rest = name.partition(" ")
@@ -195,6 +197,10 @@ def canonical(sql: str) -> str:
 
 
 def _flattened(items: list[str]) -> list[str]:
+    """Rewrite the items of one pair of parentheses, in which each inner pair is one item.
+
+    `(a AND b) AND c` loses its parentheses, and `(ARRAY [x])::t[]` becomes `ARRAY [(x)::t]`.
+    """
     if len(items) > 2 and items[1] in ("AND", "OR") and items[0].startswith("("):
         inner = top_level(items[0][1:-1], ENGINE)
         if _has_keyword(inner, items[1]):
@@ -204,6 +210,7 @@ def _flattened(items: list[str]) -> list[str]:
             end = items.index("[", index) if "[" in items[index:] else index
             if end > index and item.endswith("])"):
                 name = " ".join(items[index + 2 : end])
+                # The slice removes "(ARRAY [" and "])".
                 elements = (f"({each}) :: {name}" for each in split_list(item[8:-2], ENGINE))
                 array = f"ARRAY [ {' , '.join(elements)} ]"
                 return [*items[:index], array, *_flattened(items[end + 2 :])]
@@ -211,5 +218,6 @@ def _flattened(items: list[str]) -> list[str]:
 
 
 def _has_keyword(parts: list[Token], word: str) -> bool:
+    """Whether `word` joins the parts, as opposed to being inside a CASE or a subquery."""
     is_case = any(each.keyword in ("CASE", "SELECT") for each in parts)
     return not is_case and any(each.keyword == word for each in parts)

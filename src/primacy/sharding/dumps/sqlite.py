@@ -13,6 +13,7 @@ ORDER BY type <> 'table', rowid"""
 class SqliteDump(Dump):
     def read(self) -> None:
         tables = self.session.query("PRAGMA table_list")
+        # Shadow tables hold a virtual table's data, and are created and dropped with it.
         shadows = {row[1] for row in tables if row[2] == "shadow"}
         self._entries = [
             Entry(f"{kind} {name}", sql, [sql], kind=kind)
@@ -24,5 +25,6 @@ class SqliteDump(Dump):
         return self._entries
 
     def removal(self, entry: Entry) -> Sequence[str]:
+        """Drop an index, a view or a trigger. A table is never dropped, since it may have rows."""
         name = self.session.quote(entry.label.partition(" ")[2])
         return () if entry.kind == "table" else [f"DROP {entry.kind.upper()} IF EXISTS {name}"]

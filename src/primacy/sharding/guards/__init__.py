@@ -55,6 +55,7 @@ def update_guards(control: Control, catalog: Catalog, shard_map: ShardMap) -> bo
         if table.scheme == "unsharded" and not relation.is_of_extension
     ]
     may_create = not shard_map.job and control.call(are_supported(control.store))
+    # The first shard holds the rows, and so has no guards.
     for shard in list(shard_map.shards)[1:]:
         control.retry(partial(_update, control, shard, catalog, unsharded, may_create=may_create))
     copied = [control.retry(partial(_copy_code, control, s, catalog)) for s in shard_map.shards]
@@ -67,12 +68,14 @@ def _guards(control: Control, shard: str) -> Guards:
 
 
 def _copy_code(control: Control, shard: str, catalog: Catalog) -> bool:
+    """On MariaDB and MySQL, store the code of triggers where every user's planner can read it."""
     return _guards(control, shard).copy_hidden_code(catalog)
 
 
 def _update(
     control: Control, shard: str, catalog: Catalog, tables: list[Relation], *, may_create: bool
 ) -> None:
+    """Give one shard a guard for each of the unsharded `tables`, and drop its other guards."""
     guards = _guards(control, shard)
     wanted = {(each.name, guard_name(each)): each for each in tables}
     existing = guards.existing()
@@ -91,6 +94,7 @@ def _update(
 
 
 def _run(control: Control, shard: str, sql: str) -> None:
+    """Run a guard's DDL, with a short wait for its lock."""
     with control.locking(shard) as session, session.transaction():
         session.lock_timeout_s = LOCK_WAIT_S
         session.execute(sql)

@@ -1,4 +1,8 @@
-"""What each engine supplies for guards."""
+"""What each engine supplies for guards.
+
+An unsharded table exists on every shard, but has its rows on the first. A *guard* makes another
+shard refuse the use of its empty copy.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection
@@ -10,7 +14,10 @@ from primacy.sqlwire.shards import GUARD_PREFIX
 
 
 def guard_name(relation: Relation) -> str:
-    """It changes when the table is renamed or attached, so that the guard is then replaced."""
+    """Name the table's guard by a hash of the table's name and that of its partitioned parent.
+
+    The name changes when the table is renamed or attached, so that the guard is then replaced.
+    """
     return GUARD_PREFIX + sha256(repr((relation.name, relation.parent)).encode()).hexdigest()[:24]
 
 

@@ -1,4 +1,7 @@
-"""Stores the declarations of routines on a shard, where routers read them with the catalog."""
+"""Stores the declarations of routines on a shard, where routers read them with the catalog.
+
+A *declaration* is the user's promise about which rows a routine uses (`admin/routines.py`).
+"""
 
 from collections.abc import Iterable
 from dataclasses import astuple
@@ -8,6 +11,7 @@ from primacy.sharding.sessions import ShardSession
 
 
 def store_declarations(session: ShardSession, declarations: Iterable[RoutineDeclaration]) -> None:
+    """Replace all of the shard's declarations, creating their table if necessary."""
     is_postgresql = session.engine == "postgresql"
     table = f"primacy_shard.{ROUTINES_TABLE}" if is_postgresql else ROUTINES_TABLE
     create = (

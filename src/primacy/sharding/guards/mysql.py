@@ -43,12 +43,16 @@ class MySqlGuards(TriggerGuards):
     def update_routines(
         self, first: ShardSession, catalog: Catalog, tables: Collection[str], *, may_create: bool
     ) -> None:
-        """The first shard has the original text, so an interrupted change can be repeated."""
+        """Guard the routines that name one of `tables`, and remove the guard from the others.
+
+        The original text comes from the `first` shard, so an interrupted change can be repeated.
+        """
         if not catalog.routines:
             return
         may_create = may_create and bool(self.session.query(_KEEPS_GRANTS)[0][0])
         bodies_here = {(kind, name): code for kind, name, code in self.session.query(_ROUTINES)}
         for kind, name, original in first.query(_ROUTINES):
+            # The tables that the routine names and whose rows are not on this shard.
             absent = sorted(named(catalog, original).reads.keys() & tables)
             code = bodies_here.get((kind, name))
             if code is not None and without_guard(code) != original:

@@ -1,6 +1,7 @@
 """Guards that are triggers, which refuse inserts.
 
-The SQLite server also refuses every other statement on a table that has one.
+A *guard* keeps an unsharded table from being used on a shard that does not hold its rows. The
+SQLite server also refuses every other statement on a table that has one.
 """
 
 from primacy.sharding.guards.base import Guards, guard_name
@@ -15,7 +16,9 @@ def guard_message(table: str) -> str:
 
 class TriggerGuards(Guards):
     _triggers: str
+    """A query for the table and the name of every trigger."""
     _action: str
+    """The trigger's body, with braces in place of the error message."""
 
     def existing(self) -> dict[tuple[str, str], str]:
         return {

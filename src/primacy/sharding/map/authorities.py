@@ -18,11 +18,15 @@ _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[\w+/=\s]*-----END CERTI
 
 
 def authority_file(url: str) -> str:
+    """Return the path of the CA file in a shard's URL, or "" if it names none."""
     return parse_qs(url.partition("?")[2]).get("sslrootcert", [""])[0]
 
 
 def _certificates_of(shard: Shard) -> bytes:
-    """Only its certificates, since a PEM file can also hold keys. Empty if there are too many."""
+    """Read the certificates from the shard's CA file, without any keys that it also holds.
+
+    The result is empty if the file is missing or the certificates exceed `AUTHORITY_BYTES_MAX`.
+    """
     path = Path(authority_file(shard.url))
     text = path.read_bytes() if path.is_file() else b""
     certificates = b"".join(_CERTIFICATE.findall(text))

@@ -42,11 +42,14 @@ FOLDABLE = re.compile(
 """The characters whose folding is tested against the case-insensitive collations of the servers."""
 
 _KANA = dict(zip("ぁぃぅぇぉっゃゅょゎゕゖ", "あいうえおつやゆよわかけ", strict=True))
+"""The small hiragana, each with its ordinary form."""
 _VARIANTS = {
     ord("æ"): "ae",
     ord("œ"): "oe",
     **dict(zip(map(ord, "ðđħıłøґ"), "ddhilo\u0433", strict=True)),
+    # Hebrew's final letters, each of which directly precedes its ordinary form.
     **{final: chr(final + 1) for final in (0x5DA, 0x5DD, 0x5DF, 0x5E3, 0x5E5)},
+    # Hiragana, and the katakana 0x60 above them, become hiragana of ordinary size.
     **{n + shift: _KANA.get(chr(n), chr(n)) for n in range(0x3041, 0x3097) for shift in (0, 0x60)},
 }
 """Letters that some collation equates with others, although Unicode does not decompose them."""
@@ -74,6 +77,7 @@ def fold(text: str, folding: Folding) -> str:
     if folding == "exact":
         return text
     if folding == "ascii":
+        # NOCASE stops comparing at a NUL. `bytes.lower` changes only ASCII letters.
         return text.partition("\0")[0].encode().lower().decode()
     if folding == "padded":
         return text.rstrip(" ")
@@ -84,6 +88,7 @@ def fold(text: str, folding: Folding) -> str:
 
 @lru_cache(maxsize=8192)
 def _base(character: str, folding: Folding) -> str:
+    """Return a character in lower case and without its accents."""
     if not FOLDABLE.match(character):
         raise ValueError(f"the character U+{ord(character):04X} needs a binary collation")
     if character == "ß" and folding == "general":

@@ -18,7 +18,10 @@ SCHEMA_SHARE = 0.9
 
 
 class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
-    """Earlier releases need `id` and `engine` to report that they do not know the format."""
+    """The fields that both stored forms share, and in the compressed form the map itself.
+
+    Earlier releases need `id` and `engine` to report that they do not know the format.
+    """
 
     format: int = 1
     id: str
@@ -55,7 +58,7 @@ def encode_map(shard_map: ShardMap, share: float = 1.0) -> bytes:
 
 @lru_cache(maxsize=1)
 def decode_map(value: bytes) -> ShardMap:
-    """A process reads one version many times, so the result is shared and must not be changed."""
+    """Decode either form of a map. The result is cached, so the caller must not change it."""
     try:
         envelope = from_json(value, _Envelope)
         if envelope.format > COMPRESSED_FORMAT:

@@ -24,6 +24,7 @@ KEY_BYTES_MAX = 4096
 SESSION_IS_IN_UTC = ContextVar("session_is_in_utc", default=True)
 """If false, only a server can tell which instant a time without an offset stands for."""
 _EXPONENT_MAX = 4999
+# The first byte of an encoded key. Their order puts numbers before text, and text before bytes.
 _NEGATIVE = b"1"
 _ZERO = b"2"
 _POSITIVE = b"3"
@@ -115,6 +116,7 @@ def key_type(engine: str, declared: str, collation: str) -> KeyType:
     """Describe a column as a key. Raises `Rejected` if it cannot be one."""
     declared = declared.lower()
     if DIALECTS[engine].has_dynamic_types:
+        # SQLite's rule for text affinity.
         is_text = "int" not in declared and re.search("char|clob|text", declared)
         return KeyType("text" if is_text else "dynamic", folding_of(engine, declared, collation))
     name = re.sub(r"\(.*\)", "", declared)
@@ -128,6 +130,7 @@ def key_type(engine: str, declared: str, collation: str) -> KeyType:
         )
     if kind == "text":
         return KeyType(kind, folding_of(engine, name, collation))
+    # An integer or numeric(10) keeps no fractional digits, and numeric(10, 2) keeps two.
     if kind == "number" and declared != "numeric":
         return KeyType(kind, scale=sizes[1] if len(sizes) == 2 else 0)
     if sizes and name != "varbinary":
@@ -137,6 +140,7 @@ def key_type(engine: str, declared: str, collation: str) -> KeyType:
 
 def encode_digits(numbers: Iterable[bytes]) -> list[bytes]:
     """What `encode` gives for positive integers of up to 19 digits without leading zeros."""
+    # For each number of digits, the sign and exponent with which the encoding starts.
     heads = [_ordered(b"1", count - 1, is_negative=False)[:-1] for count in range(20)]
     return [heads[len(each)] + each.rstrip(b"0") for each in numbers]
 

@@ -29,6 +29,7 @@ class Shard(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     """The cluster's URL without a password. `ShardedUrl.shard_url` completes it."""
     sealed_password: bytes = b""
+    """The password, encrypted with the key in the sharded database's URL."""
     is_single_node: bool = False
     """The cluster has no replica, so no failover can lose a commit."""
 
@@ -72,6 +73,7 @@ class Table(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
         return bool(self.keyspace)
 
     def position(self, value: object) -> bytes:
+        """Return a key's position: its encoding, after its hash unless the scheme is ordered."""
         if self.key_type is None:
             raise NotFound(f"the table {self.name} has not been created", hint="Create it first.")
         encoded = self.key_type.encode(value)
@@ -131,6 +133,7 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Random and permanent. It tells sharded databases apart."""
     engine: str
     version: int = 0
+    """Raised with every change. Shards refuse statements that were routed with too old a one."""
     schema_version: int = 0
     """Raised when a table or its declaration changes."""
     shards: dict[str, Shard] = {}
@@ -215,9 +218,11 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.hidden.get(shard, {}).get(table.name)
 
     def _is_in_key_order(self, table: Table) -> bool:
+        """Whether the database orders the table's keys as their positions are ordered."""
         if table.scheme not in ORDERED_SCHEMES or table.key_type is None:
             return False
         if not DIALECTS[self.engine].has_dynamic_types:
             return table.key_type.kind in ("number", "date", "time", "instant")
         declared = next(each.type for each in table.columns if each.name == table.key).lower()
+        # In SQLite, such a column converts nothing, so '7' sorts as text but is placed as a number.
         return declared not in ("", "any") and "blob" not in declared

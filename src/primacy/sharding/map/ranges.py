@@ -15,6 +15,7 @@ from primacy.sharding.map.model import HASH_BYTES, KeyRange, Keyspace, ShardMap
 
 RANGES_MAX = 4096
 HASHES = 1 << 8 * HASH_BYTES
+"""The number of different hashes."""
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -62,7 +63,10 @@ def spans(keyspace: Keyspace) -> Iterator[Span]:
 
 
 def dedicated_shards(current: ShardMap) -> set[str]:
-    """The shards that hold only individually placed keys of some keyspace."""
+    """The shards that hold only individually placed keys of some keyspace.
+
+    They take no share of other rows. If that would leave no shard, the set is empty.
+    """
     dedicated: set[str] = set()
     for keyspace in current.keyspaces.values():
         dedicated |= set(keyspace.shards) - {

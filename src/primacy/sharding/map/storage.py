@@ -43,9 +43,9 @@ async def swap_map(
 
 
 async def level_of_store(store: Store) -> int:
-    """The feature level, which is the only key of a cluster that a store user can always read.
+    """Return the feature level of the store's cluster, or the newest if it has no cluster.
 
-    A cluster with a map has recorded its level. A store without a cluster allows every format.
+    A cluster with a map has always recorded its level, and every user of the store may read it.
     """
     level, _ = await read(store, LEVEL_KEY, int)
     return NEWEST_LEVEL if level is None else level
@@ -69,6 +69,8 @@ async def reopen(store: Store, version: int) -> ShardMap:
     """Raise the map to `version`, which reopens a shard that was closed for a cutover.
 
     This is always safe: the mover's swap then fails, and it tries again.
+
+    A mover closes a shard by making it demand the next version of the map, before that exists.
     """
     while True:
         current, revision = await read_for_swap(store)

@@ -32,7 +32,9 @@ _CONNECTION_OPTIONS = frozenset(
 _LOGIN_OPTIONS = ("user", "tls_cert", "tls_key")
 _NONCE_BYTES = 12
 _QUESTION_MARK_IN_PASSWORD = re.compile(r"[^/]*//[^/?@:]*:[^/?@]*\?.*@")
+"""A URL such as `x://user:a?b@host`, whose password would be taken for an option."""
 _FILE_OPTION = re.compile("(tls_|ssl_?)(ca|cert|key|rootcert|crl)")
+"""The options whose values are paths, such as `tls_ca` and `sslrootcert`."""
 _TCP_HOST = r"(\[[\w:.%]+\]|\w[\w.-]*)(:\d*)?"
 _TCP_HOSTS = re.compile(f"{_TCP_HOST}(,{_TCP_HOST})*")
 _BARE_IPV6 = re.compile(r"(?<![^,])\w*:\w*:[\w:.%]*")
@@ -43,8 +45,12 @@ _LIBPQ_OPTION = re.compile(
     r"|channel_binding|require_auth|gssencmode|ssl_m(in|ax)_protocol_version"
     r"|ssl(mode|rootcert|cert|key|crl|crldir|sni|negotiation)"
 )
-"""Not `passfile` or `service`, for example, with which libpq would take a login from a file."""
+"""The options that a PostgreSQL shard's URL may have.
+
+They exclude `passfile` and `service`, with which libpq would take a login from a file.
+"""
 _URL = re.compile(r"([\w+]+)://(?:([^:/?]*)(?::([^/?]*))?@)?([^?@\s]*)(?:\?(\S*))?")
+"""`SCHEME://[USER[:PASSWORD]@]PLACE[?OPTIONS]`, where the place is the hosts and the path."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +112,7 @@ class ShardedUrl:
         public = _join(DIALECTS[self.engine].url_schemes[0], user, "", place, options)
         sealed = b""
         if password:
+            # The URL is authenticated too, so the password cannot be used with another address.
             nonce = secrets.token_bytes(_NONCE_BYTES)
             sealed = nonce + self._cipher().encrypt(nonce, password.encode(), public.encode())
         return Shard(name=name, url=public, sealed_password=sealed)

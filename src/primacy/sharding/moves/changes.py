@@ -41,6 +41,10 @@ class TriggerLog:
         self._logs = logs
 
     def pending(self, _position: str) -> Iterator[Batch]:
+        """Yield the logged changes. Only `FeedLog` needs a position.
+
+        Each table in `logs` is read in the order of its serial column `_primacy_n`.
+        """
         # Numbers are not assigned in commit order, so every pass starts from zero and exactly the
         # entries that were read are deleted.
         cursors = dict.fromkeys(self._logs, 0)
@@ -75,9 +79,11 @@ class FeedLog:
         self._feed: feed.ChangeFeed | None = None
 
     def pending(self, position: str) -> Iterator[Batch]:
+        """Yield the changes after `position`. If that is empty, the feed starts at the present."""
         # A feed that an earlier pass left unfinished would stop at that pass's end.
         if self._feed is not None and self._feed.position != position:
             self.close()
+        # The feed is kept for the next pass only if this one reaches its end.
         reader = self._feed or feed.changes(self._url, position or "now", tables=self._tables)
         self._feed = None
         count = BATCH_ROWS

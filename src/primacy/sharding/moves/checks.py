@@ -1,4 +1,9 @@
-"""What must be true before rows are moved."""
+"""What must be true before rows are moved.
+
+A `Move` copies rows from its source to its targets, and its `apply` returns the map as it will be
+afterwards. A `Reassignment` moves ranges of sharded tables. The other kinds fill tables that must
+still be empty on the targets.
+"""
 
 from collections.abc import Collection, Iterable
 
@@ -43,7 +48,10 @@ def check_move(control: Control, move: Move, tables: list[Table], targets: list[
 def check_durability(
     control: Control, move: Move, shards: list[str], error: type[PrimacyError]
 ) -> None:
-    """A failover must lose neither the copies on a target nor the fence that closes the source."""
+    """Raise `error` if one of `shards` has replicas but does not wait for them.
+
+    A failover must lose neither the copies on a target nor the fence that closes the source.
+    """
     after = move.apply(control.map)
     for name in shards:
         if not (after.shard(name).is_single_node or control.session(name).is_synchronous()):

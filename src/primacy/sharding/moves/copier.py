@@ -45,7 +45,7 @@ CONFLICTS_MAX = 20
 
 
 class Copier:
-    """Valid only while the map does not contain the move."""
+    """Copies the rows of one move. It is valid only until the map contains that move."""
 
     def __init__(self, space: Workspace, move: Move) -> None:
         self._space = space
@@ -61,9 +61,12 @@ class Copier:
             for n, table in numbered
             if table.is_sharded
         }
+        """By table, the name of the temporary table that lists its moving keys."""
         self.logs = {space.name(move.source, f"log{n}"): table for n, table in numbered}
+        """By the name of each log, the table whose changes it records."""
         self._row_bytes: dict[str, int] = {}
         self._position: str = space.run.job.data.get("position", "")
+        """On SQLite, how far the change feed has been applied."""
         self._followed_s = self._control.clock.now_s()
         self._log: TriggerLog | FeedLog = TriggerLog(space.rows(move.source), self.logs)
         if self.tables and not isinstance(space.rows(move.source), TriggerRows):
@@ -99,7 +102,10 @@ class Copier:
                 self._advance(f"{table.name}: looking for extra rows on {target}")
 
     def follow(self, deadline_s: float = math.inf) -> int:
-        """Apply the changes that are pending now, and return their number."""
+        """Apply the changes that are pending now, and return their number.
+
+        Only the cutover gives a deadline. The source is then *paused*, and its clients wait.
+        """
         count = 0
         for batch in self._log.pending(self._position):
             self._control.check_running()
@@ -117,6 +123,7 @@ class Copier:
         return count
 
     def checkpoint(self) -> None:
+        """Apply the pending changes, and save the position from which a mover would resume."""
         self.follow()
         self._control.call(self._space.run.save(position=self._position))
 
@@ -164,6 +171,7 @@ class Copier:
             self._record(list(routed.values()), batch.deletions)
 
     def _are_listed(self, identities: Identities) -> bool:
+        """Whether the source's key lists already have the keys of all these rows."""
         source = self._space.rows(self._source)
         return all(source.has_keys(*each) for each in self._keys(identities))
 
@@ -186,6 +194,7 @@ class Copier:
         return self._replace(shard, identities, read_back=read_back)
 
     def _replace(self, shard: str, identities: Identities, *, read_back: bool) -> None:
+        """Do steps 1 and 2. With `read_back`, also check what the target has stored."""
         for table, wanted in self._slices(identities):
             name = table.name
             written = Counter[Row]()
@@ -251,6 +260,7 @@ class Copier:
 
 
 def _key(table: Table, row: Row) -> object:
+    """Return the shard key from a row's identity."""
     return row[table.primary_key.index(table.key) if table.primary_key else 0]
 
 
@@ -264,6 +274,7 @@ def _checksums(table: Table, rows: Iterable[Row]) -> Counter[Row]:
 
 
 def _size(row: Row) -> int:
+    """Estimate a row's bytes, with a fixed allowance for its overhead."""
     return 100 + sum(map(size_bytes, row))
 
 

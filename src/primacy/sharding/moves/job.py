@@ -76,6 +76,7 @@ class MoveJobs:
         return steps
 
     async def _step(self, action: Callable[[Mover], None], index: int, run: JobRun) -> None:
+        """Run one step of the move with this index, unless a cancellation has begun."""
         if run.job.data.get("is_cancelled"):
             hint = f"If it is still unfinished, run `primacy jobs cancel {run.job.id}`."
             raise Rejected("the job had been partly cancelled", hint=hint)
@@ -86,6 +87,7 @@ class MoveJobs:
         current = await read_map(self._store)
         if current.job != run.job.id:
             return
+        # The map counts the job's moves that have cut over.
         if current.cutovers == len(_moves(run.job)):
             await run.update(state="running", error="", can_cancel=False)
             hint = f"Finish it with `primacy jobs resume {run.job.id}`."
@@ -94,6 +96,8 @@ class MoveJobs:
         await self._perform(Mover.finish_job, index, run)
 
     async def _perform(self, action: Callable[[Mover], None], index: int, run: JobRun) -> None:
+        """Run a method of `Mover` in a thread, retrying it after temporary errors."""
+
         def work(control: Control) -> None:
             control.sessions.update(self._idle_sessions)
             self._idle_sessions.clear()

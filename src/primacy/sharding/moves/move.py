@@ -18,8 +18,9 @@ class Reassignment(msgspec.Struct, frozen=True, tag="ranges"):
 
     source: str
     spans: dict[str, list[Span]]
-    """By keyspace."""
+    """By keyspace, the ranges that move, each with its new shard."""
     joins_ranges: bool = False
+    """Whether adjacent ranges of one shard are merged afterwards."""
 
     def apply(self, current: ShardMap) -> ShardMap:
         keyspaces = dict(current.keyspaces)
@@ -46,6 +47,7 @@ class Declaration(msgspec.Struct, frozen=True, tag="table"):
     source: str
     table: Table
     keyspace: Keyspace | None
+    """The new ranges for the table, or None if it uses existing ones or needs none."""
 
     def apply(self, current: ShardMap) -> ShardMap:
         new = {self.table.keyspace: self.keyspace} if self.keyspace else {}

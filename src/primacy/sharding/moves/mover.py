@@ -44,6 +44,12 @@ CATCH_UP_ROUNDS = 10
 
 
 class Mover:
+    """Runs `move`, which has the number `index` in its job.
+
+    The job's data records the `targets`, the tables that are `copied`, the one that it is
+    `copying`, and as `started` the index of a move that may have left copies.
+    """
+
     def __init__(self, control: Control, run: JobRun, move: Move, index: int) -> None:
         self._control = control
         self._run = run
@@ -86,6 +92,7 @@ class Mover:
         with dumped(control.url, [control.shard(move.source), move.shard]) as dumps:
             original, new = dumps.values()
             copy_catalog(original, new, self.space.report)
+            # A note says what could not be read and so was not copied. One is enough.
             for note in (*original.notes, *new.notes)[:1]:
                 self._run.report(f"  Note: {note}.")
 
@@ -145,6 +152,7 @@ class Mover:
             return replace(self._move.apply(old), hidden=hidden, cutovers=self._index + 1)
 
         # A swap whose answer was lost must not arrive while rows are being copied again.
+        # Storing the same map under a new version makes such a swap fail.
         control.switch([], lambda old: old)
         if control.map.cutovers > self._index:
             return
@@ -153,6 +161,7 @@ class Mover:
             copier.checkpoint()
             backlog = copier.follow()
             for _ in range(CATCH_UP_ROUNDS):
+                # Stop when a round has no fewer changes than the one before.
                 if backlog <= (backlog := copier.follow()):
                     break
             deadline_s = control.clock.now_s() + budget_s
@@ -160,7 +169,7 @@ class Mover:
         self._save(pauses_s=[*self._run.job.data.get("pauses_s", []), pause_s])
 
     def _check_ready(self, copier: Copier) -> None:
-        """The cutover cannot be undone, so prove directly before it that its needs are met."""
+        """Check the schemas, replication and triggers again, since the cutover cannot be undone."""
         control = self._control
         shards = [self._move.source, *copier.targets]
         if isinstance(self._move, Addition):  # Roles and privileges can change during a job.
@@ -199,7 +208,10 @@ class Mover:
                 self.space.sweep(shard)
 
     def _unless_candidate_is_down(self) -> AbstractContextManager[None]:
-        """A cluster that never became a shard must not keep its job from being cancelled."""
+        """Ignore that a cluster is unreachable if it was to be added but never became a shard.
+
+        Otherwise it would keep its job from being cancelled.
+        """
         move = self._move
         shards = self._control.map.shards
         is_candidate = isinstance(move, Addition) and move.shard.name not in shards

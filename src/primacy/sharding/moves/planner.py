@@ -33,7 +33,10 @@ class Sample(NamedTuple):
 
 
 _FUTURE_ROWS = [Sample((HASHES // 1024 * n).to_bytes(HASH_BYTES), 0.05) for n in range(1024)]
-"""Added to hashed keyspaces, so that an almost empty one is divided evenly."""
+"""Evenly spread samples that weigh about 50 rows in all.
+
+They are added to hashed keyspaces, so that an almost empty one is divided evenly.
+"""
 
 
 class Planner:
@@ -48,6 +51,7 @@ class Planner:
         self._keyspaces = dict(current.keyspaces)
         self._moves: dict[str, Reassignment] = {}
         wanted = current.tables.values() if table is None else [current.table(table)]
+        # One table stands for each keyspace. A table that exists sorts last, and so is preferred.
         by_existence = sorted(filter(None, wanted), key=lambda each: bool(each.columns))
         self._tables = {each.keyspace: each for each in by_existence if each.is_sharded}
         if not self._tables:
@@ -95,6 +99,7 @@ class Planner:
             if table.scheme in ("region", "tenant"):
                 span = single_key(table.position(key), span.shard, key)
             chosen = [(table.keyspace, span)]
+        # Ranges are numbered within a keyspace, so `_only_table` refuses a choice of several.
         elif number is not None:
             self._only_table()
             if not 1 <= number <= len(chosen) or shard not in (None, chosen[number - 1][1].shard):
@@ -184,6 +189,7 @@ class Planner:
         return loads
 
     def _emptiest(self, excluded: set[str]) -> str:
+        """Return the shard with the fewest rows, except those reserved for single keys."""
         loads = self._loads(self._tables)
         if not (others := sorted(loads.keys() - excluded - dedicated_shards(self._map))):
             raise Rejected("no other shard can take rows", hint="Add one with `primacy shard add`.")
@@ -201,6 +207,7 @@ class Planner:
         for _, group in groupby(sorted(samples, reverse=True), key=lambda each: each.position):
             same = list(group)
             weight = sum(each.rows for each in same)
+            # Stop if taking this key would not bring the total closer to `rows`.
             if moved + weight / 2 >= rows:
                 break
             cut = same[0]

@@ -9,6 +9,11 @@ SAMPLES_PER_SHARD = 10_000
 
 
 def sample_keyspace(control: Control, name: str) -> list[Sample]:
+    """Read up to about `SAMPLES_PER_SHARD` random keys from each shard of a keyspace.
+
+    A sample has its key's position, the number of rows that it stands for, and, if the keys are
+    ordered and not hashed, the key as text. Tables that have not been created are skipped.
+    """
     tables = [t for t in control.map.tables.values() if t.keyspace == name and t.columns]
     samples: list[Sample] = []
     for shard in control.map.keyspaces[name].shards:

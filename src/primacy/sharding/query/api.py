@@ -42,7 +42,10 @@ class SideReads(NamedTuple):
 
     tables: Sequence[Table]
     are_named_by_write: bool
-    """InnoDB then locks the rows at REPEATABLE READ, which it does not for a query or function."""
+    """Whether an INSERT, UPDATE or DELETE names them all itself.
+
+    InnoDB then locks their rows at REPEATABLE READ, which it does not for a query or function.
+    """
 
 
 class SchemaChanges(Protocol):
@@ -81,7 +84,10 @@ class Shards(Protocol):
         """Enclose requests that do not count as the transaction's use of a shard's rows."""
 
     def setting(self, shard: str, assign: str, reset: str) -> AbstractContextManager[object]:
-        """Change a setting of one shard's session for a block inside `atomic`."""
+        """Change a setting of one shard's session for a block inside `atomic`.
+
+        The statement `assign` runs before the block, and `reset` after it.
+        """
 
     def atomic(self) -> AbstractContextManager[object]:
         """Make the enclosed requests take effect together or not at all."""

@@ -59,7 +59,7 @@ class Cache(Generic[T]):
 
 
 class Plan(ABC):
-    """How to run one statement. It stays valid while the schema and the shards in use stay."""
+    """How to run one statement. It is valid as long as its `Context` is."""
 
     writes = False
     pin: tuple[Table, str] | None = None
@@ -109,6 +109,7 @@ class Context:
     ids: IdAllocator
     planner: Callable[["Context", str], Plan]
     is_outdated: bool = False
+    """Set when the catalog is found to lack a table, so that it is read again."""
     checked: set[object] = field(default_factory=set)
     """The stored code that has been found safe. See `routines/safety.py`."""
     _plans: Cache[Plan] = field(default_factory=Cache)
@@ -180,6 +181,7 @@ class Run:
         return self.shards.read([self.request(self.coordinator, text)], stream=stream)[0]
 
     def describe(self, query: str) -> Description:
+        """Return the description of a query's result columns, without fetching rows."""
         with self.shards.bookkeeping():
             return self.on_coordinator(f"SELECT * FROM ({query}) _q LIMIT 0").description or ()
 
@@ -192,6 +194,7 @@ class Run:
             if plan.is_checked:
                 with self.checked_by_server(text, _VIEW_REASON if plan.views else ""):
                     return self._execute_plan(plan)
+            # The shards will get the views' tables, so check the privilege for each view itself.
             for view in plan.views if self.context.is_mysql else ():
                 self.on_coordinator(f"SELECT 1 FROM {self.context.quote(view.name)} LIMIT 0")
             return self._execute_plan(plan)
@@ -232,6 +235,7 @@ class Run:
             raise
 
     def _check_owner(self, views: Sequence[Relation]) -> None:
+        """Refuse the views unless the current role owns them, so that the same policies apply."""
         [(role,)] = self.on_coordinator("SELECT current_user::pg_catalog.text").rows
         if view := next((each for each in views if each.view_owner != role), None):
             raise refused(

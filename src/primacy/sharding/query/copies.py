@@ -68,6 +68,7 @@ class CopiedTable:
             if context.table_of(context.catalog.relations.get(key.parent)).name == relation.name
             or context.map.table(key.parent) is context.table_of(relation)
         ]
+        """The foreign keys that refer to this table, each with the table that has it."""
         self.referenced = {
             name.lower()
             for child, key in self.children
@@ -93,6 +94,7 @@ class CopiedTable:
     def read_where(
         self, shard: str, items: Sequence[Row], condition: Callable[[Run, Sequence[Row]], str]
     ) -> Rows:
+        """Read the rows that `condition` selects for each batch of `items`."""
         rows: Rows = {}
         for batch in _batches(items):
             run = self._fresh()
@@ -204,6 +206,10 @@ class CopiedTable:
         return f"NOT EXISTS (SELECT 1 FROM ({rows}) _child WHERE {equal})"
 
     def update(self, positions: tuple[int, ...], run: Run, rows: Sequence[Row]) -> str:
+        """Return an UPDATE that gives `rows` their values in the columns at `positions`.
+
+        MySQL's ON UPDATE columns are assigned too, or the copy would compute its own values.
+        """
         conditions = [self._matches(run, row) for row in rows]
         assignments = []
         for index, column in enumerate(self.columns):

@@ -1,4 +1,7 @@
-"""Compares the schemas of the shards."""
+"""Compares the schemas of the shards. A difference between them is called *drift*.
+
+A catalog's `definitions` has a text for each object, under a label such as "index by_name".
+"""
 
 from collections.abc import Mapping
 from hashlib import sha256
@@ -23,7 +26,10 @@ def find_drift(catalogs: Mapping[str, Catalog]) -> list[str]:
 
 
 def fingerprint(catalog: Catalog) -> str:
-    """The journal stores it, so all releases must compute the same."""
+    """Return a hash of the whole schema.
+
+    The record of an unfinished schema change stores it, so all releases must compute the same.
+    """
     definitions = catalog.definitions
     pairs = ", ".join([f"({label!r}, {definitions[label]!r})" for label in sorted(definitions)])
     return sha256(f"[{pairs}]".encode()).hexdigest()[:16]

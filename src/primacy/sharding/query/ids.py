@@ -31,6 +31,7 @@ class SequenceState:
     name: str
     step: int
     may_use: bool
+    """Whether the user may call nextval(). `may_read` is for SELECT on the sequence itself."""
     may_read: bool
     durable: range = range(0)
     """Values that no failover can make the sequence return again, once it has returned them."""
@@ -54,7 +55,10 @@ class IdAllocator:
         self.sequences: dict[str, SequenceState] = {}
         """By the name of the column's counter."""
         self.is_for_other_user = False
-        """The store's credentials are not the user's, so they must not replace a privilege."""
+        """Whether the store's credentials are not those of the database user, as in the gateway.
+
+        A counter must then not stand in for a sequence that the user may not use.
+        """
 
     def forget_columns(self) -> None:
         """Give up what was reserved for columns, whose counters a schema change can restart."""
@@ -105,6 +109,7 @@ async def _read(store: Store, key: str) -> Counter:
 
 
 async def reserve(store: Store, key: str, count: int, floor: int) -> range:
+    """Advance a counter by `count`, from at least `floor`, and return the ids in between."""
     while True:
         last, revision = await _read(store, key)
         last = max(last, floor)
@@ -121,7 +126,10 @@ async def unadopted(store: Store, counter: str) -> Counter | None:
 
 
 async def adopt(store: Store, counter: str, seen: Counter, last: int) -> bool:
-    """Note that a sequence has passed `seen`, and move the counter, unless it has changed since."""
+    """Record that a sequence has replaced a counter, and raise the counter to `last`.
+
+    Returns False if the counter has changed since it was `seen`, or if the outcome is unknown.
+    """
     key = _key(counter)
     puts = Put(key, b"%d" % max(last, seen.last)), Put(_key(counter, "sequences"), b"")
     with suppress(OutcomeUnknown):

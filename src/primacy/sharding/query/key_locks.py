@@ -22,7 +22,7 @@ KEY_LOCK_CLASS = int.from_bytes(b"prim")
 
 
 def obstacle_to_moving(context: Context, relation: Relation) -> str:
-    """Why the table's rows cannot be deleted and inserted in place of an UPDATE, if so."""
+    """Say why the table's rows cannot be deleted and inserted for an UPDATE, or return ""."""
     if relation.triggers:
         return "its triggers would see a DELETE and an INSERT"
     for other in context.catalog.relations.values():
@@ -32,20 +32,21 @@ def obstacle_to_moving(context: Context, relation: Relation) -> str:
 
 
 def key_locks(context: Context, relations: Iterable[Relation | None]) -> list[int]:
-    """The locks of those tables whose rows can change their shard."""
+    """Return the second halves of the locks' keys, for the tables whose rows can change shard."""
     tables = {
         table.name
         for each in (relations if context.engine == "postgresql" else ())
         if each and (table := context.table_of(each)).is_sharded
         if not obstacle_to_moving(context, each)
     }
+    # The shift makes the checksum fit a signed 32-bit integer.
     return sorted(zlib.crc32(name.encode()) >> 1 for name in tables)
 
 
 def lock_keys(
     run: Run, locks: Sequence[int], shards: Sequence[str], *, is_exclusive: bool = False
 ) -> None:
-    """Call it inside `atomic`, before the statement takes its snapshots."""
+    """Take the locks on `shards`. Call it inside `atomic`, before the statement's snapshots."""
     if locks and len(shards) > 1:
         function = f"pg_catalog.pg_advisory_xact_lock{'' if is_exclusive else '_shared'}"
         sql = f"SELECT {', '.join(f'{function}({KEY_LOCK_CLASS}, {each})' for each in locks)}"

@@ -54,6 +54,7 @@ _MAINTENANCE = re.compile(
     r"|GRANT|REVOKE|(CREATE|ALTER|DROP)( OR REPLACE)? (USER|ROLE|GROUP)|SET PASSWORD"
     r"|PRAGMA (INTEGRITY|QUICK|FOREIGN_KEY)_CHECK)\b"
 )
+"""The first words of commands that every shard must run, such as VACUUM and GRANT."""
 _UNSUPPORTED = re.compile(
     r"(CREATE( OR REPLACE| GLOBAL| LOCAL)? (TEMP(ORARY)?|MATERIALIZED VIEW"
     r"|RULE|EVENT|SERVER|SUBSCRIPTION)"
@@ -97,6 +98,7 @@ class PassThrough(Plan):
 
     inner: Plan
     loss: str
+    """How the rewrite would differ. It is the reason for refusing several shards."""
 
     def __post_init__(self) -> None:
         self.writes = self.inner.writes
@@ -220,6 +222,7 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
             f"{min(used)}() knows only about one shard",
             "Use RETURNING, cursor.lastrowid or cursor.rowcount.",
         )
+    # These are the routines that the user has declared to run on the shard of an argument.
     keyed = check_statement(context, uses)
     plan, names = _route(context, text, found, verb, uses)
     if keyed:
@@ -304,7 +307,7 @@ def _may_be_new(context: Context, schema: str, name: str) -> bool:
 
 
 def _check_is_known(context: Context, schema: str, name: str) -> None:
-    """The map announces a declared table just before the catalog has it."""
+    """Refuse a declared table that the map has but the catalog lacks, and reload the catalog."""
     table = context.map.table(f"{schema}.{name}") or context.map.table(name)
     if (
         table
@@ -342,6 +345,7 @@ def _plan_parsed(names: Names) -> Plan:
             raise Unparsable("it writes in an INTO clause")
         if isinstance(node, exp.In) and isinstance(node.args.get("field"), exp.Column):
             raise Unparsable("IN is followed by a table and not by a subquery")
+    # The reference tables that FOR UPDATE applies to, which need a lock on every shard.
     copies = list(locked_copies(names))
     writes_in_with = any(each is not names.tree for each in names.tree.find_all(exp.DML))
     if not (writes_in_with or isinstance(names.tree, exp.DML)):

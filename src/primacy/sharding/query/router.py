@@ -38,9 +38,17 @@ _COMPARED_LITERAL = re.compile(
     r"""=\s*(?:([0-9]{1,18})|'([^']*)')(?=\s*(?:[,);]|$)|\s+(?i:AND|OR|WHERE|ORDER|GROUP|LIMIT|FOR)\b)"""
     r"""|'[^']*'|"[^"]*"|`[^`]*`"""
 )
+"""An integer or a string that is the whole right side of `=`, as in `id = 7 AND ...`.
+
+The second line matches other strings and quoted names, only to skip their contents.
+"""
 _SIMPLE_STATEMENT = re.compile(
     r"\s*(?i:SELECT|UPDATE|DELETE)\b(?:[^-/\\#$\[\0]++|-(?!-)|/(?!\*))*+"
 )
+"""A SELECT, UPDATE or DELETE in which `_COMPARED_LITERAL` can be trusted.
+
+It has no comment, backslash, dollar sign, square bracket or parameter.
+"""
 
 
 class Statement:
@@ -54,7 +62,9 @@ class Statement:
         self.plan = plan
         self.writes = plan.writes
         self._literals = literals
+        """The values that `generalized` has taken out of the text before it was planned."""
         self._pin = None
+        """The table, the key's index or name in the parameters, and whether it may be any type."""
         if plan.pin and template.is_native and not literals:
             table, name = plan.pin
             # MySQL compares text with a number numerically, so that many keys are equal to it.
@@ -78,8 +88,10 @@ class Statement:
         return self.plan.single_shard(self._literals or self.template.values(parameters))
 
     def run(self, parameters: Parameters, shards: Shards) -> Result:
+        """Run the statement on whichever shards it needs."""
         run = Run(self.context, shards, self.template.values(parameters))
         try:
+            # A plan for the generalized text serves only for routing, so plan the real text.
             result = run.execute(self.template.text, None if self._literals else self.plan)
         except RecursionError:
             raise refused("the statement is nested too deeply", "Simplify it.") from None
@@ -89,15 +101,19 @@ class Statement:
 
     @cached_property
     def _description(self) -> Description:
-        """SQLite names a column after its text, which the plan may have rewritten."""
+        """On SQLite, the result columns of the original statement, and otherwise nothing.
+
+        SQLite names a column after its text, which the plan may have rewritten.
+        """
         sql = self.template.original
         if self.context.engine != "sqlite" or first_word(sql, "sqlite") in ("EXPLAIN", "PRAGMA"):
             return ()
+        # PEP 249 describes a column by seven fields, of which only the name is known.
         return tuple((name, *[None] * 6) for name in result_names(self.context.empty_sqlite, sql))
 
 
 class Router:
-    """Not thread-safe."""
+    """Plans the statements of one connection. It is not thread-safe."""
 
     def __init__(self, engine: str, *, memory_bytes: int = MEMORY_BYTES) -> None:
         self._engine = engine
@@ -112,6 +128,7 @@ class Router:
         context = self._context
         if context is None or context.map is not shard_map or context.is_outdated:
             context = self._refresh(shard_map, shards)
+        # Which placeholders the text has depends on the parameters' type, and on having any.
         key = sql, type(parameters), not parameters
         return self._statements.get(key) or self._statements.put(
             key, _prepare(context, sql, parameters), len(sql)
@@ -158,6 +175,7 @@ class Router:
         self._context = None
 
     def _refresh(self, shard_map: ShardMap, shards: Shards) -> Context:
+        """Give the context the new map, or replace it and its plans if their basis differs."""
         old = self._context
         if old and not old.is_outdated and basis_of(old.map) == basis_of(shard_map):
             old.map = shard_map
@@ -168,6 +186,8 @@ class Router:
         return self._context
 
     def _load_catalog(self, shard_map: ShardMap, shards: Shards) -> Catalog:
+        """Read the catalog from the first shard, or from the second if that is down."""
+
         def load(shard: str) -> Catalog:
             return load_catalog(
                 self._engine, lambda sql: list(shards.read([Request(shard, sql)])[0].rows)
@@ -182,7 +202,11 @@ class Router:
 
 
 def basis_of(shard_map: ShardMap) -> object:
-    """What plans depend on. Stored code may do more while only the first shard has rows."""
+    """Return the parts of a map on which plans depend, to be compared with those of another.
+
+    They include which keyspaces have left the first shard, because routines and triggers are
+    refused less often while that shard has all the rows.
+    """
     first = (shard_map.first_shard,)
     spread = {name for name, each in shard_map.keyspaces.items() if each.shards != first}
     return shard_map.schema_version, shard_map.tables, len(shard_map.shards) > 1, spread
@@ -199,7 +223,10 @@ def _prepare(context: Context, sql: str, parameters: Parameters) -> Statement:
 
 
 def generalized(text: str) -> tuple[str, Values]:
-    """Take out the literals after `=`, so that statements that differ in them are parsed once."""
+    """Replace the literals after `=` with markers, and return the text and their values.
+
+    `id = 7` and `id = 8` then share a plan. A *marker* is the planner's form of a placeholder.
+    """
     literals: Values = {}
 
     def extract(found: re.Match[str]) -> str:

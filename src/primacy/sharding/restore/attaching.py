@@ -37,6 +37,7 @@ async def attach_shard(store: Store, url: ShardedUrl, shard: Shard, report: Repo
     The last one completes the database. It is safe to repeat until then.
     """
     restored, revision = await _restored_map(store)
+    # Raises `NotFound` if the map has no such shard.
     restored.shard(shard.name)
     restored = replace(restored, shards=restored.shards | {shard.name: shard})
     notes = msgspec.json.decode(
@@ -80,6 +81,7 @@ def _check_identity(shard: Shard, notes: Notes, control: Control) -> None:
     """Refuse a cluster unless it is this shard, in a state no later than the restore point."""
     hint = f"Give the cluster that was started from the restored {shard.name}."
     session = control.connect(shard, CONNECT_WITHIN_S)
+    # Log in first, so that a refused login is not taken for a missing identity table.
     session.query("SELECT 1")
     try:
         identities = session.query(
@@ -89,6 +91,7 @@ def _check_identity(shard: Shard, notes: Notes, control: Control) -> None:
         identities = []
     if identities != [(f"{control.map.id}/{shard.name}",)]:
         raise Rejected(f"that cluster does not hold the restored shard {shard.name}", hint=hint)
+    # The original raised this counter just after the restore point was taken.
     if read_serial(session) > notes.serials[shard.name]:
         what = f"that cluster is the original shard {shard.name}, or a copy from a later time"
         raise Rejected(what, hint=hint)
@@ -118,11 +121,15 @@ def _record_schema(control: Control) -> None:
 
 
 def _end_move(declaring: list[str], report: Report, control: Control) -> None:
-    """Delete the rows that their shard does not own, and the objects of the interrupted move."""
+    """Delete the rows that their shard does not own, and the objects of the interrupted move.
+
+    `declaring` names the tables that the move was distributing for the first time.
+    """
     current = control.map
     for name in current.shards:
         rows = rows_of(control.session(name))
         leftovers = rows.leftovers()
+        # Drop the move's triggers first. Its tables list the keys that are still to be deleted.
         for sql in leftovers:
             if "DROP TABLE" not in sql:
                 rows.session.execute(sql, ())

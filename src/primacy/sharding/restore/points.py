@@ -22,7 +22,10 @@ if TYPE_CHECKING:  # Every restore imports this module, and few need the drivers
 FORMAT = 1
 POINTS = "points/"
 SERIAL_ROW = "point"
-"""The id of a row among a shard's decisions, whose `decided_s` counts its restore points."""
+"""The id of a row in a shard's table of decisions that counts its restore points.
+
+The count, or *serial*, is kept in the column `decided_s`.
+"""
 
 
 class Notes(msgspec.Struct, frozen=True):

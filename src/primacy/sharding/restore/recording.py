@@ -50,12 +50,14 @@ def take_point(control: Control) -> RestorePoint:
         time_s=time_s,
         positions=positions,
         map=replace(current, shards={name: Shard(name=name, url="") for name in current.shards}),
+        # Keys with a lease belong to running processes, and are not restored.
         keys=[(e.key, e.value) for e in items if e.lease == NO_LEASE and e.key != MAP_KEY],
         notes=Notes({name: _count_point(control.session(name)) for name in positions}, declaring),
     )
 
 
 def _positions(control: Control) -> dict[str, int]:
+    """Read each shard's log position while the barrier holds back commits across shards."""
     barrier = Barrier(control.url, control.map)
     names = list(control.map.shards)
     sessions = {name: control.connect(control.map.shards[name], WITHIN_S) for name in names}
@@ -71,7 +73,8 @@ def _positions(control: Control) -> dict[str, int]:
         return barrier.sessions.in_parallel(position, names)
 
     with closing(barrier.sessions):
-        barrier.sessions.in_parallel(position, names)  # A shard that is slow now holds no gate.
+        # A trial first, so that a slow or failing shard does not hold up the others' commits.
+        barrier.sessions.in_parallel(position, names)
         positions = barrier.run(read, monotonic_s() + WITHIN_S, control.stopped)
     return dict(zip(names, positions, strict=True))
 

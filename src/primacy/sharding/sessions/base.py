@@ -62,6 +62,7 @@ class Branch(NamedTuple):
 
     @property
     def coordinator(self) -> str:
+        """The random name of the connection that runs the transaction."""
         return self.id[12:24]
 
 
@@ -87,7 +88,7 @@ class ShardSession(ABC):
         self.settings: list[tuple[str, Parameters]] = []
         """Statements to run on every new connection."""
         self.is_configured = False
-        """Whether the connection has received the current `settings`."""
+        """Whether it is connected, and the connection has received the current `settings`."""
         self.lock_timeout_s = 0.0
         """The longest wait for a lock in this transaction, or 0 for the server's own limit."""
         self.in_transaction = False
@@ -229,6 +230,7 @@ class ShardSession(ABC):
                     raise error from (cause.__cause__ if error is cause else cause)
                 pause(pause_s)
                 pause_s = min(2 * pause_s, RETRY_PAUSE_MAX_S)
+                # After an interrupt during the pause, the next attempt is the last.
                 deadline_s = deadline_s if self._is_running else -1.0
             finally:
                 self._is_running = False
@@ -251,9 +253,11 @@ class ShardSession(ABC):
             )
 
     def _open(self) -> None:
+        """Connect if necessary, and run the `settings`."""
         if not self._is_connected:
             self._connect()
         self._is_connected = self.is_configured = True
+        # Keep the settings from sending a BEGIN that is still due.
         in_transaction, self.in_transaction = self.in_transaction, self.has_begun
         try:
             for sql, parameters in self.settings:
@@ -362,6 +366,7 @@ class ShardSession(ABC):
         self._end(partial(self._prepare, branch))
 
     def _end(self, end: Callable[[], Result]) -> None:
+        """Run COMMIT or PREPARE if the server has the transaction, and leave it in any case."""
         try:
             if self.has_begun and self._stream is None and self._was_closed():
                 self.close()
@@ -477,6 +482,7 @@ class ShardSession(ABC):
         return [row[0] for row in self.query(sql)]
 
     def forget(self, transactions: Collection[str]) -> None:
+        """Delete the commit or abort rows of these transactions."""
         marks = ", ".join([self.placeholder] * len(transactions))
         with self.transaction():
             self.lock_timeout_s = 1.0

@@ -16,6 +16,7 @@ class StaleMap(TransactionConflict):
     """The shard refused a statement that was routed with an outdated map. Nothing was applied."""
 
     shard = ""
+    """The shard that refused. The caller of the session fills it in."""
 
     def __init__(self) -> None:
         super().__init__("the shard map has changed")
@@ -100,11 +101,16 @@ def explain(error: PrimacyError, hint: str) -> None:
     error.hint = hint
     error.args = (f"{error.what}. {hint}",)
     if fields := getattr(error, "fields", None):
+        # H is the hint in PostgreSQL's ErrorResponse.
         fields[b"H"] = hint.encode()
 
 
 def consequence(error: BaseException, *, had_begun: bool, commits: bool) -> BaseException:
-    """What a lost connection means for the caller. It stays `Disconnected` if a retry is safe."""
+    """Return the error that a caller gets for a lost connection. Other errors are unchanged.
+
+    `commits` says that the request may have committed, and `had_begun` that a transaction was open.
+    The error stays `Disconnected` only if repeating the request is safe.
+    """
     if not isinstance(error, Disconnected):
         return error
     if commits and error.may_have_run:

@@ -26,8 +26,9 @@ class SessionGroup(dict[str, ShardSession]):
         self.map = shard_map
         self.timeout_s = timeout_s
         self.settings: list[tuple[str, Parameters]] = []
-        """Shared with all sessions, so modify it in place."""
+        """The statements that set up a connection. All sessions share it, so edit it in place."""
         self.counts_matched_rows = True
+        """On MariaDB and MySQL, whether `rowcount` includes matched rows that did not change."""
         self.opener: Callable[[str, str], ShardSession] = lambda _, shard_url: open_session(
             shard_url, timeout_s=timeout_s
         )
@@ -66,6 +67,7 @@ class SessionGroup(dict[str, ShardSession]):
         try:
             return [work(items[0]), *(each.result() for each in others)]
         except BaseException as error:
+            # After a KeyboardInterrupt or the like, stop the other calls instead of waiting long.
             if not isinstance(error, Exception):
                 self.interrupt()
             wait(others)

@@ -5,6 +5,8 @@ query that it never uses, which costs nothing to execute but locks the view unti
 ends. Raising the fence renames the view: that waits for those locks, and the old name then fails.
 
 The schema fence is a function that is named and renamed likewise. Using it takes no lock.
+
+A *fence* is the lowest version of the shard map that the shard serves.
 """
 
 import re
@@ -24,10 +26,14 @@ _START = re.compile(
     rf"{_SPACE}(?:(WITH\b{_SPACE}(?:RECURSIVE\b|(?=[\w\"])))|(?:SELECT|INSERT|UPDATE|DELETE)\b)",
     re.IGNORECASE | re.DOTALL,
 )
+"""The start of a statement that can have a WITH clause. It captures an existing WITH."""
 SCHEMA_FENCE = qualified(f"""(SELECT max(substr(proname::text, 8)::bigint) FROM pg_proc
 WHERE (proname >= 'schema_0') AND (proname < 'schema_:')
 AND (pronamespace = '{SCHEMA}'::regnamespace::oid))""")
-"""It is NULL on a shard whose schema has not been recorded since release 0.4.0."""
+"""The number in the name of the function `schema_N`. The colon sorts after the digits.
+
+It is NULL on a shard whose schema has not been recorded since release 0.4.0.
+"""
 READ = f"SELECT version, {SCHEMA_FENCE} FROM {SCHEMA}.fence"
 INSTALL = f"""
 DO $$ BEGIN
@@ -55,6 +61,7 @@ IF old < {{0:d}} THEN
 END IF;
 END $$
 """
+"""Raises the fence. Format it with the new version and a lock timeout in milliseconds."""
 EVICT = f"""
 SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
 WHERE relation = (SELECT to_regclass('{FENCE_VIEW}' || version) FROM {SCHEMA}.fence)
@@ -62,6 +69,7 @@ AND datname = current_database() AND pid <> pg_backend_pid()
 AND xact_start < clock_timestamp() - interval '{EVICT_AFTER_S} s'
 AND wait_event IS DISTINCT FROM 'SyncRep'
 """
+"""Disconnects old transactions that hold the fence, except commits that wait for replicas."""
 MAY_RAISE = qualified(
     "SELECT pg_has_role(SESSION_USER, relowner, 'USAGE') FROM pg_class"
     f" WHERE oid = '{SCHEMA}.fence'::regclass::oid"

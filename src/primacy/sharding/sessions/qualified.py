@@ -2,6 +2,9 @@
 
 A session's `search_path` can put a user's function, operator, type or table in the place of a
 built-in one. The statements are easier to read without their qualifiers, so those are added here.
+
+For example, `SELECT now() - x::interval` becomes `SELECT pg_catalog.now() OPERATOR(pg_catalog.-)
+x::pg_catalog.interval`.
 """
 
 import re
@@ -19,6 +22,7 @@ _PART = re.compile(
     | (?<=\s)(?P<operator>[-+*/<>=~!&|]+)(?=\s)""",
     re.DOTALL | re.VERBOSE,
 )
+"""A type, a function or catalog, or an operator. The first line matches what must be skipped."""
 _IMPLICIT_OPERATOR = re.compile(r"\bIN \((?!SELECT|TABLE)|\bUSING \(|\bnullif\(|\bCASE (?!WHEN)")
 
 

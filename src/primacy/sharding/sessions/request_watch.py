@@ -40,6 +40,7 @@ class RequestWatch:
             self._ended.set()
 
     def follow(self) -> None:
+        """Check on an overdue request until it ends, and cancel it if it has waited too long."""
         with closing(self._waits()) as waits:
             for waited_s in waits:
                 if waited_s >= self._timeout_s:
@@ -61,6 +62,7 @@ class _Timer:
     def reset(self) -> None:
         self.watches: set[RequestWatch] = set()
         self._has_work = threading.Event()
+        # It is never released, so only the first `add` starts the thread.
         self._started = threading.Lock()
 
     def add(self, watch: RequestWatch) -> None:
@@ -71,6 +73,7 @@ class _Timer:
             _start(self._run)
 
     def _run(self) -> None:
+        # Waiting for an event that is never set serves as a sleep.
         never = threading.Event()
         while self._has_work.wait():
             self._has_work.clear()

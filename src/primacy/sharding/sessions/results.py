@@ -61,6 +61,7 @@ class CopyInput:
 
     def located(self, context: str) -> str:
         """Correct the line number in the context of an error, whatever its language."""
+        # Matches the start of a line such as `COPY orders, line 7, column id`.
         numbers = r"(?m)^(COPY [^,]*, \D*)(\d+)"
         return re.sub(numbers, lambda found: f"{found[1]}{self.line_of(int(found[2]))}", context)
 
@@ -89,6 +90,7 @@ class Stream:
 
     def _generate(self, batch: Sequence[Row]) -> Iterator[Row]:
         try:
+            # `rows` consumes this empty row to start the generator.
             yield ()
             while batch:
                 yield from batch
@@ -107,6 +109,7 @@ class Stream:
         return self._receive()
 
     def _receive(self) -> Sequence[Row]:
+        """Fetch the next batch. After an error, the result no longer counts as arriving."""
         self._is_arriving = False
         batch = self._fetch()
         self._is_arriving = bool(batch)
@@ -127,6 +130,7 @@ class Stream:
         return self._is_wanted
 
     def free_connection(self) -> None:
+        """Read the remaining rows into a temporary file, or skip them if they are not wanted."""
         if not self._is_arriving:
             return
         if not self._is_wanted:

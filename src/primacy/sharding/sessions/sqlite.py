@@ -51,16 +51,16 @@ class _Core(Core):
 
         Returns None if the connection first needs something that only `run` does.
         """
-        line = self._channel
+        channel = self._channel
         now_s = self._now_s()
         is_ready = self._state_generation == self.generation and now_s < self._shortcut.due_s
-        if line is None or not is_ready or self.abandoned.must_settle:
+        if channel is None or not is_ready or self.abandoned.must_settle:
             return None
         self.outstanding = self._last_number = self._last_number + 1
         request = Run(self.outstanding, statements, is_read=True)
         deadline_s = now_s + raised_limit_s(self.state, self.target.timeout_s)
         try:
-            answer = runner.run(line.ask(request, deadline_s=deadline_s))
+            answer = runner.run(channel.ask(request, deadline_s=deadline_s))
         except Lost as lost:
             if self._now_s() < deadline_s:
                 raise Disconnected(str(lost), may_have_run=True) from lost
@@ -82,6 +82,7 @@ class SqliteSession(ShardSession):
         super().__init__(timeout_s)
         self._target = target_of(url, timeout_s=timeout_s, connect_timeout_s=timeout_s)
         self._cursor = 0
+        """The server's cursor for the rest of the current result, or 0 if there is none."""
 
     def _connect(self) -> None:
         self._runner = BlockingRunner()
@@ -95,6 +96,7 @@ class SqliteSession(ShardSession):
         return False  # The driver checks before it sends.
 
     def _translate(self, error: Exception) -> Exception:
+        """Convert the driver's error, and note whether the transaction has survived it."""
         self.is_aborted |= self.has_begun and not self._core.is_in_transaction
         self.has_begun = self._core.is_in_transaction
         self._core.forget_abort()
@@ -132,6 +134,7 @@ class SqliteSession(ShardSession):
                 statements = [fence, statement]
             if self.in_transaction:
                 begin = _WRITE
+        # A routed query outside a transaction can take the shorter path of `_Core.query`.
         is_plain = version and not (
             write or self.in_transaction or len(statement.sql) > SQL_BYTES_MAX
         )

@@ -35,6 +35,7 @@ from primacy.sharding.transactions.gates.base import Reading
 
 T = TypeVar("T")
 Stamps = dict[str, int | None]
+"""By shard, the stamp of its gate, or None on an engine without stamps."""
 
 SETTLE_S = 0.2
 """For how long the gates stay locked while a decided transaction is still prepared."""
@@ -43,6 +44,7 @@ CONCURRENT_MAX = 4
 """Barriers of one process at a time. Each needs a connection to every shard."""
 SQLITE_TIMEOUT_S = 2.0
 CLOCK_ERROR_S = 0.25
+"""A margin for the delay between reading the client's clock and the shard's."""
 
 
 class BarrierLost(Unavailable):
@@ -52,6 +54,7 @@ class BarrierLost(Unavailable):
         super().__init__(f"shard {shard}: {why}", hint="Try again, and see `primacy shard status`.")
         self.shard = shard
         self.prepared = prepared
+        """The committed transactions that the shard still had prepared, if that was the cause."""
 
 
 class Barrier:
@@ -69,6 +72,7 @@ class Barrier:
         """Those of the latest attempt, if it succeeded and the engine has stamps."""
         self._locked: list[str] = []
         self._decided: dict[Branch, bool] = {}
+        """For each prepared transaction seen in this attempt, whether it has a commit row."""
 
     def run(
         self, work: Callable[[], T], deadline_s: float, stopped: threading.Event | None = None
@@ -101,7 +105,10 @@ class Barrier:
                 return result
 
     def _check_recovered(self, lost: BarrierLost) -> None:
-        """Try the failing shard alone, so that the commits of the others are not held up."""
+        """Raise `BarrierLost` again if the cause of `lost` has not passed.
+
+        Only the failing shard is tried, so that the commits of the others are not held up.
+        """
         with self.using(lost.shard) as session:
             if not lost.prepared:
                 self.gate.lock(session)
@@ -126,11 +133,13 @@ class Barrier:
             raise
 
     def _connect_all(self) -> None:
+        """Connect to each shard that has no connection, as told by a false `is_configured`."""
         sessions = self.sessions
         new = [name for name in sessions.map.shards if not sessions[name].is_configured]
         sessions.in_parallel(self._connect, new)
 
     def _connect(self, name: str) -> None:
+        """Connect to a shard, and create its gate if it has none yet."""
         with self.using(name) as session:
             if self.gate.is_installed(session):
                 return
@@ -143,7 +152,10 @@ class Barrier:
                 ) from error
 
     def unlock(self) -> None:
-        """Raises `BarrierLost` if a gate has opened early, and `StaleMap` after a cutover."""
+        """Open the gates, and keep the stamps that they report.
+
+        Raises `BarrierLost` if a gate has opened early, and `StaleMap` after a cutover.
+        """
 
         def unlock(name: str) -> Reading:
             if not self.sessions[name].is_configured:
@@ -175,6 +187,10 @@ class Barrier:
         )
 
     def _stamps_of(self, readings: dict[str, Reading]) -> Stamps:
+        """Return the stamps of the gates' readings, or raise `StaleMap`.
+
+        A reading's `fence` is the lowest version of the shard map that its shard still serves.
+        """
         for name, reading in readings.items():
             if reading.fence > self.sessions.map.version:
                 stale = StaleMap()
@@ -187,6 +203,7 @@ class Barrier:
         while self._locked:
             session = self.sessions[self._locked.pop()]
             try:
+                # Without a connection, the gate is open already.
                 if session.is_configured:
                     self.gate.unlock(session)
             except Error:
@@ -225,7 +242,10 @@ class Barrier:
         return self.sessions.in_parallel(ask, names)
 
     def _look_up(self, branches: list[Branch]) -> None:
-        """No commit row is added while the gates are locked, so each answer stays true."""
+        """Ask the deciding shards which of these transactions have a commit row.
+
+        No commit row is added while the gates are locked, so each is asked about only once.
+        """
         new = {branch for branch in branches if branch not in self._decided}
         self._decided |= dict.fromkeys(new, False)
         for decider in {branch.decider for branch in new} & self.sessions.map.shards.keys():
@@ -238,13 +258,18 @@ class Barrier:
             self._decided |= {Branch(each, decider): True for (each,) in rows}
 
     def has_decided_since(self, began_s: float, ignored: str) -> bool:
-        """Whether a coordinator other than `ignored` may have added a commit row since then.
+        """Whether a commit row may have been added since `began_s`, on the monotonic clock.
 
-        The gates need not be locked.
+        The rows of the coordinator named `ignored` do not count. Its name is characters 13 to 24 of
+        its transactions' ids. The gates need not be locked.
         """
         for name in self.sessions.map.shards:
             with self.using(name) as session:
+                # Connect first, so that the login does not delay the query after the age is
+                # computed.
                 session.query("SELECT 1")
+                # Rows are dated in whole seconds by the shard's clock, so subtract the age from
+                # that.
                 since = f"floor({self.gate.clock} - {monotonic_s() - began_s + CLOCK_ERROR_S:f})"
                 if session.query(
                     f"SELECT 1 FROM {session.decisions_table} WHERE committed = 1"
@@ -269,7 +294,7 @@ class Barrier:
             raise
 
     def explained(self, error: Error, shard: str) -> Error:
-        """Convert the error of a step of the barrier."""
+        """Return the error to raise for a shard's `error`: `BarrierLost` if a retry may succeed."""
         if isinstance(error, StaleMap):
             error.shard = shard
         elif isinstance(error, LockTimeout):
@@ -289,9 +314,15 @@ class BarrierPool:
 
     def __init__(self, url: ShardedUrl) -> None:
         self.quiet: Stamps | None = None
-        """The stamps of the last two barriers, if no commit has passed a gate between them."""
+        """The stamps of the last two barriers if they were equal, and otherwise None.
+
+        While it is set, quick queries skip the barrier and only compare the stamps afterwards.
+        """
         self.aligns_early_until_s = 0.0
-        """Until then, transactions take all their snapshots at their first read."""
+        """Until this time, transactions take all their snapshots at their first read.
+
+        `snapshots.py` sets it after one has failed because it took them later.
+        """
         self._stamps: Stamps | None = None
         self._url = url
         self._idle: list[Barrier] = []
@@ -305,6 +336,7 @@ class BarrierPool:
 
     @contextmanager
     def barrier(self, shard_map: ShardMap, timeout_s: float) -> Iterator[Barrier]:
+        """Lend out a barrier with its gates open, waiting up to `timeout_s` for a free one."""
         if not self._slots.acquire(timeout=timeout_s):
             raise Unavailable(
                 f"the commit barrier was not free within {timeout_s:g} s",

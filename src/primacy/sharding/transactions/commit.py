@@ -50,6 +50,7 @@ class InDoubt(OutcomeUnknown):
         )
         self.branch = branch
         self.sent_s = sent_s
+        """The time of day at which COMMIT was sent to the decider."""
 
 
 class Committer:
@@ -124,12 +125,14 @@ class Committer:
         decider = self._sessions[branch.decider]
         sent_s = _clock.wall_s()
         try:
+            # Given an id, the session inserts its commit row before COMMIT.
             decider.commit("" if has_row else branch.id)
         except Error as error:
             if isinstance(error, Rejected) and (
                 branch.id in error.what or "decisions" in error.what
             ):
                 # Inserting the commit row failed, so COMMIT was not run.
+                # A duplicate key: the servers name the value, and SQLite names the column.
                 if branch.id in error.what or DECISIONS_TABLE + ".id" in error.what:
                     raise TransactionConflict(
                         "the resolver rolled the transaction back, because its commit took too long"

@@ -98,16 +98,19 @@ class Coordinator:
         self.schema_version = 0
         """That of the map when the first shard joined."""
         self.modes = ""
+        """The transaction's modes as SQL, such as `ISOLATION LEVEL SERIALIZABLE, READ ONLY`."""
         self.participants: dict[str, Participant] = {}
         self._sessions = sessions
         self._committer = Committer(sessions)
         self._deadlock_timeout_s = deadlock_timeout_s
         self.name = secrets.token_hex(6)
+        """Part of each transaction's id, by which this connection's commits can be recognized."""
         self._numbers = itertools.count()
         self._branch = Branch("", "")
         self._steps: list[Step] = []
         self._receipt = ""
         self._contended: set[str] = set()
+        """On SQLite, the shards of a recent deadlock. See `_lock_contended_before`."""
         self._ordered_left = 0
 
     def begin(self) -> None:
@@ -142,6 +145,8 @@ class Coordinator:
             if not self.participants:
                 self.schema_version = self._sessions.map.schema_version
                 self._branch = self._new_branch(shard)
+            # Only a shard that is given the branch expects to be prepared, and the first will
+            # decide.
             session.begin(self._branch if self.participants else None, self.modes)
             participant = self.participants[shard] = Participant(session)
         return participant
@@ -215,6 +220,7 @@ class Coordinator:
             self._contended = contended
 
     def _join_now(self, shard: str) -> None:
+        """Begin the transaction on a shard at once, with a query that has no other effect."""
         with self.using(shard, write=False) as session:
             session.execute("SELECT 1", version=self._sessions.map.version, write=False)
 
@@ -230,6 +236,7 @@ class Coordinator:
         self._steps.append(Step(f"SAVEPOINT primacy_{next(self._numbers)}", savepoint=name))
 
     def release(self, name: str) -> None:
+        """Release a savepoint and all later ones. The settings among those steps remain."""
         index = self._send_to_holders("RELEASE", name)
         steps = self._steps
         is_kept = [place < index or step.savepoint is None for place, step in enumerate(steps)]
@@ -274,6 +281,7 @@ class Coordinator:
         had_started = bool(self.participants)
         self.is_open = True
         if had_started:
+            # The empty name is that of primacy's own savepoints.
             self.savepoint("")
         try:
             yield
@@ -435,6 +443,7 @@ class Coordinator:
 
 
 def _end_reader(session: ShardSession) -> None:
+    """Commit on a shard that has not written. If its answer is lost, all is rolled back."""
     try:
         session.commit()
     except OutcomeUnknown as error:

@@ -79,6 +79,7 @@ class Resolver:
         self._events = events
         self._first_seen_s: dict[Branch, float] = {}
         self._reported: set[Branch] = set()
+        """The transactions whose delay has been reported, so that it is reported only once."""
         self._steady: dict[str, tuple[float, float]] = {}
         """For each shard, its clock's offset from the monotonic one, and since when it has held."""
 
@@ -155,6 +156,7 @@ class Resolver:
         return {name: rows for name, rows in self.old_commits().items() if self._is_steady(name)}
 
     def _is_steady(self, name: str) -> bool:
+        """Whether the shard's clock has run without a step for `COMMIT_ROWS_KEPT_S`."""
         time_s, now_s = self.sessions[name].time_s(), _clock.now_s()
         offset_s, since_s = self._steady.setdefault(name, (time_s - now_s, now_s))
         if abs(time_s - now_s - offset_s) > CLOCK_STEP_MIN_S:
@@ -207,6 +209,7 @@ async def _lead(store: DeclaredStore, resolver: Resolver) -> None:
             if _clock.now_s() >= cleanup_at_s:
                 with suppress(PrimacyError):
                     commits = await call(resolver.expired_commits)
+                    # After a large batch there are probably more rows, so go on without a pause.
                     if await call(partial(resolver.forget, commits)) >= FORGET_ROWS_MAX // 2:
                         continue
                 cleanup_at_s = _clock.now_s() + CLEANUP_INTERVAL_S

@@ -34,6 +34,7 @@ def ticket_requests(
     which it has read reference tables, and on which it has written. A writer of a reference table
     takes every ticket, so a transaction for one tenant needs only to read them.
     """
+    # The shards that it had to use. It could have read the reference tables on any.
     homes = {*rows, *written}
     used = sorted({*homes, *copies})
     takes = bool(written) and len(homes) > 1

@@ -47,14 +47,19 @@ def unmovable(table: str, why: str, hint: str) -> Rejected:
 
 
 class ShardRows(ABC):
-    """Every statement has parameters, so `quote` escapes the percent sign where that is needed."""
+    """The SQL of a move, on one shard's session.
+
+    The statements are sent with parameters, so `quote` doubles any percent sign in a name.
+    """
 
     schema: ClassVar[str] = ""
     """The qualifier of primacy's own tables."""
     _settings: ClassVar[tuple[str, ...]]
+    """The statements that make a session read and write values exactly."""
     _random: ClassVar[str]
     """SQL for a random number from 0 to 1."""
     _size: ClassVar[str]
+    """A query for the size of the database in bytes."""
     _insert: ClassVar[str] = "INSERT"
     _insert_new: ClassVar[str]
     """A template that inserts values into a table and skips duplicates."""
@@ -64,6 +69,7 @@ class ShardRows(ABC):
         self._configure(*self._settings)
 
     def _configure(self, *statements: str) -> None:
+        """Add settings to the session, which runs them before its next statement."""
         if new := [(sql, None) for sql in statements if (sql, None) not in self.session.settings]:
             self.session.settings += new
             self.session.is_configured = False
@@ -143,6 +149,7 @@ class ShardRows(ABC):
         return set(rows) <= set(self.session.query(sql, values))
 
     def create_token(self, name: str) -> None:
+        """Create the token table. Its row starts at 0, below every mover's token."""
         self.session.execute(
             f"CREATE TABLE IF NOT EXISTS {name} (id int PRIMARY KEY, token bigint NOT NULL)"
         )
@@ -181,6 +188,7 @@ class ShardRows(ABC):
         return f"({self._inputs(columns)}) > {self._marks(columns)}", last
 
     def _is_listed(self, table: Table, name: str) -> str:
+        """Return a condition that the key list `name` has the key of the row `t`."""
         # EXISTS could be planned as a join that reads the whole list for every page.
         lookup = f"SELECT 1 FROM {name} AS h WHERE h.k = t.{self.quote(table.key)} LIMIT 1"
         return f"(({lookup}) IS NOT NULL)"

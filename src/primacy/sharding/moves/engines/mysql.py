@@ -36,6 +36,7 @@ _FIRED_TRIGGERS = """
 SELECT event_object_table, trigger_name FROM information_schema.triggers
 WHERE trigger_schema = database() AND event_manipulation <> 'UPDATE'
 AND LOCATE('@primacy_move', action_statement) = 0"""
+"""The triggers that the mover's inserts and deletes would fire."""
 _VERSIONED = """
 SELECT table_name FROM information_schema.tables
 WHERE table_schema = database() AND table_type = 'SYSTEM VERSIONED'"""
@@ -65,6 +66,7 @@ class MySqlRows(TriggerRows):
     _insert_new = "INSERT IGNORE INTO {} {}"
 
     def _output(self, name: str, _type: str) -> str:
+        """Read a column in a form that PyMySQL does not round or reject."""
         if _type.startswith(("date", "time")):
             return f"CAST({name} AS CHAR)"
         if _type.startswith(("bit", "enum", "set")):  # These sort by their numbers.
@@ -130,10 +132,15 @@ class MySqlRows(TriggerRows):
 
     def captures(self, log: str, table: Table) -> bool:  # noqa: ARG002 - the names are enough.
         triggers = {name for kind, name, _ in self.session.query(_OBJECTS) if kind == "TRIGGER"}
+        # The first three triggers of `capture` are those on the table itself.
         return {f"{log}_{number}" for number in range(3)} <= triggers
 
     def _cascade_triggers(self, insert: str, table: Table, path: Sequence[ForeignKey]) -> list[str]:
-        """Referential actions fire no triggers, so the ancestor records the rows it will change."""
+        """Return triggers by which an ancestor logs the rows that its cascade will change.
+
+        `path` is the chain of foreign keys from `table` to the ancestor, and `insert` is the start
+        of the INSERT into the log.
+        """
         names = [self.name(table), *(self.quote(key.parent) for key in path)]
         aliases = [*names[:-1], "OLD"]
         where = " AND ".join(

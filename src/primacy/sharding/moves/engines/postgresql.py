@@ -27,14 +27,19 @@ from primacy.sharding.sessions.qualified import qualified
 
 _AS_REPLICA = "SET session_replication_role = replica"
 _TRY_AS_REPLICA = "SELECT pg_catalog.set_config('session_replication_role', 'replica', true)"
+"""Tests the privilege for `_AS_REPLICA`. The setting ends with the statement."""
 _OWN_ROLE = """
 SELECT rolname, rolsuper OR rolbypassrls, current_setting('server_version_num')::int
 FROM pg_roles WHERE rolname = current_user"""
 _FORCED = qualified("""
 SELECT nspname || '.' || relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relrowsecurity AND relforcerowsecurity""")
+"""The tables whose row security applies even to their owner."""
 _PRIVATE = "ENABLE ROW LEVEL SECURITY"
-"""Default privileges and `pg_read_all_data` would otherwise let other users in."""
+"""Hides the rows of a move's own tables from other users.
+
+Default privileges and `pg_read_all_data` would otherwise let them in.
+"""
 _INHERITANCE = qualified("""
 SELECT nspname || '.' || c.relname FROM pg_inherits
   JOIN pg_class parent ON parent.oid = inhparent AND parent.relkind = 'r'
@@ -138,7 +143,10 @@ class PostgresRows(TriggerRows):
             self.session.execute(f"ALTER TABLE {name} {_PRIVATE}")
 
     def create_key_list(self, name: str, table: Table) -> None:
-        """Every user's queries read the list, and see the keys of the rows that they may see."""
+        """Create a key list that every user may read, as their queries must during a move.
+
+        A policy shows each user only the keys of the rows that it may see in the table itself.
+        """
         if self.session.query("SELECT pg_catalog.to_regclass(%s)", (name,))[0][0]:
             return
         source, key = self.name(table), self.quote(table.key)

@@ -1,4 +1,8 @@
-"""Moving rows on SQLite."""
+"""Moving rows on SQLite. `base.py` describes the methods.
+
+Changes come from the change feed, so no triggers are needed. `time_limit_s` and `skip_triggers` are
+pragmas of primacy's server.
+"""
 
 import re
 from collections.abc import Sequence
@@ -15,9 +19,13 @@ from primacy.sharding.moves.engines.base import (
 from primacy.sharding.query.catalog import Catalog
 
 _VIRTUAL_COLUMN = 2
+"""The last field of `PRAGMA table_xinfo` for a generated column that is not stored."""
 _SHORT_LIMIT = f"PRAGMA time_limit_s = {IDLE_LIMIT_S}"
 _LONG_LIMIT = "PRAGMA time_limit_s = 600"
-"""Not for transactions, because a frozen mover would hold the shard's write lock that long."""
+"""The limit for queries that may read a whole table.
+
+Transactions keep the short one, or a frozen mover would hold the write lock that long.
+"""
 
 
 class SqliteRows(ShardRows):

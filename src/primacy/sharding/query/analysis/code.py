@@ -26,14 +26,18 @@ _COMMANDS = SCHEMA_COMMANDS | _set(
     "SET RESET DISCARD LISTEN UNLISTEN NOTIFY LOCK LOAD COMMIT ROLLBACK START XA TRUNCATE DO"
 )
 _BEFORE_STATEMENT = _set("; BEGIN ATOMIC THEN ELSE LOOP DO REPEAT") | {""}
+"""The tokens after which a statement can begin. "" is the start of the code."""
 _AFTER_VALUE = _set("END WHEN ELSE FROM AS IS = : . , ; ) | ::")
+"""A word before one of these tokens is a name, even if it is spelled like a command."""
 _WRITING = _set("INSERT REPLACE MERGE UPDATE TRUNCATE COPY")
 _READING = _set("FROM JOIN STRAIGHT_JOIN USING TABLE VIEW LOCK HANDLER REFERENCES")
 _MODIFIERS = _set(
     "INTO ONLY TABLE LATERAL IGNORE LOW_PRIORITY HIGH_PRIORITY DELAYED OR IF NOT EXISTS"
     " CONCURRENTLY"
 )
+"""The words that may stand between a keyword and its table, as in INSERT IGNORE INTO t."""
 _CLAUSES = _set("; SELECT PERFORM WHERE SET GROUP ORDER HAVING LIMIT RETURNING VALUES WINDOW LOOP")
+"""The words that end a list of tables."""
 _RUNS_SQL = re.compile(
     r"(query|table|schema|database|cursor)_to_xml(_and_xmlschema)?|ts_stat|ts_rewrite|dblink\w*"
     r"|crosstab\d?|connectby|xpath_table|check_(primary|foreign)_key"
@@ -126,6 +130,7 @@ class _Scanner:
         self._engine = catalog.engine
         self._code = code
         self._tokens = list(without_comments(code, catalog.engine))
+        # The padding allows looking before the first token and after the last.
         self._texts = [each.keyword or each.text for each in self._tokens] + ["", ""]
         self._levels = [_Level()]
         self._expects_table = False
@@ -162,6 +167,7 @@ class _Scanner:
         self._expects_table = text == "," and levels[-1].is_list
 
     def _name(self, index: int) -> None:
+        """Handle a word or quoted name, which may be a table, a call, a command or a keyword."""
         before, word, after = (self._texts[index + offset] for offset in (-1, 0, 1))
         name = identifier(self._tokens[index], self._engine).lower()
         if self._expects_table:
@@ -223,7 +229,10 @@ class _Scanner:
             level.is_list = level.writes = False
 
     def _check_database(self, database: str, name: str) -> None:
-        """MySQL's catalog has one database, but the code of another can use its tables."""
+        """Report code of another MySQL database as unknown, unless the user has declared it.
+
+        The catalog covers only one database, but the code of another can use its tables.
+        """
         catalog = self._catalog
         is_foreign = catalog.database and database not in ("", "sys", catalog.database)
         if is_foreign and name not in catalog.declarations:
@@ -235,6 +244,7 @@ class _Scanner:
             self._check_database(schema, name.lower())
         for relation in self._catalog.candidates(schema, name):
             self._found.reads[relation.name] = relation
+            # The table's name and the next two words, which cover `t alias` and `t AS alias`.
             words = self._texts[self._table_end - 1 : self._table_end + 2]
             self._levels[-1].tables.append((relation, {each.strip('"`').upper() for each in words}))
             if self._levels[-1].writes:

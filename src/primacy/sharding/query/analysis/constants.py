@@ -2,6 +2,9 @@
 
 A statement can be routed by `id = 7`, by `id = ?` and by `id = '7'::bigint`, but not by `id = 3 +
 4`. Plans are reused with other parameters, so a `Constant` gives its value only at execution.
+
+A *marker* is the planner's form of a placeholder. Its value may be `Encoded`, as the gateway
+received it, or `Sql` that the planner has written.
 """
 
 import re
@@ -23,6 +26,7 @@ _CASTS = [
         r"(?P<type>[\w ]+?)\s*(?P<value>'[^']*')",
     )
 ]
+"""The three forms of a cast: `'7'::bigint`, `CAST('7' AS bigint)` and `bigint '7'`."""
 # The casts that leave a valid key of each kind unchanged.
 _HARMLESS_CASTS = {
     "number": "(small|big)?int(eger|[248])?",

@@ -66,6 +66,7 @@ def _loss(names: Names, source: Source) -> str:
                     "on several shards, SKIP LOCKED or NOWAIT without OF would also apply to the"
                     f" WITH query {source.alias}"
                 )
+    # Any other part of the FROM item, such as TABLESAMPLE, has no place on a derived table.
     return lost_clause(source.node, "this", "db", "catalog", "alias", "joins", "only", "hints")
 
 
@@ -77,6 +78,7 @@ def source_span(source: Source) -> Span:
 
 
 def replace_source(names: Names, editor: Editor, source: Source, query: str) -> None:
+    """Replace a FROM item with the derived table `query`, under the same alias."""
     renamed = [
         each for alias in clauses(source.node, "alias") for each in clauses(alias, "columns")
     ]
@@ -90,11 +92,13 @@ def replace_source(names: Names, editor: Editor, source: Source, query: str) -> 
 
 
 def _expand_views(names: Names, editor: Editor) -> None:
+    # `_view` is the CTE by which the SQLite catalog gives a view its column names.
     ctes = {each.alias.lower() for each in names.tree.find_all(exp.CTE)} - {"_view"}
     for source in names.sources:
         if not source.relation or not (query := source.relation.view):
             continue
         name = source.relation.name
+        # The catalog has a single space for a query that the user may not see.
         if query.isspace():
             raise refused(f"the view {name} cannot be read", "Grant SHOW VIEW to this user.")
         if all(each.scheme == "unsharded" for each in names.context.mentioned(query)):

@@ -1,4 +1,8 @@
-"""Finds the FROM items whose rows a locking clause, such as FOR UPDATE, applies to."""
+"""Finds the FROM items whose rows a locking clause, such as FOR UPDATE, applies to.
+
+`Names` is the parsed statement, and a `Source` is an item of a FROM clause. In sqlglot's `Lock`,
+`expressions` are the tables after OF, and `wait` is True for NOWAIT and False for SKIP LOCKED.
+"""
 
 from collections.abc import Iterator
 
@@ -18,6 +22,7 @@ def locked_sources(names: Names) -> Iterator[tuple[exp.Lock, Source]]:
 
 
 def _sources_of(names: Names, query: Node | None) -> list[Source]:
+    """Return the FROM items of a SELECT, or of all SELECTs in a set operation."""
     selects: list[Node] = []
     for each in subqueries(query) if query else ():
         selects += [each] if isinstance(each, exp.Select) else each.find_all(exp.Select)
@@ -25,7 +30,7 @@ def _sources_of(names: Names, query: Node | None) -> list[Source]:
 
 
 def _with_inner_sources(names: Names, source: Source) -> Iterator[Source]:
-    """Only PostgreSQL passes a lock on to the tables of a derived table."""
+    """Yield a source, and on PostgreSQL, which passes locks on, those of a derived table."""
     yield source
     if names.engine == "postgresql" and not source.cte:
         for inner in _sources_of(names, source.query):
@@ -41,7 +46,10 @@ def wait_option(names: Names, lock: exp.Lock) -> str:
 
 
 def inner_locking_clause(names: Names, source: Source) -> str:
-    """The clause that a derived table needs if it is to replace `source` and keep its locks."""
+    """The clause that a derived table needs if it is to replace `source` and keep its locks.
+
+    Only MariaDB and MySQL need one.
+    """
     for lock, locked in locked_sources(names) if names.context.is_mysql else ():
         if locked is source:
             shared = "FOR SHARE" if names.engine == "mysql" else "LOCK IN SHARE MODE"

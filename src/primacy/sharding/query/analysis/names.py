@@ -58,9 +58,11 @@ class Source:
     is_nullable: bool = False
     """Whether an outer join can replace its row with NULLs."""
     using: list[str] = field(default_factory=list)
+    """The columns that its USING clause or NATURAL JOIN merges with those of earlier items."""
 
     @property
     def side(self) -> str:
+        """LEFT, RIGHT or FULL for an outer join, and otherwise ""."""
         return self.join.side if self.join else ""
 
     @property
@@ -90,6 +92,8 @@ class Scope:
 
 
 class Names:
+    """A parsed statement, with its scopes and sources."""
+
     def __init__(self, context: Context, text: str) -> None:
         self.context = context
         self.text = text
@@ -188,6 +192,7 @@ class Names:
         return source
 
     def _cte(self, table: Node, name: str) -> exp.CTE | None:
+        """Return the CTE that a table's name denotes at its place in the statement, if any."""
         if isinstance(table.parent, exp.DML) and table.arg_key == "this":
             return None
         node = table.parent
@@ -295,7 +300,7 @@ class Names:
         return None
 
     def _in_star(self, select: Node, column: exp.Column) -> Reference | None:
-        """In `SELECT a.* FROM a, b ORDER BY id`, the name is that of a result column."""
+        """Resolve an ambiguous name by the outputs, as in `SELECT a.* FROM a, b ORDER BY id`."""
         parts = clauses(select, "distinct", "group", "having", "order")
         if not any(is_within(column, each) for each in parts):
             return None
@@ -446,6 +451,7 @@ def _is_window_term(node: Node) -> bool:
 
 
 def _is_nested_join(node: Node) -> bool:
+    """Whether a FROM item is a table or join in parentheses, which sqlglot calls a subquery."""
     if not isinstance(node, exp.Subquery):
         return False
     inner = node.this

@@ -18,6 +18,8 @@ from primacy.sharding.query.sql.syntax import Editor, clauses, span
 
 
 class ShardStatement:
+    """A statement for several shards, which gets each shard's filters when it is sent."""
+
     def __init__(self, text: str) -> None:
         self.text = text
         self._filtered: dict[str, tuple[dict[str, str], str]] = {}

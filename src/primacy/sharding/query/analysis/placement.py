@@ -44,6 +44,7 @@ class Placement:
     def __init__(self, names: Names) -> None:
         self.names = names
         self.tables = [each for each in names.sources if each.is_partial]
+        """The sharded and unsharded tables. Reference tables are complete on every shard."""
         self._follows: dict[Source, set[Source]] = defaultdict(set)
         self._own: dict[Source, list[Restriction]] = defaultdict(list)
         """By table, its own restrictions, without those that it inherits from its leaders."""
@@ -104,7 +105,7 @@ class Placement:
         return " ".join(hints) or ONE_KEY
 
     def pin(self) -> tuple[Table, str] | None:
-        """A parameter to which the keys of all tables must be equal."""
+        """Return a table and a parameter's marker, if all keys must equal that parameter."""
         lists = list(self._restrictions.values())
         for each in lists[0] if lists else ():
             is_parameter = isinstance(each, Equal) and each.key.marker and not each.is_list
@@ -128,6 +129,7 @@ class Placement:
                 yield condition, joined
 
     def _filtering_joins(self, scope: Scope, source: Source) -> list[Source]:
+        """Return the joins whose ON clause can remove rows of `source` from the result."""
         later = [] if scope.is_irregular else scope.sources[scope.sources.index(source) :]
         return [each for each in later if each.side in ("", "LEFT" if each is source else "RIGHT")]
 
@@ -259,6 +261,7 @@ class Placement:
         return all(self._leaders(each) & anchors for each in tables)
 
     def are_local(self, scope: Scope, *parts: str) -> bool:
+        """Whether `is_local` holds for all subqueries in these clauses, except derived tables."""
         derived = [each.query for each in scope.sources if each.query]
         return all(
             self.is_local(query, scope.sources)
@@ -315,6 +318,7 @@ class Placement:
         conditions = [condition for condition, _ in self.conditions(scope, inner[0])]
         pairs = self._equalities(scope, conditions, inner)
         reached = {inner[0]}
+        # Each round reaches at least one more table, if any can be reached.
         for _ in inner:
             reached |= {b[0] for a, b in pairs if a[0] in reached and b[0] in inner}
         return len(reached) == len(inner)

@@ -51,6 +51,7 @@ class Between:
 @dataclass(eq=False)
 class AnyOf:
     alternatives: "list[list[Restriction]]"
+    """The arms of an OR, each with the restrictions that all hold in it."""
 
     def shards(self, shard_map: ShardMap, values: Values) -> set[str]:
         return set().union(*(matching(each, shard_map, values) for each in self.alternatives))
@@ -71,6 +72,7 @@ class KeyConditions:
     names: Names
     table: Table
     is_key: Callable[[Node], bool]
+    """Tells whether an expression is the table's shard key."""
 
     def restrictions(self, conditions: list[Node]) -> list[Restriction]:
         understood = [each for node in conditions if (each := self._restriction(node))]
@@ -91,6 +93,7 @@ class KeyConditions:
                 return self._equal(node.this, node.expression) or self._equal(
                     node.expression, node.this
                 )
+            # IN with one parameter that holds the whole list, and no parentheses.
             case exp.In() if node.args.get("field"):
                 return self._equal(node.this, node.args["field"], is_list=True)
             case exp.In():

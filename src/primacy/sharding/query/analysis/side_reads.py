@@ -1,4 +1,9 @@
-"""Finds the tables that a statement which writes or locks rows only reads, on each shard."""
+"""Finds the tables that a statement which writes or locks rows only reads, on each shard.
+
+Such a statement runs on one shard after another, and all must see the same version of these *side
+reads*. `client/versions.py` ensures that. Unsharded tables are left out, because only one shard
+reads them.
+"""
 
 from collections.abc import Iterable
 
@@ -14,7 +19,7 @@ from primacy.sharding.query.sql.lexer import calls
 
 
 def side_reads_among(names: Names, sources: Iterable[Source]) -> SideReads | None:
-    """Those of the sources that no clause locks, and the tables of the statement's functions."""
+    """Return the side reads among `sources`, leaving out those that the statement locks."""
     locked = {source for _, source in locked_sources(names)}
     relations = [each.relation for each in sources if each.relation and each not in locked]
     is_write = isinstance(names.tree, exp.DML)
@@ -24,7 +29,7 @@ def side_reads_among(names: Names, sources: Iterable[Source]) -> SideReads | Non
 def side_reads_of(
     context: Context, relations: Iterable[Relation], code: str, *, is_write: bool
 ) -> SideReads | None:
-    """The relations, and those that the functions which `code` calls read."""
+    """Return `relations` and the tables that the functions in `code` read, or None if empty."""
     catalog = context.catalog
     bodies = [catalog.routines[n] for n in calls(code, context.engine) & catalog.routines.keys()]
     indirect = [each for body in bodies for each in reach(catalog, body).reads.values()]

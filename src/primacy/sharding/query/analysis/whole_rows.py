@@ -23,7 +23,10 @@ def keep_row_type(names: Names, editor: Editor, source: Source) -> None:
 
 
 def _denotes_row(names: Names, column: exp.Column, source: Source) -> bool:
-    """A column of that name takes precedence, and so does a nearer table."""
+    """Whether a bare name stands for the whole row of `source`.
+
+    A column of that name takes precedence, and so does a nearer table with the same alias.
+    """
     if names.name(column) != source.alias:
         return False
     reference = names.resolve(column)

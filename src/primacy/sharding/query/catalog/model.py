@@ -17,8 +17,11 @@ from primacy.sharding.query.sql.lexer import fold_ascii, name_key
 Fetch = Callable[[str], Iterable[Sequence[Any]]]
 
 ROUTINES_TABLE = f"{INTERNAL_PREFIX}routines"
-"""Has a row for each `RoutineDeclaration`. The map cannot hold them, because routers of release
-0.2.0 drop the fields that they do not know when they write it."""
+"""The table that has a row for each `RoutineDeclaration`.
+
+The map cannot hold them, because routers of release 0.2.0 drop the fields that they do not know
+when they write it.
+"""
 
 
 class SchemaChanged(Exception):
@@ -143,6 +146,7 @@ class Catalog:
     sees_triggers: bool = True
     """Whether the user has the privilege to see all triggers."""
     _paths: dict[tuple[str, str], Relation] = field(default_factory=dict)
+    """The relations by schema and name, as a statement may write them."""
 
     def add(self, relation: Relation, name: str, *schemas: str) -> None:
         """Register a relation under `name` in each schema. "" stands for an unqualified name."""

@@ -160,6 +160,7 @@ def _add_routines(catalog: Catalog, fetch: Fetch) -> None:
 
 
 def _add_columns(catalog: Catalog, rows: list[Sequence[Any]]) -> None:
+    """Create the relations from the rows of `_COLUMNS`, which covers tables and views."""
     for schema, table, name, declared, collation, is_nullable, default, extra in rows:
         catalog.database = schema
         if is_internal(table):
@@ -201,6 +202,7 @@ def _add_keys(catalog: Catalog, fetch: Fetch) -> None:
         fetch(_INDEXES), key=lambda row: row[:3]
     ):
         if relation := catalog.relations.get(table):
+            # Each part is a column, and the length of its prefix if only that is indexed.
             parts = [row[3:] for row in group]
             catalog.definitions[f"index {table}.{name}"] = repr((allows_duplicates, parts))
             if name == "PRIMARY":

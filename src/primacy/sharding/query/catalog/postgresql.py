@@ -89,6 +89,12 @@ def _load(catalog: Catalog, fetch: Fetch) -> None:
 
 
 def _add_code(catalog: Catalog, fetch: Fetch) -> None:
+    """Add the rows of `_ROUTINES` and `_OTHER_CODE`.
+
+    `language` is set only if the routine's code cannot be examined. `takes_row` says that its first
+    parameter has a composite type, and `assigns` that it is a procedure with OUT parameters.
+    """
+
     def add(name: str, code: str) -> None:
         catalog.routines[name] = f"{catalog.routines.get(name, '')};\n{code}\n"
 

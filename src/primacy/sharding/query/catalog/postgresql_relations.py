@@ -65,6 +65,10 @@ FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace LEFT JOIN (
   SELECT inhrelid, array_agg(inhparent ORDER BY inhseqno) parents FROM pg_inherits GROUP BY inhrelid
 ) inheriting ON inhrelid = c.oid
 WHERE c.relkind = ANY ('{{r,p,v,S,c,m,f}}') AND {USER_SCHEMA}"""
+"""One row for each relation, whose columns `_read_again` names.
+
+The sixth, `label`, is NULL for tables and views, and is set for sequences and other kinds.
+"""
 
 _VERSIONS = f"""
 SELECT oid, ctid, xmin FROM pg_class WHERE relkind <> ALL ('{{i,I,t}}')
@@ -167,6 +171,7 @@ class _Name(NamedTuple):
     schema: str
     name: str
     is_visible: bool
+    """Whether the search path finds it without its schema."""
 
 
 @dataclass
@@ -266,6 +271,7 @@ def _read_again(fetch: Fetch, entries: dict[int, _Entry], oids: set[int]) -> Non
         relation.is_of_extension = is_of_extension
         relation.has_row_security = has_row_security
         relation.view_owner = view_owner
+    # Composite types, materialized views and foreign tables: only their renames matter.
     if composites := [row[0] for row in rows if row[1] in "cmf"]:
         for oid, number, name, *_ in _restricted(fetch, composites)(_COLUMNS):
             entries[oid].column_names[number] = name

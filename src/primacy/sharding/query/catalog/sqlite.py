@@ -103,6 +103,7 @@ def _described(database: apsw.Connection, name: str, statements: dict[str, list[
 def _add_functions(catalog: Catalog, fetch: Fetch) -> None:
     catalog.volatile = {"random", "randomblob", "rand"}
     for name, is_built_in, kind, _, _, flags in fetch("PRAGMA function_list"):
+        # The kind is "s" for a scalar function, and "a" or "w" for an aggregate or window one.
         if kind != "s":
             catalog.aggregates.add(name)
         if not is_built_in:
@@ -132,6 +133,7 @@ def open_embedded(catalog: Catalog) -> apsw.Connection:
 
 
 def empty_copy(catalog: Catalog) -> apsw.Connection:
+    """Return an in-memory database with the catalog's tables, indexes and views, and no rows."""
     database = open_embedded(catalog)
     for label, sql in catalog.definitions.items():
         if label.startswith(("table ", "index ", "view ")):
@@ -149,6 +151,7 @@ def result_names(database: apsw.Connection, sql: str) -> list[str]:
 
 
 def _view_query(sql: str) -> str:
+    """Return the query of CREATE VIEW, in a CTE if the view has a list of column names."""
     tokens = top_level(sql, "sqlite")
     index = find(tokens, "AS")
     query = sql[tokens[index].end : tokens[-1].end]
@@ -158,11 +161,14 @@ def _view_query(sql: str) -> str:
 
 
 def _table(database: apsw.Connection, name: str) -> Relation:
+    """Describe a table of `database` from its pragmas."""
+
     def pragma(which: str, argument: str) -> list[Any]:
         return list(database.execute(f"SELECT * FROM pragma_{which}(?)", (argument,)))
 
     columns = pragma("table_xinfo", name)
     indexes = pragma("index_list", name)
+    # In `table_xinfo`, field 1 is the name, and field 5 the place in the primary key or 0.
     primary_key = tuple(row[1] for row in sorted(columns, key=lambda row: row[5]) if row[5])
     relation = Relation(name, primary_key=primary_key)
     # Only an INTEGER PRIMARY KEY has no index of its own.
@@ -189,6 +195,7 @@ def _table(database: apsw.Connection, name: str) -> Relation:
     comparable = {(c.name, each) for c in relation.columns for each in (c.collation, "BINARY")}
     for _, index, is_unique, origin, _ in indexes:
         if is_unique:
+            # The name and collation of each key column of the index.
             parts = [(row[2], row[4].upper()) for row in pragma("index_xinfo", index) if row[5]]
             label = {"pk": "PRIMARY KEY", "u": "UNIQUE"}.get(origin, index)
             relation.unique_keys.append(

@@ -43,7 +43,10 @@ class ColumnType:
 
 @dataclass
 class Gathered:
-    """Rows that take the place of a marker in `SELECT marker`."""
+    """Rows from the shards, for a statement that has `SELECT marker` in their place.
+
+    A *marker* is a named placeholder. Its value becomes the SQL that yields these rows.
+    """
 
     marker: str
     names: list[str]
@@ -57,6 +60,7 @@ class Transport(ABC):
     sum_for_average = "sum({})"
     """The sum that each shard returns for `avg()`, along with its count."""
     count_type = "bigint"
+    """The type to which a sum of counts is cast."""
 
     @abstractmethod
     def probe(self, run: Run, query: str, width: int) -> list[ColumnType]:

@@ -21,6 +21,7 @@ _COMMON_TYPES = {
     "numeric": {"smallint", "integer", "bigint", "numeric"},
     "text": {"text", "character varying"},
 }
+"""By a type, those that can be cast to it without changing which values are equal."""
 _HASHABLE_TYPES = (
     "bpchar",
     "bytea",
@@ -81,10 +82,13 @@ def hash_table(table: str, columns: dict[str, ColumnType], keys: list[Key], via:
 
 
 def _as_text(column: str, kind: ColumnType) -> str:
-    """A cast would remove the padding of char(n)."""
+    """Return SQL for a column's text. A plain cast would remove the padding of char(n)."""
     return f"textin(bpcharout({column}))" if kind.name == "bpchar" else f"{column}::text"
 
 
 def _hash(values: list[tuple[str, str]]) -> str:
-    """`hash_array` applies the hash function of the element's type, under its collation."""
+    """Return SQL for the hash of some expressions, each of which comes with its type.
+
+    `hash_array` applies the hash function of the element's type, under its collation.
+    """
     return " || ".join(f"hash_array(ARRAY[CAST({sql} AS {kind})])::text" for sql, kind in values)

@@ -29,6 +29,7 @@ GATHERED_BYTES_MAX = 15 << 20
 """MariaDB's default max_allowed_packet is 16 MB."""
 _VARCHAR_MAX = 500
 _AVERAGE_DIGITS = 4
+"""The fractional digits that `avg()` adds, by the default of `div_precision_increment`."""
 _NUMERIC_COERCIBILITY = 5
 
 # By the type codes of the client protocol.
@@ -71,6 +72,7 @@ class MysqlTransport(Transport):
         rows = list(gathered.rows)
         document = json.dumps(rows, default=_as_text, ensure_ascii=False, separators=(",", ":"))
         bound = run.bind(document)
+        # Measure all texts of the statement, with the backslashes that the driver will add.
         texts = (each for each in run.values.values() if isinstance(each, str))
         if (
             sum(len(each.encode()) + sum(map(each.count, "\"'\\")) for each in texts)
@@ -102,8 +104,11 @@ def with_all_digits(sql: str) -> str:
 
 
 def _column_type(described: Sequence[Any], collation: str, coercibility: int) -> ColumnType:
+    """Choose a column's type from the driver's description, its collation and coercibility."""
     code = described[1]
     scale = described[5]
+    # `is_number` lets Python add and average the values. Code 5 is DOUBLE. A decimal with more than
+    # 26 fractional digits is left to the server, whose averages may stop at 30.
     if code in _NUMBERS:
         return ColumnType(
             _NUMBERS[code].format(scale), "", unchanged, is_number=code == 5 or scale <= 26
@@ -116,6 +121,7 @@ def _column_type(described: Sequence[Any], collation: str, coercibility: int) ->
         return ColumnType(_OTHERS[code])
     if collation == "binary":
         return ColumnType("BINARY", "", unchanged)
+    # MariaDB describes UUID and INET values as CHAR, but with the coercibility of a number.
     if code == _CHAR and coercibility >= _NUMERIC_COERCIBILITY:
         return ColumnType("UUID or INET")
     return ColumnType("TEXT", collation)

@@ -38,13 +38,17 @@ _PLAIN = (
     "uuid",
     "bytea",
 )
+"""Further types whose values Python orders as the server does."""
 _UNFORMATTED = (*_INTEGERS, *_TEXTS, "numeric", "boolean", "uuid", "bytea", "json", "jsonb")
+"""The types whose text depends on neither DateStyle nor extra_float_digits."""
 _FORMATS = qualified("current_setting('DateStyle'), current_setting('extra_float_digits')")
 _FACTS = qualified("format_type(pg_typeof({0}), -1), pg_collation_for({0}::text)")
 _CODE_POINT_ORDER = ("c", "posix", "c.utf-8", "c.utf8", "ucs_basic", "pg_c_utf8")
+"""The collations under which Python can sort text."""
 _SORT_KEYS: dict[str, Callable[[Any], Any]] = {
     **dict.fromkeys((*_INTEGERS, *_TEXTS, *_PLAIN), unchanged),
-    **dict.fromkeys(_FRACTIONS, lambda value: (0, value) if value == value else (1,)),  # NaN
+    # NaN, the only value that differs from itself, sorts last.
+    **dict.fromkeys(_FRACTIONS, lambda value: (0, value) if value == value else (1,)),
     "bpchar": lambda value: value.rstrip(" "),
     "timestamp with time zone": lambda value: value.astimezone(UTC),
 }

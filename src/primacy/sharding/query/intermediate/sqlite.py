@@ -42,6 +42,7 @@ _UNCHANGED_BY_CAST: dict[str, set[type]] = {
     "REAL": {float},
     "NUM": {int, float},
 }
+"""By affinity, the Python types of the values that a CAST to it leaves as they are."""
 
 
 class SqliteTransport(Transport):
@@ -85,6 +86,7 @@ class SqliteTransport(Transport):
             items.append(f"{column} COLLATE {kind.collation} AS {name}")
         tuples = (
             f"({', '.join(str(each) if type(each) is int else run.bind(each) for each in row)})"
+            # VALUES needs at least one row, which LIMIT 0 then removes.
             for row in rows or [(None,) * len(items)]
         )
         return f"{', '.join(items)} FROM (VALUES {', '.join(tuples)}) LIMIT {len(rows)}"
@@ -135,7 +137,10 @@ def _evaluate(run: Run, query: str, inputs: Iterable[Gathered], result: Result) 
 
 
 def _step_limit() -> Callable[[], bool]:
-    """Returning to Python regularly also lets Ctrl+C through."""
+    """Return a progress handler that stops the query after its thousandth call.
+
+    Returning to Python regularly also lets Ctrl+C through.
+    """
     calls = iter(range(1000))
     return lambda: next(calls, None) is None
 
@@ -156,5 +161,6 @@ def _translated(run: Run) -> Iterator[None]:
 
 
 def _sort_key(fold: Callable[[str], Any], value: Any) -> tuple[int, Any]:
+    """Order values as SQLite does: numbers, then text under its collation, then blobs."""
     kind = type(value)
     return (1, fold(value)) if kind is str else (2 if kind is bytes else 0, value)

@@ -55,6 +55,7 @@ class _Call:
     column: int
     """Where the shards return the partial result, or the argument of a DISTINCT aggregate."""
     count_column: int = 0
+    """For `avg()`, where they return the count."""
     is_distinct: bool = False
 
 
@@ -75,7 +76,9 @@ class AggregateSplit(ProjectionSplit):
         for reference in select.dependent_columns():
             super().column(reference)
         self._groups = dict(self.positions)
+        """By the signature of each grouped expression, its position in the shards' select list."""
         self._probed: dict[int, str] = {}
+        """By position, an expression from which to learn a column's type instead of its own."""
         self._counts_keys = all(self._is_key_count(c) for c in calls if c.find(exp.Distinct))
         self._calls = {id(each): self._split(each) for each in calls}
 
@@ -228,6 +231,7 @@ class AggregateSplit(ProjectionSplit):
         return column
 
     def _reducer(self, item: Node | None) -> Reducer:
+        """Return the function that computes a result column from one group's partial rows."""
         if item is None or (call := self._calls.get(id(unwrapped(item)))) is None:
             column = self._group_of(item)
             return lambda rows: rows[0][column]

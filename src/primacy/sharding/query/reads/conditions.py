@@ -1,4 +1,8 @@
-"""What the conditions of a query say about one of its tables."""
+"""What the conditions of a query say about one of its tables.
+
+`Names` is the parsed statement, and a `Source` is an item of a FROM clause. A node for which
+`has_span` is true has a known place in the text, so that it can be copied from there.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -54,5 +58,6 @@ def equalities(names: Names, conditions: Iterable[Node]) -> Iterator[tuple[Node,
 
 
 def _alternatives(condition: exp.Or) -> list[list[Node]]:
+    """Return the arms of an OR, each as the list of conditions that AND joins in it."""
     nodes = condition.dfs(prune=lambda each: not isinstance(each, exp.Or))
     return [conjuncts(each) for each in nodes if not isinstance(each, exp.Or)]

@@ -1,4 +1,8 @@
-"""Tells the statements that any shard could answer from those that use a shard's own rows."""
+"""Tells the statements that any shard could answer from those that use a shard's own rows.
+
+Every shard has a copy of each *reference* table. `reach` finds what a statement uses, also through
+routines, views and triggers, and sets `unknown` if it may use more.
+"""
 
 from primacy.sharding.query.analysis.code import reach
 from primacy.sharding.query.context import Context

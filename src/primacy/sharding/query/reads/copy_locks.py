@@ -46,6 +46,7 @@ class CopyLocks(Plan):
         self._names = names
         self._locks = list(locked_copies(names))
         self._is_local = not any(each.is_partial for each in names.sources)
+        """Whether it reads only reference tables, so that any shard can answer it."""
         # In sqlglot's tree, `wait` is False for SKIP LOCKED.
         self._skips = any(each.args.get("wait") is False for each in names.tree.find_all(exp.Lock))
         self._has_keys = all(self._is_identifiable(*each) for each in self._locks)
@@ -87,6 +88,7 @@ class CopyLocks(Plan):
             result = run.execute(text, plan)
             rows = list(run.collect([result]))
             self._lock(run, tables, rows, done)
+        # Remove the key columns that were added at the end.
         end = -sum(len(each.key) for each in tables)
         return Result((result.description or ())[:end], [row[:end] for row in rows], len(rows))
 
@@ -106,6 +108,7 @@ class CopyLocks(Plan):
     def _without_locks(self, text: str) -> str:
         """A query for the rows that will probably be locked, or "" if it would not help."""
         names = self._names
+        # The query then takes its own locks on the shard that is locked first in any case.
         is_in_order = (
             self._is_local and min(names.context.map.shards) == names.context.map.first_shard
         )

@@ -34,6 +34,7 @@ from primacy.sharding.query.sql.syntax import (
 )
 
 _COMPARISONS = (exp.EQ, exp.Is, exp.NullSafeEQ, exp.LT, exp.LTE, exp.GT, exp.GTE)
+"""The three kinds of equality come first, and then the comparisons by order."""
 
 
 def _is_recursive(source: Source) -> bool:
@@ -51,6 +52,7 @@ def index_columns(names: Names, conditions: list[Node], source: Source) -> list[
                 if reference and reference[0] is source and reference[1] in (source.columns or ()):
                     columns[names.context.quote(reference[1])] = None
     combined = list(equal | ordered)
+    # One index has all columns, with the equalities first. The others each get their own too.
     return [[each] for each in combined[1:]] + ([combined] if combined else [])
 
 

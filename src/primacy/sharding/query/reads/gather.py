@@ -55,6 +55,8 @@ GATHERED_LOCK = "rows cannot be locked by a query that gathers them from several
 
 
 class Rewriter:
+    """Replaces the parts of a statement that need several shards with placeholders for inputs."""
+
     def __init__(self, run: Run, placement: Placement, *, present: tuple[str, ...]) -> None:
         """`present` names the schemes whose tables are complete where the last step runs."""
         self._run = run
@@ -70,7 +72,7 @@ class Rewriter:
         return list(self._replaced.values())
 
     def semi_joins(self, editor: Editor) -> SemiJoins:
-        """Call this last, after `rewrite`."""
+        """Plan how each input can be limited by the keys of others. Call it after `rewrite`."""
         present = PresentKeys(self._run, self._placement, self._present, editor)
         return SemiJoins(self._names, self._replaced, self._tables, present.filters(self._tables))
 
@@ -83,6 +85,7 @@ class Rewriter:
         self._replaced[id(node)] = source
 
     def rewrite(self, node: Node, editor: Editor) -> None:
+        """Record in `editor` the replacements for one query and its subqueries."""
         names = self._names
         is_distinct_grouping = node.args.get("distinct") and node.args.get("group")
         if (
@@ -127,6 +130,7 @@ class Rewriter:
         return source.table is not None and source.table.scheme not in self._present
 
     def _index(self, scope: Scope, editor: Editor) -> None:
+        """Index the gathered tables of a correlated subquery, which are read for each outer row."""
         tables = [each for each in self._tables if each.scope is scope]
         if self._names.engine == "sqlite":
             for each in tables:
@@ -274,6 +278,7 @@ def _has_coercible_text(select: SelectParts) -> bool:
 def explain_inputs(
     run: Run, inputs: list[Input], later: list[Step], label: str = "input"
 ) -> list[Step]:
+    """Return a step for each input, and then `later` with the inputs' names written in."""
     steps = []
     for number, each in enumerate(inputs, 1):
         each.check_transport(run)

@@ -72,6 +72,7 @@ class Page:
 
     @property
     def pushed(self) -> str:
+        """The LIMIT clause for the shards, whose value `bind` sets."""
         return f" LIMIT {marker(self.marker)}" if self.limit else ""
 
     def bind(self, run: Run) -> tuple[int, int]:
@@ -95,6 +96,7 @@ def _page_value(names: Names, node: Node) -> Constant | str:
 
 
 def _row_count(run: Run, given: Constant | str | None, default: int) -> int:
+    """Evaluate a LIMIT or OFFSET. If it is absent, NULL, or negative on SQLite, use `default`."""
     if isinstance(given, str):
         [(value,)] = run.on_coordinator(f"SELECT {given}").rows
     else:
@@ -113,6 +115,8 @@ def _row_count(run: Run, given: Constant | str | None, default: int) -> int:
 
 @dataclass(eq=False)
 class Input:
+    """A query for the shards that hold the tables `sources`, with its columns' names and types."""
+
     placement: Placement
     sources: list[Source]
     text: str
@@ -125,6 +129,7 @@ class Input:
     outputs: list[int | None] = field(default_factory=list)
     """For each column of the table or subquery that it replaces, the column that has its values."""
     indexes: list[list[str]] = field(default_factory=list)
+    """The columns of each index that the embedded SQLite should create on the rows."""
 
     @property
     def placeholder(self) -> str:

@@ -25,6 +25,7 @@ Reducer = Callable[[list[Row]], Any]
 """Computes a column of the result from the rows that the shards returned for one group."""
 
 UNSTREAMED_ROWS_MAX = 1000
+"""With a LIMIT up to this, the shards' results are fetched whole instead of in batches."""
 
 
 class CannotSort(CannotSplit):
@@ -38,6 +39,7 @@ class SortTerm(NamedTuple):
 
     def sql(self, expression: str, engine: str) -> str:
         text = f"{expression} DESC" if self.is_descending else expression
+        # The engine's default needs no clause, which MariaDB and MySQL would not accept.
         if self.nulls_first == (self.is_descending == DIALECTS[engine].nulls_sort_last):
             return text
         return f"{text} NULLS {'FIRST' if self.nulls_first else 'LAST'}"
@@ -83,7 +85,7 @@ def _term_key(term: SortTerm, kind: ColumnType, *, is_reversed: bool) -> Callabl
 
 @dataclass
 class Merge:
-    """Raises `CannotSort`."""
+    """The plan of a merge. Creating it raises `CannotSort` if Python cannot order the rows."""
 
     source: Input
     terms: list[SortTerm]
@@ -93,6 +95,7 @@ class Merge:
     reducers: Sequence[Reducer] = ()
     description: Description | None = None
     locks: bool = False
+    """Whether the query locks rows, and so is sent like a write."""
     _key: Callable[[Row], Any] = field(init=False)
 
     def __post_init__(self) -> None:

@@ -32,6 +32,7 @@ from primacy.sharding.query.sql.parameters import MARKER, Encoded, Values, marke
 from primacy.sharding.query.sql.syntax import Node
 
 LOCKING_READS_MAX = 3
+"""How often a locking query with ORDER BY and LIMIT is repeated to get a stable result."""
 _UNSORTABLE = (
     "Only the server can compare the values in its ORDER BY. Sort by numbers or times, or restrict"
     " the statement to one value of the shard key."
@@ -96,7 +97,11 @@ class ReadPlan(Plan):
         return self._strategy(run).explain(run)
 
     def _with_shared_markers(self, values: Values) -> str | None:
-        """Use one marker for equal values, so that `SELECT f(x, ?)` matches `GROUP BY f(x, ?)`."""
+        """Return the text with one marker for equal parameters, or None if nothing changes.
+
+        A *marker* is a named placeholder. `SELECT f(x, ?)` matches `GROUP BY f(x, ?)` only with
+        one.
+        """
         if not self._group_markers:
             return None
         shared = {repr(values[name]): marker(name) for name in self._group_markers}
@@ -111,6 +116,7 @@ class ReadPlan(Plan):
         if self._has_variables:  # Every assignment can give a user variable another type.
             return self._choose(run)
         key = tuple([_type_signature(run.values[name]) for name in self._markers])
+        # The cache is limited by size, and this nominal one lets it keep 20 strategies.
         return self._strategies.get(key) or self._strategies.put(key, self._choose(run), 10_000)
 
     def _choose(self, run: Run) -> Strategy:
@@ -151,7 +157,10 @@ def _is_concatenation(placement: Placement, query: Node) -> bool:
 
 
 def _type_signature(value: object) -> Hashable:
-    """Drivers choose a parameter's SQL type by its class, and for numbers also by its size."""
+    """Return a value that is equal for parameters to which the driver gives the same SQL type.
+
+    Drivers choose that type by the class, and for numbers also by the size.
+    """
     if type(value) is int:
         return value.bit_length() // 16
     if isinstance(value, Encoded):

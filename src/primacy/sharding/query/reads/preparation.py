@@ -88,6 +88,7 @@ def check_distributable(names: Names) -> None:
 
 
 def _check_column(names: Names, column: exp.Column) -> None:
+    """Refuse a system column such as `ctid`, or the `rank` of SQLite's full-text search."""
     name = column.name.lower()
     is_score = name == "rank" and any(
         each.relation and name in each.relation.invisible for each in names.sources
@@ -102,7 +103,10 @@ def _check_column(names: Names, column: exp.Column) -> None:
 
 
 def _number_repeated_subqueries(run: Run, placement: Placement, editor: Editor) -> None:
-    """Once their tables are gathered, a server no longer sees that two subqueries are the same."""
+    """In GROUP BY and ORDER BY, replace a subquery of the select list with its position.
+
+    Once their tables are gathered, a server no longer sees that two subqueries are the same.
+    """
     for scope in placement.names.scopes:
         select = SelectParts(run, placement, scope.node)
         grouped = [each for group in clauses(scope.node, "group") for each in group.expressions]
@@ -193,11 +197,15 @@ def _sort_enums_by_position(names: Names, editor: Editor) -> None:
             if kind == "set":
                 raise refused("a SET column cannot be sorted across shards", "Cast it to CHAR.")
             if kind == "enum":
+                # `labels` is the rest of `enum('a','b')`, and so has the closing parenthesis.
                 editor.replace(ordered.this, f"FIELD({names.sql_of(reference)}, {labels}")
 
 
 def _mark_json_arguments(names: Names, editor: Editor) -> None:
-    """MariaDB's JSON is text with a mark. Without it, a JSON function would quote the value."""
+    """Make MariaDB's JSON functions take gathered JSON values as JSON again.
+
+    Its JSON is text with a mark. Without the mark, a function would quote the value.
+    """
     for call in reversed(list(names.tree.find_all(exp.Anonymous))):  # Inner calls first.
         if call.name.lower() not in _JSON_BUILDERS:
             continue

@@ -98,6 +98,7 @@ class PresentKeys:
         """The query for a present column's values, or None if nothing filters its table."""
         if not (rows := self._filtered(reference[0], set())):
             return None
+        # Two more than the limit show that it is exceeded, even if one of them is NULL.
         text = f"SELECT DISTINCT {self._names.sql_of(reference)} FROM {rows} LIMIT {KEYS_MAX + 2}"
         name = self._names.context.quote(reference[1])
         return InputColumn(Input(self._placement, [], text, [name], [self._type(reference)]), 0)

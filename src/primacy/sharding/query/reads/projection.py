@@ -35,6 +35,7 @@ class ProjectionSplit:
         self.parts = clauses(select.node, *RESULT_CLAUSES)
 
     def add(self, key: Hashable, sql: str) -> int:
+        """Add `sql` to the shards' select list unless `key` is there, and return its position."""
         if key not in self.positions:
             self.positions[key] = len(self.columns)
             self.columns.append(sql)
@@ -44,6 +45,7 @@ class ProjectionSplit:
         return f"{self.alias}._c{position}"
 
     def column(self, reference: Reference) -> str:
+        """Have the shards return a column, and return the SQL that reads it in the second query."""
         select = self.select
         sql = self.select.names.sql_of(reference)
         name = self.name(self.add(reference, sql))
@@ -73,6 +75,7 @@ class ProjectionSplit:
 
     def input(self) -> Input:
         select = self.select
+        # Without any column, the number of rows still matters.
         columns = self.columns or ["1"]
         text = f"SELECT {', '.join(columns)} {select.rows_sql()}"
         return select.input(text, select.transport.probe(select.run, text, len(columns)))

@@ -74,8 +74,10 @@ class SelectParts:
         return editor.between(span(self.node)[0], span(self.node.expressions[0])[0]).rstrip()
 
     def clauses(self, editor: Editor, *names: str) -> str:
+        """Return the text of these clauses in their original order, with a space before each."""
         found = sorted(filter(has_span, clauses(self.node, *names)), key=span)
         windows = clauses(self.node, "windows")
+        # The span of a named window has neither the keyword nor the comma before it.
         prefixes = {id(each): "," if index else " WINDOW" for index, each in enumerate(windows)}
         return "".join(f"{prefixes.get(id(each), '')} {editor.of(each)}" for each in found)
 

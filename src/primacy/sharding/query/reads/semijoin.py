@@ -66,6 +66,8 @@ class KeyFilter:
 
 
 class SemiJoins:
+    """Orders the inputs, which are the queries whose rows are gathered, and adds their filters."""
+
     def __init__(
         self,
         names: Names,
@@ -192,6 +194,7 @@ def compare_alike(one: ColumnType, other: ColumnType) -> bool:
 
 def _binding_keys(run: Run, target: KeyFilter, rows: Iterable[Row]) -> Iterator[Row]:
     """Pass the rows on, and then set the filter to their keys unless there are too many."""
+    # NULL is in the set from the start, so that it never counts towards the limit.
     keys: set[Any] = {None}
     for row in rows:
         if len(keys) <= KEYS_MAX + 1:

@@ -68,6 +68,7 @@ def fetch_values(
 
     transport = transport_of(run.context.engine)
     types: list[ColumnType | None] = [None] * width
+    # None means that the query still has to be run in its lossless form.
     result = None if run.context.engine == "postgresql" else execute(query)
     described = (result.description or ()) if result else run.describe(query)
     if len(described) != width:

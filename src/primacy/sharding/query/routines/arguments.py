@@ -66,6 +66,7 @@ def _key(
     positions = {declared.position(each) for each in overloads}
     if len(positions) == 1 and (position := positions.pop()) is not None:
         for index, argument in enumerate(arguments):
+            # A named argument is the name, two symbols, and from the fourth token on the value.
             is_named = "".join(each.text for each in argument[1:3]) in ("=>", ":=")
             name = identifier(argument[0], context.engine).lower() if is_named else None
             if is_named and argument[3:] and all(name == each[position] for each in overloads):

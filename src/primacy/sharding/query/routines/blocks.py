@@ -11,6 +11,7 @@ _DATA_COMMANDS = ("INSERT", "UPDATE", "DELETE", "MERGE", "COPY", "TRUNCATE", "PE
 
 
 def block_body(found: list[Token]) -> str:
+    """Return the code of a DO statement from its tokens, or refuse it unless it is PL/pgSQL."""
     rest = [each for each in found[1:] if each.text != ";"]
     if (index := find(rest, "LANGUAGE")) < len(rest) - 1:
         if (language := identifier(rest[index + 1], "postgresql").lower()) != "plpgsql":
@@ -18,6 +19,7 @@ def block_body(found: list[Token]) -> str:
         del rest[index : index + 2]
     text = rest[0].text if len(rest) == 1 and rest[0].kind == "string" else ""
     if text.startswith("$"):
+        # The length of the opening `$tag$`.
         tag = text.index("$", 1) + 1
         return text[tag:-tag]
     if text.startswith("'"):
@@ -29,6 +31,7 @@ def schema_statements(context: Context, body: str) -> list[str]:
     """The schema changes in a block. If it has any, the rest must do the same on every shard."""
     if not (uses := scan(context.catalog, body)).commands & SCHEMA_COMMANDS:
         return []
+    # Separate the schema changes from the rest of the block, which is checked below.
     statements = []
     rest: list[str] = []
     found = top_level(body, context.engine)

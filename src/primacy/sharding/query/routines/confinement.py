@@ -30,23 +30,28 @@ from primacy.sharding.query.writes.kept_key import assigned_value, is_column, is
 from primacy.sqlwire.lexer import Token
 
 _KEY = marker("key")
+"""The parameter that stands for the row's shard key."""
 _EITHER_KEY = re.compile(rf"(?i:coalesce|ifnull)\s*\(\s*{_KEY}\s*,\s*{_KEY}\s*\)")
+"""What `coalesce(NEW.key, OLD.key)` has become once both are replaced."""
 _STATEMENTS = ("SELECT", "PERFORM", "WITH", "INSERT", "REPLACE", "UPDATE", "DELETE")
 _ASSIGNMENT = (
     r"(?:^|[;,]|\b(?:BEGIN|THEN|ELSE|LOOP|SET|DIAGNOSTICS)) {0} (?:: )?="
     r"|\b(?:INTO|FOR|FOREACH) (?:STRICT )?(?:\S+ (?:\. \S+ )?, )*{0} (?!\.)"
 )
+"""An assignment to `{0}`: by `=` or `:=`, or as a target of INTO, FOR or FOREACH."""
 _ROW = "(?:NEW|OLD|NULL)"
 _OTHER_RESULT = re.compile(
     rf"\bRETURN (?!(?:{_ROW}|COALESCE \( {_ROW} , {_ROW} \)"
     rf"|CASE (?:(?!THEN )[^;])*THEN {_ROW} ELSE {_ROW} END) ;)"
 )
+"""A RETURN of anything but NEW, OLD, NULL, or a COALESCE or CASE that chooses among them."""
 
 
 def assigns_key(context: Context, table: Table, code: str, row: str = "NEW") -> bool:
     """Whether the code may assign to the key of `row`, also by passing it to a procedure."""
     target = rf"{row} \. {_key_pattern(table)}"
     outline = _outline(context, code)
+    # The names of the procedures that get the key as a whole argument.
     calls = re.findall(rf"CALL (?:\S+ \. )?(\S+) (?=(?:[^;]* )?[(,>] {target} [,)])", outline)
     is_passed = any(name.lower() in context.catalog.assigning for name in calls)
     is_assigned = re.search(_ASSIGNMENT.format(target), outline)
@@ -85,7 +90,10 @@ def _outline(context: Context, code: str) -> str:
 
 
 def is_confined(context: Context, relation: Relation, code: str, *, is_condition: bool) -> bool:
-    """With `is_condition`, the code is an expression that names the row's columns directly."""
+    """Whether code that runs for a row of `relation` uses only rows with that row's key.
+
+    With `is_condition`, the code is an expression that names the row's columns directly.
+    """
     table = context.table_of(relation)
     name = relation.name.rpartition(".")[2]
     own_keys = {_KEY}

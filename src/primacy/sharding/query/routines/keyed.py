@@ -23,7 +23,7 @@ from primacy.sharding.query.sql.syntax import has_span, span
 
 
 class KeyedCalls(Plan):
-    """Each key is a constant, or the key column of a table in the statement."""
+    """The plan of such a statement. Each key is a constant, or a table's key column."""
 
     def __init__(
         self, context: Context, text: str, inner: Plan, names: Names | None, routines: set[str]
@@ -42,12 +42,14 @@ class KeyedCalls(Plan):
         uses = scan(context.catalog, text)
         tables = map(context.table_of, uses.reads.values())
         self._has_tables = bool(uses.writes) or any(each.scheme != "reference" for each in tables)
+        """Whether the statement's own tables also limit where it can run."""
 
     def _constant(self, call: KeyArgument) -> Constant | None:
         """Return the call's key, or None if it is a co-located key column. Refuses any other."""
         engine, kind = self._context.engine, call.table.key_type
         if constant := constant_of(call.text, engine, kind):
             return constant
+        # For `$1::bigint`, test the cast on a dummy literal in the parameter's place.
         if (found := MARKER.match(call.text)) and constant_of(
             f"'0'{call.text[found.end() :]}", engine, kind
         ):
@@ -83,11 +85,12 @@ class KeyedCalls(Plan):
         return self._inner.side_reads
 
     def execute(self, run: Run) -> Result:
+        # Explaining refuses the statement if a call could run on the wrong shard.
         self.explain(run)
         return self._inner.execute(run)
 
     def explain(self, run: Run) -> list[Step]:
-        """On several shards, each call must be evaluated on the shard of its row."""
+        """Explain a run on several shards, or refuse it if a call could miss its row's shard."""
         names = self._names
         steps = self._inner.explain(run)
         combining = (each.sql for each in steps if each.action.startswith("combine"))

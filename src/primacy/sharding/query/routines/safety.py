@@ -81,12 +81,16 @@ class _Checker:
         self.seen = set[object]()
 
     def _is_new(self, *key: object) -> bool:
+        """Whether this check has yet to be made, for this statement or an earlier one."""
         is_new = key not in self.seen and key not in self._context.checked
         self.seen.add(key)
         return is_new
 
     def statement(self, uses: Uses, *, is_on_first: bool, views: tuple[str, ...] = ()) -> set[str]:
-        """The planner routes the tables that a statement and its views name."""
+        """Check the code that a statement reaches, and return the routines to route by key.
+
+        The tables that it and its views name need no check, because the planner routes those.
+        """
         context = self._context
         site = Site("the statement", "", is_on_first)
         self._check_readable(uses, site)
@@ -143,6 +147,7 @@ class _Checker:
         return bool(ours and theirs and ours.is_colocated_with(theirs))
 
     def code(self, code: str, site: Site, unreadable: str = "") -> None:
+        """Check stored code, and all that it reaches. `unreadable` says why its text is unknown."""
         uses = named(self._catalog, code)
         uses.unknown = uses.unknown if site.is_declared else unreadable or uses.unknown
         self._check_readable(uses, site)
@@ -287,6 +292,7 @@ class _Checker:
         *,
         is_condition: bool = False,
     ) -> None:
+        """Check code that runs for one row, after trying to prove that it is confined."""
         if site.table and not site.is_confined:
             is_safe = is_confined(self._context, relation, code, is_condition=is_condition)
             site = replace(site, is_confined=is_safe)

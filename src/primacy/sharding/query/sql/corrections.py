@@ -17,6 +17,13 @@ _SPLIT_OPERATORS = ("<<=", ">>=", "<%", "%>")
 
 
 def corrected(text: str, found: list[Token], engine: str) -> list[Token]:
+    """Return sqlglot's tokens for `text`, with these corrections.
+
+    - A word that is no keyword in this engine or in this place becomes a name.
+    - MySQL's IGNORE or LOW_PRIORITY after UPDATE or DELETE is dropped.
+    - An operator that sqlglot has split becomes one token, with the type of `||`.
+    - `interval` before a sign is a column's name, and does not start a literal.
+    """
     dialect = DIALECTS[engine]
     kept = found[:1]
     names = f"{_UNRESERVED_WORDS} {dialect.unreserved_words}".split()

@@ -85,6 +85,8 @@ def with_plain_names(sql: str) -> str:
 
 
 def _unescaped(name: str, escape: str) -> str:
+    """Resolve the escapes of a Unicode name: 4 hex digits, `+` and 6, or the escape doubled."""
+
     def character(match: re.Match[str]) -> str:
         return match[1] or chr(int(match[2] or match[3] or "", 16))
 
@@ -93,6 +95,7 @@ def _unescaped(name: str, escape: str) -> str:
     try:
         text = re.sub(pattern, character, name)
         if "\0" not in text:
+            # This joins surrogate pairs, and fails for half of one.
             return text.encode("utf-16", "surrogatepass").decode("utf-16")
     except ValueError:
         pass

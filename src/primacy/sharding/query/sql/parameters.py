@@ -25,6 +25,7 @@ Values = dict[str, Any]
 """The values of markers, by name."""
 
 _PERCENT = re.compile(r"%(?:%|(?:\(([^)]+)\))?[sbt])")
+"""`%%`, `%s` or `%(name)s`. psycopg also accepts `b` and `t` in place of `s`."""
 _PLACEHOLDER = re.compile(r"\?\d*|[:@$]\w+")
 
 
@@ -37,6 +38,7 @@ class Encoded(ABC):
 
     __slots__ = ()
     type: int
+    """The OID of its PostgreSQL type."""
 
     @property
     @abstractmethod
@@ -77,7 +79,11 @@ class Template:
 
 
 def template_of(sql: str, parameters: Parameters, engine: str) -> Template:
-    """Look for the driver's placeholders first, and for other styles if there are none."""
+    """Replace a statement's placeholders with markers.
+
+    It looks for the driver's own style first, and for the others only if there are none. Of
+    `parameters`, only the type matters, and whether there are any.
+    """
     if "\0" in sql:
         raise ProgrammingError("the statement contains NUL", hint="Pass the value as a parameter.")
     is_named = isinstance(parameters, Mapping)
@@ -127,6 +133,7 @@ def _mark_symbols(sql: str, engine: str, *, is_named: bool) -> tuple[str, dict[i
         if sign not in prefixes or not (found := _PLACEHOLDER.match(sql, token.start)):
             continue
         name = found[0][1:]
+        # `?2` gives its position, and so does `$2` except on SQLite, where it is a name.
         if name.isdecimal() and (token.text == "?" or not is_native):
             index = int(name) - 1
         else:

@@ -30,6 +30,7 @@ _RECORDED_RULES = (
     "lambda column function primary table from join where group having named_window order ordered "
     "limit offset with returning update_assignment"
 )
+"""The rules of sqlglot's parser that record spans. Each is a method `_parse_NAME`."""
 _CLAUSES = (
     "expressions",
     "from_",
@@ -43,6 +44,7 @@ _CLAUSES = (
     "offset",
 )
 _ORDINARY_CALLS = ("CEIL", "FLOOR", "DECODE", "INITCAP", "DATE_PART", "JSON_AGG", "IF", "IIF")
+"""Functions for which sqlglot has a grammar of its own, but that are parsed as plain calls."""
 _CALLS_WITH_UNIT = ("timestampadd", "timestampdiff", "get_format")
 
 
@@ -136,6 +138,7 @@ def parse(text: str, engine: str) -> Node:
 
 
 def _complete(node: Node, engine: str) -> None:
+    """Give a node the span that no rule has recorded, or mark MySQL's time unit as a keyword."""
     if isinstance(node, exp.Column):  # No recorded rule returns the operand of :: or ->.
         parts = [each.meta for each in node.parts]
         if parts and all("start" in each for each in parts):
@@ -148,7 +151,10 @@ def _complete(node: Node, engine: str) -> None:
 
 
 def _locate(select: exp.Select, keywords: list[int]) -> None:
-    """A SELECT extends from its keyword to its LIMIT, without WITH and FOR UPDATE."""
+    """Set a SELECT's span, from its keyword to its LIMIT, without WITH and FOR UPDATE.
+
+    `keywords` has the offset of each SELECT keyword in the text.
+    """
     select.meta.pop("span", None)
     if not select.expressions or not has_span(select.expressions[0]):
         return

@@ -1,4 +1,8 @@
-"""The rows of an INSERT on their way to the shards."""
+"""The rows of an INSERT on their way to the shards.
+
+A row is a list of *cells*. An expression may contain *markers*, which are named placeholders whose
+values are in `Values`.
+"""
 
 from collections.abc import Iterable, Iterator
 

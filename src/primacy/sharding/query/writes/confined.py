@@ -91,15 +91,18 @@ class LockThenWrite(Plan):
         return [*locking, Step("write the locked rows, on their shards")]
 
     def _with_rows(self, run: Run, rows: list[Row]) -> str:
-        """Keys become plain parameters where they can, so that they select the shards."""
+        """Return the write's text with `rows` in place of the subquery.
+
+        After IN or `=`, they become plain parameters, by which the write can then be routed.
+        """
         names = self._names
         marks = [list(map(run.bind, row)) for row in rows]
-        user = self._query.parent and self._query.parent.parent
-        if isinstance(user, exp.EQ) and len(rows) > 1:
+        comparison = self._query.parent and self._query.parent.parent
+        if isinstance(comparison, exp.EQ) and len(rows) > 1:
             hint = "Use IN, or LIMIT 1."
             raise StatementRefused("a subquery returned more than one row", hint=hint)
-        if rows and isinstance(user, exp.In | exp.EQ):
-            is_list = isinstance(user, exp.In) and len(self._columns) > 1
+        if rows and isinstance(comparison, exp.In | exp.EQ):
+            is_list = isinstance(comparison, exp.In) and len(self._columns) > 1
             text = ", ".join(f"({', '.join(row)})" if is_list else ", ".join(row) for row in marks)
         else:
             run.values["locked"] = Sql(self._select_list(run, marks))
@@ -109,6 +112,7 @@ class LockThenWrite(Plan):
         return str(editor)
 
     def _select_list(self, run: Run, marks: list[list[str]]) -> str:
+        """Return what follows SELECT in a query that yields the rows with their original types."""
         names = self._names
         transport = transport_of(names.engine)
         labels = [names.context.quote(name or f"_c{n}") for n, name in enumerate(self._columns)]
@@ -133,6 +137,7 @@ class OneShard(Plan):
         self._placement = Placement(names)
         self._context = names.context
         self._new_keys: list[tuple[Table, Constant]] = []
+        """The constants that are assigned to shard keys, which must belong to the same shard."""
         for node in names.tree.find_all(exp.DML):
             if not isinstance(node, exp.Update | exp.Delete):
                 raise Unparsable("it inserts rows in a WITH clause")

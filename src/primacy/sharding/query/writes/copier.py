@@ -48,6 +48,7 @@ class Scope:
     old_keys: set[Row] | None = None
     """The keys from before the write, if sharded tables refer to this one."""
     checksums: Counter[Row] | None = None
+    """The first shard's checksums of the whole table, once they have been read."""
 
 
 def lock_id(table: str) -> str:
@@ -96,7 +97,7 @@ class Copier:
         """By table, the largest number of rows that a copy has needed."""
 
     def same_time(self, shard: str) -> AbstractContextManager[object]:
-        """MySQL's triggers run on every shard, so give them all the same clock."""
+        """On MariaDB and MySQL, give the triggers on every shard the same clock during a block."""
         if not (self._context.is_mysql and self._triggers):
             return nullcontext()
         if not self._timestamp:
@@ -190,7 +191,7 @@ class Copier:
             )
 
     def _check(self, scope: Scope, changes: Changes, *, has_run: bool) -> None:
-        """A deletion can cascade to sharded rows, so it must be one that the write has made."""
+        """Refuse deletions that the write has not made, if they can cascade to sharded rows."""
         name = scope.table.relation.name
         if self._is_repair or not (changes.deleted and scope.table.referenced):
             return
@@ -235,6 +236,7 @@ class Copier:
             return (f"SET {_MOVE_VARIABLE} = 1", f"SET {_MOVE_VARIABLE} = NULL") if obeys else None
         if shard not in self._suspension:
             run = self._run
+            # Setting it to its present value tests the privilege, and returns that value.
             sql = qualified(
                 f"SELECT set_config(n, current_setting(n), true) FROM text('{_REPLICATION_ROLE}') n"
             )

@@ -74,6 +74,7 @@ def calls_where(text: str, engine: str, is_wanted: Callable[[str], bool]) -> dic
     for word, rest in reversed(_calls(text, engine)):
         if rest and (not places or rest[-1].end <= end):
             start = word.start
+            # Include a schema before the name. 70 characters cover the longest, with its quotes.
             if qualifier := _QUALIFIER.search(text, max(start - 70, 0), start):
                 start = qualifier.start()
             if is_wanted(call := text[start : rest[-1].end]):
@@ -123,6 +124,7 @@ def describes_server(context: Context, text: str) -> bool:
     return any(
         rest
         and (name := word.text.lower()) in context.catalog.stable
+        # Two tokens are just the parentheses of a call without arguments.
         and (len(rest) == 2 or name.startswith(("pg_", "txid_")))
         for code in code_with_routines(context.catalog, text)
         for word, rest in _calls(code, context.engine)
@@ -150,6 +152,7 @@ class Hoisted:
         self.text = str(editor)
 
     def bind(self, run: Run) -> None:
+        """Evaluate the expressions once, and give the markers their values."""
         for name, value in zip(
             self.expressions, evaluate(run, list(self.expressions.values())), strict=True
         ):

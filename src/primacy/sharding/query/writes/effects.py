@@ -40,8 +40,10 @@ from primacy.sqlwire.lexer import Token, first_word, tokens
 _SCHEMA_WORDS = ("CREATE", "ALTER", "TRUNCATE")
 _ROW_WRITES = ("INSERT", "REPLACE", "UPDATE", "DELETE")
 _CODE_WORDS = (*_ROW_WRITES, "", "SELECT", "WITH", "VALUES", "CALL", "DO", "EXPLAIN")
+"""The first words of statements that can run code. "" is for an opening parenthesis."""
 _BEFORE_STATEMENT = (";", "BEGIN", "ATOMIC", "THEN", "ELSE", "LOOP", "DO", "")
 _MAY_HAVE_EFFECT = re.compile(r"(?i)@|_lock|set_config|setseed|val\b|value\s+for|\b(pg|lo)_|txid_")
+"""The quick test: a variable, a lock, a setting, a sequence or a system function."""
 _READS_WARNINGS = re.compile(
     r"(?i)SHOW\s+(COUNT\s*\(\*\)\s*)?(WARNINGS|ERRORS)\b|SELECT\s+@@(\w+\.)?(warning|error)_count\b"
 )
@@ -221,12 +223,14 @@ def _is_row_write(context: Context, text: str) -> bool:
 def _sequence_columns(context: Context, codes: list[str]) -> list[tuple[Relation, Column]]:
     """The generated columns whose table or sequence is named, also in a string."""
     text = " ".join(codes).lower()
+    # A parameter, whose marker has a NUL, could name any sequence, and CASCADE could reach any.
     is_named_later = "\0" in text or "cascade" in text
     columns = []
     for relation in context.catalog.relations.values():
         if relation.parent or context.table_of(relation).scheme == "unsharded":
             continue
         for column in relation.columns:
+            # From `nextval('public.t_id_seq'::regclass) public.t`, this takes `t_id_seq` and `t`.
             names = re.findall(r"\w+(?=\"?(?:'|$))", f"{column.default or ''} {relation.name}")
             if column.is_auto and (is_named_later or any(each.lower() in text for each in names)):
                 columns.append((relation, column))
@@ -300,6 +304,7 @@ def _set_commands(found: list[Token]) -> Iterator[tuple[Constant, Constant]]:
             raise _unsupported(word)
         if is_first and word in ("SET", "RESET"):
             statement = " ".join(texts[index : texts.index(";", index)])
+            # Captures the scope and the setting. ALL and other forms of several words are refused.
             name = re.match(
                 r"\w+ (LOCAL |SESSION )?(TIME ZONE|ROLE\b|[\w\" .]+?(?= =| TO |$))", statement
             )
@@ -325,6 +330,7 @@ def assigned_variables(found: list[Token]) -> Iterator[str]:
         else each.text
         for each in found
     )
+    # Join the tokens of each variable again, so that `@ @ session . x` becomes `@@x`.
     text = re.sub(r"(?i)@ @ (?:(?:session|local) \. )?", "@@", text.replace("\n", " "))
     text = re.sub(r"@ (`\w*`|[\w$]+(?: \. [\w$]+)*)", lambda name: name[0].replace(" ", ""), text)
     targets = re.findall(r"(@\S+) : =", text)
@@ -333,6 +339,7 @@ def assigned_variables(found: list[Token]) -> Iterator[str]:
     for statement in re.findall(
         r"(?i)(?:^|(?:;|\b(?:BEGIN|THEN|ELSE|LOOP|DO|REPEAT)) )SET ([^;]*)", text
     ):
+        # Remove all parentheses with their contents, so that only the SET list's commas remain.
         flat = statement
         while (shorter := re.sub(r"\([^()]*\)", "", flat)) != flat:
             flat = shorter
@@ -352,7 +359,10 @@ _SYSTEM_VARIABLES = ("time_zone", "foreign_key_checks", "unique_checks", "group_
 
 
 def _check_trigger_state(context: Context, text: str) -> None:
-    """What a trigger sets stays on the shard of its row, so a statement must not rely on it."""
+    """Refuse a statement that reads a variable or setting which a trigger sets.
+
+    What a trigger sets stays on the shard of its row.
+    """
     lowered = text.lower()
     if "@" not in text and "current_setting" not in lowered:
         return

@@ -75,6 +75,7 @@ class InsertPlan(Plan):
         self._is_reference = table.scheme == "reference"
         given = self._given_columns()
         self._width = len(given)
+        """How many of the columns the statement gives. The supplied ones follow them."""
         self._columns = given + [
             c for c in relation.columns if c not in given and self._supplies(c)
         ]
@@ -83,6 +84,7 @@ class InsertPlan(Plan):
         self._has_real_key = self._key >= 0 and self._columns[self._key].type.lower().startswith(
             ("real", "floa", "doub")
         )
+        """Whether the key is a floating-point column, which only SQLite allows."""
         self._autos = [
             n for n, each in enumerate(self._columns) if each.is_auto and self._supplies(each)
         ]
@@ -102,10 +104,12 @@ class InsertPlan(Plan):
             for index, cell in enumerate(row)
             if self._is_computed(index, str(cell), is_alone=len(self._rows) == 1)
         ]
+        """The row and column of each cell that is evaluated before the rows are sent."""
         self._keys = (
             [self._constant(row[self._key]) for row in self._rows] if table.is_sharded else []
         )
         self._can_pass = bool(self._rows) and not self._computed and not self._is_reference
+        """Whether the statement can go to a shard as it is, if all its rows belong there."""
         self._can_pass &= not self._stops_at_failure or len(self._rows) == 1
         if (
             self._can_pass
@@ -131,7 +135,7 @@ class InsertPlan(Plan):
 
     @property
     def row_count(self) -> int:
-        """Of its VALUES list."""
+        """The number of rows in its VALUES list, or 0 if a query supplies them."""
         return len(self._rows)
 
     @property
@@ -287,7 +291,11 @@ class InsertPlan(Plan):
 
     @cached_property
     def side_reads(self) -> SideReads | None:
-        """Its query is read on one snapshot, and so are as many values as one query can compute."""
+        """The tables that several shards or queries may read at different moments, if any.
+
+        The INSERT's own query runs on one snapshot, and so do the computed cells if one query can
+        evaluate them all. Only what the other expressions read is left.
+        """
         insert = self._insert
         is_one_query = len(self._computed) <= EXPRESSIONS_PER_QUERY
         if is_one_query and (not self._table.is_sharded or len(self._rows) == 1):
@@ -327,6 +335,7 @@ class InsertPlan(Plan):
                 if uses_sequence(self._context, insert.query):
                     make_durable(run)
                 return result
+            # Raise it after the block, which would otherwise undo the rows before the failing one.
             except PartlyApplied as error:
                 failure = error
         raise failure
@@ -376,6 +385,7 @@ class InsertPlan(Plan):
         names = ", ".join(self._context.quote(each.name) for each in self._columns)
         head = f"{self._insert.head} ({names}) {overriding}"
         if not rows:
+            # Run an empty INSERT all the same, for the columns of RETURNING and for any errors.
             query = f"SELECT {names} FROM {self._insert.name_sql} WHERE 1 = 0"
             nothing = f"{head} {query} {self._insert.returning}"
             return total(run.shards.write([run.request(run.coordinator, nothing)]))
@@ -409,6 +419,7 @@ class InsertPlan(Plan):
         return ids
 
     def _without_kept_zeros(self, run: Run, rows: list[list[Cell]], index: int) -> list[list[Cell]]:
+        """Leave out the rows whose id is 0 if MySQL's NO_AUTO_VALUE_ON_ZERO makes that a value."""
         constants = (self._constant(row[index]) for row in rows)
         is_zero = [each is not None and each.value(run.values) in (0, "0") for each in constants]
         if any(is_zero):
@@ -462,7 +473,10 @@ class InsertPlan(Plan):
         return result
 
     def _as_write(self, text: str, rows: list[list[Cell]], cells: list[list[str]]) -> Write:
-        """The given keys are those of the changed rows, unless another unique key can conflict."""
+        """Describe an INSERT into a reference table, with its rows' primary keys if they are sure.
+
+        They are not if a trigger can change them, or if a row can conflict on another unique key.
+        """
         context = self._context
         relation = self._relation
         replaces = may_replace(context, relation, self._insert.head)
@@ -495,5 +509,6 @@ class InsertPlan(Plan):
         if self._keys and all(self._keys) and self._key not in generated:
             shards = sorted(set(self._owners(run, [list(each) for each in self._rows])))
             self._check_conflict_key(shards, run.values)
+        # `ACTION` is the text of the step that writes to a reference table.
         action = ACTION if self._is_reference else "insert each row on its shard"
         return [*steps, Step(action, shards, self._insert.head)]

@@ -46,12 +46,14 @@ class Insert:
 
 def parse_insert(text: str, found: list[Token], engine: str) -> Insert:
     verb = find(found, "INSERT", "REPLACE")
+    # Modifiers such as OR REPLACE or LOW_PRIORITY IGNORE may come before INTO.
     index = find(found[: verb + 5], "INTO", start=verb) + 1
     if found[min(index, len(found)) - 1].keyword != "INTO":  # MySQL does not require it.
         index = verb + 1 + sum(each.keyword in _MODIFIERS for each in found[verb : verb + 3])
     schema, table, end = qualified_name(found, index, engine)
     name_sql = text[found[index].start : found[end - 1].end]
     index = end
+    # The padding lets an index beyond the last token stand for the end of the text.
     offsets = [each.start for each in found] + [len(text)] * 4
     if index < len(found) and found[index].keyword in ("AS", "PARTITION"):
         index += 2
@@ -104,6 +106,7 @@ def _read_body(insert: Insert, text: str, body: list[Token], engine: str) -> Non
         and engine == "mysql"
         and (alias := find(body, "AS")) < len(body)
     ):
+        # MySQL's alias for the new row, as in `VALUES (1) AS new`, stays with the upsert clause.
         insert.conflict = f"{text[body[alias].start : body[-1].end]} {insert.conflict}"
         body = body[:alias]
     rest = [each for each in body[1:] if each.keyword != "ROW"]
@@ -155,6 +158,7 @@ def assignments(text: str, engine: str) -> list[tuple[str, str]]:
 
 
 def conflict_assignments(conflict: str, engine: str) -> list[tuple[str, str]]:
+    """Return the columns and values that DO UPDATE SET or ON DUPLICATE KEY UPDATE assigns."""
     tokens = top_level(conflict, engine)
     pairs = []
     index = 0

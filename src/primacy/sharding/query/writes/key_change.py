@@ -42,7 +42,7 @@ from primacy.sharding.query.writes.insert_syntax import parse_insert
 from primacy.sharding.query.writes.sequences import check_assignable, uses_sequence
 
 LEAVING_ROWS_MAX = 1000
-"""So many rows are deleted by one statement, if others stay."""
+"""How many leaving rows one DELETE names, if other rows stay."""
 
 
 class KeyChange:
@@ -77,6 +77,7 @@ class KeyChange:
         self._has_subquery = bool(subqueries(*tree.iter_expressions()))
         old = [context.quote(each.name) for each in self._identity]
         self._width = len(columns)
+        # Each row has the `_width` new values, and then the old shard key and primary key.
         self._select = f"SELECT {', '.join([*values, *old])} FROM {table} {where}"
         self._table = table
         self._delete = f"DELETE {alias if context.is_mysql else ''} FROM {table} {where}"
@@ -86,11 +87,13 @@ class KeyChange:
         )
         head = f"INSERT INTO {name} ({', '.join(quoted)})"
         if context.engine == "sqlite":
+            # SQLite has no FOR UPDATE, but any write takes the shard's lock.
             self._lock = f"DELETE FROM {table} WHERE 0"
         elif context.engine == "postgresql":
             head = f"INSERT INTO {name} AS {alias} ({', '.join(quoted)}) OVERRIDING SYSTEM VALUE"
         else:  # Only a locking read sees the latest rows under REPEATABLE READ.
             self._select += " FOR UPDATE"
+        # This query is never run. It only completes the INSERT, which gets its rows later.
         text = f"{head} SELECT {key} {returning}"
         self._insert = InsertPlan(
             context, parse_insert(text, top_level(text, names.engine), names.engine), relation
@@ -98,6 +101,7 @@ class KeyChange:
         self._assigned = [
             (relation, each) for each in columns if context.column_key(each.name) in assigned
         ]
+        # The index of the new shard key in a row of `_select`.
         self._position = next(n for n, each in enumerate(quoted) if each == key)
 
     def execute(self, run: Run, update: Callable[[Run], Result]) -> Result:

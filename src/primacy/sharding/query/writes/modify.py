@@ -60,6 +60,7 @@ from primacy.sharding.query.writes.reference import (
 from primacy.sharding.query.writes.sequences import make_durable, sequence_refusal, uses_sequence
 
 _NEW_KEY = "new_key"
+"""The marker, or named placeholder, for the value that each shard assigns to the key."""
 
 
 class ModifyPlan(Plan):
@@ -212,7 +213,10 @@ class ModifyPlan(Plan):
         return kept_key.failing(self._key, self._names.engine)
 
     def _guard_key(self, run: Run, editor: Editor) -> None:
-        """A constant is assigned as it is on its own shard, and fails on the others."""
+        """Replace the value assigned to the key with one that fails if the row would have to move.
+
+        A constant is assigned as it is on its own shard, and fails on the others.
+        """
         if value := self._key_value:
             guarded = kept_key.unchanged_or_failing(self._key, editor.of(value), self._names.engine)
             editor.replace(value, marker(_NEW_KEY) if self._destination(run.values) else guarded)
@@ -237,6 +241,7 @@ class ModifyPlan(Plan):
         return attempts[-1]
 
     def _as_write(self, relation: Relation, text: str) -> Write:
+        """Describe a write to a reference table, with a query for its rows if that is reliable."""
         names = self._names
         tree = self._tree
         replaces = isinstance(tree, exp.Update) and may_replace(self._context, relation, text)
@@ -261,6 +266,7 @@ class ModifyPlan(Plan):
         if self._is_reference and (relation := self._target.relation):
             check_copyable(run, self._as_write(relation, hoisted.text))
         once = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
+        # `ACTION` is the text of the step that writes to a reference table.
         action = ACTION if self._is_reference else "write atomically"
         if may_move_rows:
             action += ", unless a row has to change its shard"
@@ -269,6 +275,7 @@ class ModifyPlan(Plan):
         )
 
     def _prepare(self, run: Run, *, keeps_rows: bool = False) -> tuple[list[Input], Hoisted]:
+        """Return the queries whose rows have to be sent along, and the rewritten statement."""
         context = self._context
         tree = self._tree
         is_copy_only = not any(each.is_partial for each in self._placement.tables)

@@ -1,4 +1,8 @@
-"""Finds PostgreSQL's notifications, which cannot be part of a prepared transaction."""
+"""Finds PostgreSQL's notifications, which cannot be part of a prepared transaction.
+
+A statement that does nothing but notify becomes a `Notification`, which the client holds back until
+the commit.
+"""
 
 from dataclasses import dataclass
 
@@ -27,6 +31,7 @@ def may_notify(catalog: Catalog, text: str) -> bool:
 
 def notification_of(text: str) -> Notification | None:
     """Recognize a query whose only result is a call of pg_notify()."""
+    # `SELECT pg_notify(a, b) AS n` has five parts, since the parentheses are one group.
     parts = top_level(text, "postgresql")
     if [each.keyword or each.text for each in parts[1:3]] == ["PG_CATALOG", "."]:
         del parts[1:3]

@@ -8,6 +8,7 @@ from primacy.sharding.query.sql.lexer import find, identifier, top_level
 
 _OWN = ("CURRENT_USER", "CURRENT_ROLE", "SESSION_USER", "USER")
 HASHED = re.compile(r"SCRAM-SHA-256\$.*|md5[0-9a-f]{32}|\*[0-9A-F]{40}")
+"""A password that is given as a hash of PostgreSQL or MySQL, and so cannot be used to log in."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +19,7 @@ class NewPassword:
 
 
 def new_password(text: str, engine: str) -> NewPassword | None:
-    """Read ALTER USER or ROLE, or MySQL's SET PASSWORD."""
+    """Return the user and password of ALTER USER, ALTER ROLE or SET PASSWORD, or else None."""
     parts = top_level(text, engine) if re.search("(?i)PASSWORD|IDENTIFIED", text) else []
     if find(parts, "ALTER USER", "ALTER ROLE") == 0 and len(parts) > 3:
         user = "" if parts[2].keyword in _OWN else identifier(parts[2], engine)
@@ -29,6 +30,7 @@ def new_password(text: str, engine: str) -> NewPassword | None:
         index = next((n + 1 for n, each in enumerate(parts) if each.text == "="), len(parts))
     else:
         return None
+    # The password is the token at `index`, or is inside MariaDB's `PASSWORD('...')` there.
     given = [each.text for each in parts[index : index + 2]] or [""]
     literal = given[-1][1:-1].strip() if given[0].upper() == "PASSWORD" else given[0]
     value = constant_of(literal, engine)

@@ -35,6 +35,7 @@ from primacy.sharding.sessions.errors import explain, is_denied
 from primacy.sharding.sessions.results import CopyInput
 
 ACTION = "write on the first shard, and copy the changed rows"
+"""How an explained plan names this step."""
 _COPYING_NEEDS = (
     "The changed rows of a reference table are copied with the writer's privileges, which needs"
     " SELECT on all its columns, and the privileges for whatever its triggers and defaults change."
@@ -55,7 +56,7 @@ class Write:
     source: str = ""
     """A table and WHERE clause that select at least those rows, before the statement."""
     keys: Sequence[Row] = ()
-    """Or SQL for the primary keys of those rows, after it."""
+    """As an alternative to `source`, SQL for the primary keys that those rows have afterwards."""
     data: CopyInput | None = None
     """The input of COPY."""
 
@@ -87,6 +88,7 @@ def write_reference(run: Run, write: Write) -> Result:
     copier = Copier(run, scopes)
     lock(run, tables, [first])
     is_narrow = target_scope is not None and target not in changed
+    # The copies are read in other formats than the statement's, so a key's text may differ.
     if target_scope and copier.formats:
         is_narrow &= all(PLAIN_TYPE.match(each.type) for each in target_scope.table.key)
     with copier.same_time(first):
@@ -132,6 +134,7 @@ def check_copyable(run: Run, write: Write) -> None:
 
 @contextmanager
 def _explaining_reads() -> Iterator[None]:
+    """If a block fails for lack of a privilege, explain why copying the rows needs it."""
     try:
         yield
     except Rejected as error:

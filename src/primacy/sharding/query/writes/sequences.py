@@ -116,6 +116,7 @@ def take_ids(run: Run, relation: Relation, column: Column, count: int) -> Sequen
         state = adopt_sequence(run, relation, column)
         if state.may_use and (values := _draw(run, state, count)):
             return values
+        # A serial column needs the privilege, and the gateway must not bypass it with a counter.
         if column.default and context.ids.is_for_other_user:
             raise StatementRefused(
                 f"permission denied for sequence {state.name}", hint="Grant USAGE on it."
@@ -178,6 +179,7 @@ def adopt_sequence(run: Run, relation: Relation, column: Column) -> SequenceStat
     if state := context.ids.sequences.get(counter):
         return state
     if column.default:
+        # What remains of `nextval('t_id_seq'::regclass)` is an expression for the sequence.
         sequence = column.default.removeprefix("nextval")
     else:
         table = table_sql(context, context.catalog.relations[context.table_of(relation).name])
@@ -246,4 +248,5 @@ def _draw(run: Run, state: SequenceState, count: int) -> list[int]:
 
 
 def _ask(run: Run, sql: str) -> list[Row]:
+    """Run a query on the first shard, without making that shard join the transaction."""
     return list(run.shards.aside(run.request(run.context.map.first_shard, sql)).rows)

@@ -23,6 +23,7 @@ MARKER = "0" * 32
 """The id of an abort row that belongs to no transaction. Writing it waits for the replicas."""
 
 _NAME = re.compile(rf"(?:primacy:)?({ID_PATTERN}):([\w-]+)(?::\d+)?")
+"""The name of a prepared transaction on any engine. It captures the id and the decider."""
 
 
 class Reading(NamedTuple):
@@ -37,12 +38,13 @@ class Gate(ABC):
     """It has no state. `lock` and `unlock` need a session that is used for nothing else."""
 
     fence_query = f"SELECT version FROM {FENCE_TABLE} WHERE id = 1"
-    """It fixes a transaction's snapshot, and never locks the schema fence."""
+    """A harmless query with which a transaction takes its snapshot. It locks no schema fence."""
     clock = ""
     """SQL for the Unix time, with its fraction."""
     writes_take_snapshot = True
     """Whether any statement fixes a transaction's snapshot, or only a query without locks."""
     has_stamps = False
+    """Whether its readings have a `stamp`."""
     shows_rewrites = False
     """Whether a table that is truncated or rewritten looks empty to older snapshots."""
     install_hint = "The agents of the cluster that holds the map create it within seconds."

@@ -48,7 +48,7 @@ class MySqlGate(Gate):
     )
 
     def is_installed(self, session: ShardSession) -> bool:
-        """The row is added after the trigger, which only the registered user can see."""
+        """Look for the row, which is added last. Only the registered user could see the trigger."""
         return bool(session.query(f"SELECT 1 {_ROW}"))
 
     def install(self, session: ShardSession) -> None:
@@ -66,6 +66,7 @@ class MySqlGate(Gate):
                     f" SELECT count(*) INTO n {_ROW} LOCK IN SHARE MODE; END IF; END"
                 )
             if not self.is_installed(session):
+                # The value 2 marks a row that is neither a commit nor an abort.
                 session.query(f"INSERT IGNORE INTO {DECISIONS_TABLE} VALUES ('gate', 2, 0)")
         finally:
             session.lock_timeout_s = 0.0
@@ -92,6 +93,7 @@ class MySqlGate(Gate):
             *([_PIN] if pin else []),
         ]
         rows = session.begin_snapshot(";".join(statements), is_disposable=not is_block)
+        # The last column of XA RECOVER has the transaction's name.
         return branches_named(row[3] for row in rows)
 
     def is_outdated(self, error: Error) -> bool:
@@ -103,13 +105,18 @@ class MySqlGate(Gate):
         return str(rows[0][1]).replace("-", " ")
 
     def log_position(self, session: ShardSession) -> int:
-        """A GTID is listed a moment after its commit is visible, but before any later one."""
+        """Commit the `MARKER` row, which waits for the replicas, and then read the position.
+
+        A GTID is listed a moment after its commit is visible, but before any later one. The
+        marker's commit therefore also ensures that all visible commits are listed.
+        """
         session.decide(MARKER)
         return gtids.sequence_of(gtids.parse_set(session.query("SELECT @@gtid_executed")[0][0]))
 
 
 class MariaDbGate(MySqlGate):
     def log_position(self, session: ShardSession) -> int:
+        """Read the position, and commit the `MARKER` row to wait until the replicas have it."""
         [(position,)] = session.query("SELECT @@gtid_binlog_pos")
         session.decide(MARKER)
         return gtid.sequence_of(position)

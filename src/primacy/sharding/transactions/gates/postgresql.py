@@ -48,15 +48,22 @@ _FENCE = f"SELECT version FROM {SCHEMA}.fence"
 _PEEK = f"""SELECT greatest(version, {SCHEMA_FENCE}), last_value
 FROM {SCHEMA}.fence, {SCHEMA}.gate_stamp"""
 _UNLOCK = _PEEK + qualified(" WHERE now() < statement_timestamp(); COMMIT")
-"""It has no result unless the transaction began with an earlier request."""
+"""Reads the fence and the stamp, and releases the lock.
+
+It returns no row unless the transaction began with an earlier request, which proves that the lock
+has been held since then.
+"""
 _PREPARED = "SELECT gid FROM pg_catalog.pg_prepared_xact(); BEGIN; COMMIT"
-"""A transaction of its own, because the list must be older than the snapshot."""
+"""Lists the prepared transactions, and commits so that the list is older than the snapshot."""
 _REWRITTEN = qualified(
     "SELECT oid FROM pg_class WHERE oid >= 16384 AND relkind = 'r'"
     " AND relfilenode <> pg_relation_filenode(oid)"
     " AND oid IN (SELECT relation FROM pg_lock_status() WHERE pid = pg_backend_pid())"
 )
-"""TRUNCATE and some forms of ALTER TABLE make a table look empty to older snapshots."""
+"""The user tables that this transaction has used, and whose file is newer than its snapshot.
+
+TRUNCATE and some forms of ALTER TABLE make a table look empty to older snapshots.
+"""
 
 
 class PostgresGate(Gate):
@@ -90,6 +97,8 @@ class PostgresGate(Gate):
         if pin:
             [(version,)] = session.query(_FENCE)
             statements.append(f"LOCK TABLE {FENCE_VIEW}{version} IN ACCESS SHARE MODE")
+        # The empty SELECT takes the snapshot. With `pin`, the lock keeps the fence from being
+        # raised.
         rows = session.begin_snapshot(
             "; ".join([*statements, "SELECT"]), is_disposable=not is_block
         )
@@ -99,6 +108,7 @@ class PostgresGate(Gate):
         if session.is_failed:  # Its statement has reported the error.
             return True
         rewritten = session.query(f"{_REWRITTEN}; COMMIT")
+        # The server has committed, so `rollback` only resets the session's own state.
         session.has_begun = False
         session.rollback()
         return not rewritten
@@ -111,5 +121,6 @@ class PostgresGate(Gate):
 
     def log_position(self, session: ShardSession) -> int:
         [(position,)] = session.query("SELECT pg_current_wal_insert_lsn() - '0/0'")
+        # This small commit waits until the replicas have the log up to the position.
         session.decide(MARKER)
         return int(position)

@@ -1,4 +1,8 @@
-"""On SQLite the server implements the gate; see `engines/sqlite/server/gate.py`."""
+"""On SQLite the server implements the gate; see `engines/sqlite/server/gate.py`.
+
+A *gate* is a lock that holds back commits across shards, and `base.py` describes the methods. Each
+sends one of the special statements of `sqlwire/gate.py`.
+"""
 
 from primacy.driver.exceptions import Unavailable
 from primacy.sharding.sessions import Branch, ShardSession
@@ -11,6 +15,7 @@ class SqliteGate(Gate):
     privileges_hint = "Finish upgrading the shard, or replace reads=consistent by reads=per_shard."
 
     def is_installed(self, session: ShardSession) -> bool:
+        """The gate is built into the server, so this query only opens the connection."""
         return bool(session.query("SELECT 1"))
 
     def install(self, session: ShardSession) -> None:

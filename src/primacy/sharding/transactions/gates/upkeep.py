@@ -1,4 +1,7 @@
-"""Creates the gates of new and upgraded shards, for clients that lack the privileges to."""
+"""Creates the gates of new and upgraded shards, for clients that lack the privileges to.
+
+A *gate* is the lock by which a consistent read holds back commits on a shard (`base.py`).
+"""
 
 from contextlib import suppress
 
@@ -15,7 +18,7 @@ RETRY_S = 5.0
 
 
 def install_gates(control: Control) -> bool:
-    """Returns whether every shard has its gate."""
+    """Create the gate on each shard that lacks one, and return whether all have theirs."""
     done = 0
     for shard in control.map.shards.values():
         with suppress(PrimacyError):
@@ -25,7 +28,10 @@ def install_gates(control: Control) -> bool:
 
 
 async def keep_gates(store: Store, url: ShardedUrl, clock: Clock) -> None:
-    """Runs until it is cancelled. Any number of processes may do so at once."""
+    """Install the gates after each change of the map, and at intervals, until cancelled.
+
+    Any number of processes may do so at once.
+    """
     while True:
         try:
             revision = (await store.range(MAP_KEY)).revision
