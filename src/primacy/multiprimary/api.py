@@ -23,6 +23,7 @@ class LinkStopped(Conflict):
     def __init__(self, reason: str, what: str, *, hint: str) -> None:
         super().__init__(what, hint=hint)
         self.reason = reason
+        """One word for the cause, such as `conflict` or `expired`."""
 
 
 class PausedByPeer(Unavailable):
@@ -41,20 +42,24 @@ class LinkRun:
     state: State = "connecting"
     error: Exception | None = None
     applied: int = 0
+    """How many changes the link has applied."""
     complete_until_s: float | None = None
     """Everything that the peer had at this wall-clock time has been applied."""
     is_caught_up: bool = False
 
 
 class Summary(NamedTuple):
+    """A site's origin and conflicts, for its status. None means that a value is not known."""
+
     origin: int | None = None
     conflicts: int | None = None
     recent_conflicts: tuple[RecentConflict, ...] = ()
     withheld: int | None = None
+    """The number of rows that a constraint keeps out of their tables after a merge."""
 
 
 class Fingerprint(NamedTuple):
-    """One snapshot of a site."""
+    """What `primacy link verify` compares between sites, from one snapshot."""
 
     positions: Mapping[int, int]
     """Sites with equal positions have applied the same changes."""
@@ -77,6 +82,8 @@ class SiteEngine(Protocol):
 
         `number` is unique among the sites if it is given. `peer_url` names a site that is about
         to be linked, or is empty. Raises `Rejected` with a remedy.
+
+        The *lineage* is a text that changes whenever the site may have lost writes.
         """
         ...
 

@@ -79,6 +79,10 @@ class Callbacks:
         self._loaded[name] = names[function]
 
     def _guarded(self, name: str, failure: str, work: Callable[[], Value]) -> Value:
+        """Run `work` in a thread with a time limit, and turn any failure into `MergeStopped`.
+
+        `failure` is the message's verb phrase, such as "cannot be loaded".
+        """
         if name not in self._sources:
             raise MergeStopped(
                 "callback",
@@ -117,6 +121,7 @@ def _interrupt(thread: threading.Thread) -> None:
 
 
 def _storable(result: object) -> Value:
+    """Return a callback's result as a plain value that SQLite can store, or raise an error."""
     match result:
         case int() if -(1 << 63) <= result < 1 << 63:
             return int(result)

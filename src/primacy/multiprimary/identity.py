@@ -1,4 +1,8 @@
-"""Checks that two databases belong to the same set of sites."""
+"""Checks that two databases belong to the same set of sites.
+
+A *site* is a cluster that exchanges changes with others. Its *origin* is the number with which it
+marks its own writes, and must differ between sites.
+"""
 
 from typing import NamedTuple
 

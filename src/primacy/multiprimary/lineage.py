@@ -18,6 +18,7 @@ from primacy.sqlwire.feed import BLOCKED_FILE, LINEAGE_FILE
 
 
 async def current_lineage(store: Store, cluster_id: str) -> str:
+    """Return the cluster's id, with the last epoch that may have lost writes or else 0."""
     return f"{cluster_id}/{(await read(store, LOSS_KEY, int))[0] or 0}"
 
 
@@ -25,9 +26,12 @@ async def prepare_epoch(
     store: Store, cluster_id: str, node: str, state_dir: Path, epoch: Epoch
 ) -> None:
     """Give the server of a linked site its lineage, before it can write in a new epoch."""
+    # Only the nodes of a linked site have this file.
     if not (state_dir / BLOCKED_FILE).exists():
         return
     before, _ = await read(store, DURABILITY_KEY, DurabilityRecord)
+    # Writes may be lost if another node was primary without waiting for replicas, or if an operator
+    # has requested this failover.
     was_asynchronous = before is not None and before.acks == 0 and before.primary.node != node
     if was_asynchronous or (await store.range(FAILOVER_KEY)).items:
         await store.txn(Txn(then=(Put(LOSS_KEY, encoded(epoch)),)))

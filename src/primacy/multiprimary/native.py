@@ -68,6 +68,7 @@ class NativeLink:
         self._peer = peer.server.sql
         self._goal = clock.wall_s(), catalog.positions(self._peer)
         self._counted = 0
+        """The channel's count of applied transactions when it was last read."""
         self._is_emptied = cache(partial(channels.is_emptied, self._own))
         self._check_at_s = self._follow_at_s = clock.now_s()
 
@@ -118,6 +119,7 @@ class NativeLink:
         return False
 
     def _follow_repair(self) -> None:
+        """If the other site has resolved a conflict meanwhile, catch up with its resolution."""
         is_due = self._clock.now_s() >= self._follow_at_s
         if is_due and resolution.has_new_repair(self._own, self._peer):
             resolution.catch_up(self._server, self._source)
@@ -131,6 +133,7 @@ class NativeLink:
         timeout or a stop, the channel is removed for a retry.
         """
         run = self._run
+        # The status of the channel's receiver, the I/O thread, and of its applier, the SQL thread.
         upstream = upstream_of(channel)
         is_in_the_way = upstream.is_sql_stopped and upstream.sql_error_code == ER.TABLE_EXISTS_ERROR
         if is_in_the_way and recovery.drop_unfinished_table(self._own, run.peer):
@@ -148,11 +151,12 @@ class NativeLink:
         elif upstream.io_running == "Yes":
             run.state = "running"
             run.error = None
+            # MariaDB counts applied transactions, or event groups, in one column for each kind.
             count = sum(int(str(each)) for key, each in channel.items() if key.endswith("_Groups"))
             run.applied, self._counted = run.applied + max(0, count - self._counted), count
 
     def _hold_at_conflict(self, channel: Row, error: str) -> None:
-        """Leave the channel as it is, for `primacy link resolve`."""
+        """Report the failed transaction, and keep the channel for `primacy link resolve`."""
         run = self._run
         gtid = channels.failed_transaction(self._own, channel)
         if gtid is None:

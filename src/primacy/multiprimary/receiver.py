@@ -41,11 +41,13 @@ BUSY_GATHER_S, BUSY_MESSAGES = 0.2, 20
 SAVE_EVERY_S = 60.0
 """How often the position in the peer's log is stored when there is nothing to apply."""
 LEVEL_EVERY_S = 2.0
+"""How often the sites' feature levels are read while one of them awaits an upgrade."""
 CLOCK_TRUSTED_S = 10.0
 """How long one look at the peer's clock is good for."""
 SPOOL_BYTES = 4 << 20
 
 _ENTRY = struct.Struct("<QI")
+"""What precedes each message in the spool: its stamp and its length."""
 
 
 def check_peer_state(own: SiteState, peer: SiteState, name: str) -> None:
@@ -119,6 +121,7 @@ class Receiver:
         """Tell this site whether the peer can merge UNIQUE constraints yet."""
         own = self._own
         name = self._run.peer
+        # From feature level 4, a site can withhold a row that violates a constraint.
         is_older = not peer.can_withhold
         is_outdated = not own.can_withhold or is_older != (name in own.older_sites)
         if is_outdated and (own.can_withhold or self._gate.allows(Level.V4)):
@@ -148,6 +151,7 @@ class Receiver:
         if self._is_save_due():
             self._skip_to_goal()
             self._set_goal()
+            # Applying no messages still stores the position.
             self._apply(iter(()))
         self._run.stop.wait(WAIT_S / 4)
 
@@ -175,10 +179,10 @@ class Receiver:
             run.stop.wait(BUSY_GATHER_S if len(batch.messages) >= BUSY_MESSAGES else GATHER_S)
 
     def _apply_spool(self, spool: IO[bytes]) -> None:
-        """Changes that a wrong clock has stamped are accepted once that clock is right.
+        """Merge the spool. Stamps too far in the future are accepted if the peer's clock is right.
 
         The limit on skew keeps a site from winning every conflict while its clock is ahead. After
-        the correction, waiting for the stamps' time would only keep the sites apart.
+        the clock has been corrected, waiting for the stamps' time would only keep the sites apart.
         """
         is_trusted = self._clock.now_s() < self._trusts_clock_until_s
         try:
@@ -196,6 +200,7 @@ class Receiver:
             self._position,
             WAIT_S if self._run.is_caught_up else 0.0,
             self._own.name,
+            # The highest position keeps the peer from sending this site's own changes back.
             self._own.positions | {self._own.origin: INTEGER_MAX},
         )
         batch = ask_feed(self._peer, request)

@@ -1,4 +1,7 @@
-"""The store records that describe a site's links. Each site has its own, in its own store."""
+"""The store records that describe a site's links. Each site has its own, in its own store.
+
+A *site* is a cluster that accepts writes, and a *link* brings another site's changes to it.
+"""
 
 from typing import Literal, get_args
 
@@ -29,6 +32,7 @@ class SiteRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     topology: Topology = "mesh"
+    # The site at the center of a star.
     hub: str = ""
     links: dict[str, Link] = {}
     """By the name of the other site."""
@@ -69,8 +73,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     """The revision of the `SiteRecord` that is in effect."""
     links: list[LinkStatus]
+    # The number with which this site marks its own writes.
     origin: int | None = None
     conflicts: int | None = None
     recent_conflicts: tuple[RecentConflict, ...] = ()
     wall_s: float = 0.0
+    # The number of rows that a constraint keeps out of their tables after a merge.
     withheld: int | None = None

@@ -40,6 +40,7 @@ _ON_SAVEPOINT = {
     "RELEASE": Control.RELEASE,
     "ROLLBACK": Control.ROLLBACK_TO,
 }
+"""By the operation that SQLite's authorizer reports along with a savepoint's name."""
 
 
 def control_of(sql: str) -> tuple[Control, str] | None:
@@ -83,6 +84,10 @@ def _action_of(sql: str) -> tuple[str, str | None]:
 
 
 def _prepare(sql: str) -> tuple[str, str | None]:
+    """Return the two arguments of the statement's first call of the authorizer.
+
+    They are the operation and any savepoint's name, or a pragma's name and any value.
+    """
     import apsw  # Most clients never send such a statement.
 
     actions: list[tuple[str, str | None]] = []
@@ -93,6 +98,7 @@ def _prepare(sql: str) -> tuple[str, str | None]:
         return apsw.SQLITE_IGNORE
 
     def stop(_cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
+        """Skip empty statements, and abort before the first real one runs."""
         texts.append(text)
         return not actions
 

@@ -30,6 +30,7 @@ class Position(NamedTuple):
     """A place in the feed, written `GTID[-CHECKSUM][+COUNT]`."""
 
     gtid: str
+    """The log record as `node@epoch:index`. `record` is that index."""
     record: int
     checksum: str
     """Part of the log's hash chain, which tells apart clusters that use the same GTIDs."""
@@ -54,7 +55,10 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     site: str = ""
     """The name of a linked site that asks. It gets a `Batch` or `Blocked` instead of a page."""
     known: Annotated[dict[int, int], msgspec.Meta(max_length=4096)] = {}
-    """That site's position for each origin. Messages up to these are left out."""
+    """That site's position for each origin. Messages up to these are left out.
+
+    An *origin* is one site's unbroken history of writes.
+    """
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -80,7 +84,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
     """The part of a page that another site needs."""
 
     messages: list[tuple[int, bytes]]
-    """Each with its stamp."""
+    """The changes, each after its *stamp*, which is its logical time."""
     position: str
     is_newest: bool
     is_whole: bool
@@ -97,4 +101,5 @@ class Gap(msgspec.Struct, frozen=True, array_like=True, tag="gap"):
     """Sent instead of a page if the feed cannot continue from the position."""
 
     is_purged: bool
+    """True if the log no longer goes back that far, and false if it never had the position."""
     what: str

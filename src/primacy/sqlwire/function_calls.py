@@ -10,7 +10,7 @@ from primacy.sqlwire.protocol import OPERATORS
 _BEFORE_OTHER_NAMES = frozenset(
     {"INTO", "TABLE", "EXISTS", "REFERENCES", "VIEW", "WITH", "RECURSIVE", "INDEX", "AS", "USING"}
 )
-"""The name of a table, a type or a module can be followed by parentheses too."""
+"""After these words, a name with parentheses is a table, a type or a module, and no function."""
 
 
 class FunctionCall(NamedTuple):
@@ -36,6 +36,7 @@ def calls_in(sql: str) -> Iterator[FunctionCall]:
         elif token.text == ")" and opened:
             start, comma_count = opened.pop(), comma_counts.pop()
             if start > 1 and _is_function_name(tokens, start - 1, end=index):
+                # SQLite counts `f(*)` as a call without arguments.
                 count = 0 if tokens[start + 1].text in (")", "*") else comma_count + 1
                 name = tokens[start - 1]
                 yield FunctionCall(name_of(name), name, count, token.end)
@@ -51,6 +52,10 @@ def uses_function(sql: str, name: str) -> bool:
 
 
 def _is_function_name(tokens: list[lexer.Token], index: int, *, end: int) -> bool:
+    """Whether the token at `index` names a function, whose parentheses close at `end`.
+
+    It does not in `CREATE INDEX i ON t (a)`, or in the CTE `name (a) AS (...)`.
+    """
     before = tokens[index - 1]
     if tokens[index].kind not in ("word", "quoted") or before.text == ".":
         return False

@@ -1,6 +1,10 @@
 """The directives of the commit barrier on SQLite, and the time limits of a shard's gate.
 
 They are sent like those of `shards.py`. See docs/contributors/protocols/two-phase-commit.md.
+
+A transaction on several shards is decided when its *commit row* is committed on one of them. A
+shard's *gate* is a lock that holds such commits back, and the *barrier* locks all gates to get
+snapshots that agree. The *fence* is the lowest version of the shard map that a shard serves.
 """
 
 LOCK = "PRIMACY LOCK GATE"

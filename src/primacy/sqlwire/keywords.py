@@ -33,6 +33,7 @@ _PARAMETERS = re.compile(
     rf"""{SQLITE.not_code} | \w[\w$]* | (\?\d+ | [:@$](?:{lexer.WORD_CHARACTER}|::)+)""",
     re.S | re.X,
 )
+"""Captures `?1`, `:name`, `@name` or `$name`. Strings, comments and words are only skipped."""
 
 
 def first_word(sql: str) -> str:
@@ -71,6 +72,7 @@ def parameter_names(sql: str) -> list[str]:
 
 
 def blanks_end(sql: str) -> int:
+    """Return the offset after any leading whitespace, comments and semicolons."""
     found = _BLANKS.match(sql)
     return found.end() if found is not None else 0
 

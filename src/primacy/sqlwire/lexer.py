@@ -20,6 +20,7 @@ WORD_CHARACTER = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
 NUMBER = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?"
 
 _NOT_DOLLAR = r"[^\x00-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
+"""As `WORD_CHARACTER`, but without `$`."""
 _NOT_IN_WORD = rf"(?<!{WORD_CHARACTER})"
 _DOLLAR_TAG = rf"\$(?![0-9]){_NOT_DOLLAR}*+\$"
 _DOLLAR_QUOTED = rf"{_NOT_IN_WORD}(?P<tag>{_DOLLAR_TAG}).*?(?P=tag)"
@@ -32,6 +33,7 @@ _SQL_BODY_HEAD = re.compile("CREATE (OR REPLACE )?(FUNCTION|PROCEDURE) ")
 _TRIGGER_HEAD = re.compile("(EXPLAIN (QUERY PLAN )?)?CREATE (TEMP |TEMPORARY )?TRIGGER ")
 _STORED_PROGRAMS = ("TRIGGER", "PROCEDURE", "FUNCTION", "EVENT")
 _HEAD_WORDS = 7
+"""Enough of a statement's first words to recognize a trigger or a routine."""
 _VERSIONS_THAT_MARIADB_SKIPS = range(50700, 100000)
 
 Kind = Literal[
@@ -255,6 +257,7 @@ def _comment_end(sql: str, start: int, rules: Syntax) -> int | None:
         elif rules.engine == "postgresql" or depth == 1:
             depth += 1
         else:
+            # Here `/*` opens nothing, and its star may begin the closing `*/`.
             start -= 1
     return None
 

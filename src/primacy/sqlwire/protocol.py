@@ -264,6 +264,7 @@ class Run(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """
 
     number: int
+    """Identifies the request. Its response has the same number."""
     statements: list[Statement]
     begin: Access = Access.NONE
     is_read: bool = False
@@ -383,6 +384,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     code: int = 0
     """SQLite's extended result code, or 0 if the error did not come from SQLite."""
     name: str = ""
+    """The error's symbolic name, such as SQLITE_BUSY."""
     kind: Kind = Kind.BY_CODE
     leader: str = ""
     is_in_transaction: bool = False

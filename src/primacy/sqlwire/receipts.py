@@ -2,14 +2,20 @@
 
 A client inserts a receipt as part of its transaction. This is the only internal table that clients
 may write to. Receipts are kept for at least a day.
+
+`repeats` counts the later claims of a key, so `CLAIM` returns 0 only for the first. The libSQL
+gateway also stores a hash of the request as `fingerprint`, and its `response`.
 """
 
 TABLE = "_primacy_receipts"
 KEEP_S = 86_400
 NEWEST_KEPT = 1000
-"""These stay whatever their age, so that a clock that jumps ahead deletes none that is in use."""
+"""This many receipts stay whatever their age, in case the clock has jumped ahead."""
 MISDATED_KEPT = 100_000
-"""A receipt from the future goes after this many newer ones, since it holds up their expiry."""
+"""A receipt dated in the future is deleted once this many newer ones exist.
+
+Only the oldest receipts are examined, so it would otherwise keep all later ones from expiring.
+"""
 
 CREATE = (
     f"CREATE TABLE IF NOT EXISTS {TABLE}(id INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, "
@@ -26,5 +32,6 @@ EXPIRE = (
     f"WHEN created_s < unixepoch() - {KEEP_S} THEN {NEWEST_KEPT} "
     f"WHEN created_s > unixepoch() + {KEEP_S} THEN {MISDATED_KEPT} END"
 )
+"""Deletes those of the four oldest receipts that are due, which outpaces one new receipt."""
 STORE = f"UPDATE {TABLE} SET fingerprint = ?, response = ? WHERE key = ?"
 LOAD = f"SELECT fingerprint, response FROM {TABLE} WHERE key = ?"

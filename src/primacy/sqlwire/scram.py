@@ -27,6 +27,7 @@ _PROHIBITED = (
     *(stringprep.in_table_c4, stringprep.in_table_c5, stringprep.in_table_c6),
     *(stringprep.in_table_c7, stringprep.in_table_c8, stringprep.in_table_c9),
 )
+"""Tests for the characters that RFC 4013 prohibits, by the tables of RFC 3454."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,7 @@ def postgresql_saslprep(password: str) -> str:
 
 
 def _mapped(password: str) -> str:
+    """Replace non-ASCII spaces with a space, and drop the characters that map to nothing."""
     return "".join(
         " " if stringprep.in_table_c12(each) else "" if stringprep.in_table_b1(each) else each
         for each in password

@@ -2,6 +2,10 @@
 
 A directive is the first statement of a `Run`. It is not SQL, so a server of an older release
 refuses it. See docs/contributors/protocols/two-phase-commit.md.
+
+The *fence* is the lowest version of the shard map that the shard serves. A *decision* is the
+recorded outcome of a transaction on several shards. `PREPARE`, `COMMIT` and `ROLLBACK` are the
+steps of its two-phase commit, and take its name as their parameter.
 """
 
 DIRECTIVE = "PRIMACY "
@@ -16,6 +20,7 @@ ABORT = "PRIMACY ABORT"
 ACKS = "PRIMACY ACKS"
 """Returns the number of replicas for which a commit waits."""
 
+# The names of the errors for a map version below the fence, and for an expired lock timeout.
 STALE_MAP = "PRIMACY_STALE_MAP"
 LOCK_TIMEOUT = "PRIMACY_LOCK_TIMEOUT"
 

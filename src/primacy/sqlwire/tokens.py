@@ -57,6 +57,7 @@ def later(one: str, other: str) -> str:
     """Return the later of two tokens."""
     if one == other or not other:
         return one
+    # Tokens of one epoch and of equal length sort as text, which saves parsing them.
     source, _, index = other.rpartition(":")
     if len(one) == len(other) and index.isdecimal() and one.startswith(f"{source}:"):
         return one if one > other else other

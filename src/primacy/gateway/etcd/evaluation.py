@@ -6,6 +6,8 @@ them itself, on the *mirror*: its own copy of the keys and their history.
 The result is etcd's response, the store operations that have the same effect, and their *guards*. A
 guard requires a key on which a decision rested to be unchanged, so the commit fails if the mirror
 was out of date. A range of keys cannot be guarded.
+
+A `Version` is a key with its value and revisions. Its `version` is 0 if the key does not exist.
 """
 
 import operator
@@ -40,7 +42,11 @@ _IS_DESCENDING = (False, False, True)
 
 
 class Evaluation:
-    """One pass over one request. With `committed`, it describes what that transaction did."""
+    """One pass over one request, at `revision`.
+
+    After the commit, a second pass gets the store's transaction as `committed`, and builds the
+    response from what that has really changed.
+    """
 
     def __init__(self, caller: Caller, revision: int, committed: Txn | None = None) -> None:
         self._caller = caller
@@ -51,6 +57,7 @@ class Evaluation:
         self._deleted: list[Span] = []
         self._writes: list[Version | Delete] = []
         self._guards: dict[str, int] = {}
+        """By key, the revision of its last change, or 0 if it must not exist."""
         self._compares_range = False
         self._op_count = self._response_bytes = 0
 
@@ -150,6 +157,7 @@ class Evaluation:
         if self._committed is not None:
             ops = [op for op in self._committed.then if isinstance(op, Delete)]
             items = [i for i in items if any(is_deleted_by(op, to_text(i.key)) for op in ops)]
+        # The range is not empty. Its start is deleted too, in case that key has just appeared.
         elif span.has(span.start):
             self._writes += deletes_for(span, [span.start, *(item.key for item in items)])
         self._deleted.append(span)
@@ -191,6 +199,7 @@ class Evaluation:
 
     def _to_message(self, item: Version) -> Message:
         """Convert a key for the response, and count it against the response's size limit."""
+        # 64 bytes are an allowance for the other fields.
         self._response_bytes += 64 + len(item.key) + len(item.value)
         if self._response_bytes > RESPONSE_BYTES_MAX:
             raise Failure.RESPONSE_TOO_LARGE.error()

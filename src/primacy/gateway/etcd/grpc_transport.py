@@ -24,10 +24,13 @@ from primacy.gateway.etcd.service import REQUEST_BYTES_MAX, Method, Service
 from primacy.net.tls import Identity
 
 GO_AWAY = GoAwayFrame(last_stream_id=2**31 - 1).serialize()
-"""Asks the client to use a new connection for new calls. It is sent past h2, which would refuse
-to finish the open ones."""
+"""The HTTP/2 frame that asks a client to use a new connection for new calls.
+
+It is written directly to the socket, because h2 would then refuse to finish the open calls.
+"""
 
 _PREFIX = struct.Struct(">?I")
+"""What precedes each gRPC message: whether it is compressed, and its length."""
 
 
 class _Codec(CodecBase):
@@ -63,6 +66,7 @@ class _Protocol(H2Protocol):
         super().connection_made(transport)
         handlers = self.connection._connection._frame_dispatch_table  # noqa: SLF001 - no hook.
         terminate = handlers[GoAwayFrame]
+        # Ignore a GOAWAY without an error. The two lists are h2's frames to send and its events.
         handlers[GoAwayFrame] = lambda frame: terminate(frame) if frame.error_code else ([], [])
 
 

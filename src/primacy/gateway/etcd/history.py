@@ -15,6 +15,7 @@ from primacy.gateway.etcd.keys import Span
 
 HISTORY_BYTES_MAX = 64 << 20
 CHANGE_OVERHEAD_BYTES = 600
+"""An estimate of the memory that a change takes besides its key and value."""
 
 
 class Version(NamedTuple):
@@ -50,6 +51,7 @@ class History:
         self._bytes_left = bytes_max
         self._versions: dict[bytes, list[Version]] = {}
         self._order: list[bytes] = []
+        """All keys in sorted order, for reading ranges."""
         self._updates: deque[Update] = deque()
 
     def add(self, after: Version) -> None:
@@ -61,6 +63,7 @@ class History:
         versions.append(after)
         self.size_bytes += _size(after) - _size(before)
         self._updates.append(Update(before, after))
+        # Only the replaced version counts against the limit, since current ones are always kept.
         self._bytes_left -= CHANGE_OVERHEAD_BYTES + _size(before)
         while self._bytes_left < 0:
             self._trim()

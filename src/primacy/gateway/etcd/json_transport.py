@@ -23,6 +23,7 @@ from primacy.gateway.etcd.service import (
 from primacy.net.tls_transport import identity_of
 
 _PATH_PREFIX = re.compile(r"^/v3(alpha|beta)?/(kv/(?=lease/))?")
+"""The API version, and the `kv/` that older clients put before `lease/`."""
 _HTTP_STATUS = {
     Status.UNAUTHENTICATED: 401,
     Status.PERMISSION_DENIED: 403,
@@ -85,6 +86,7 @@ async def _requests(method: Method, request: web.BaseRequest) -> AsyncGenerator[
         request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     try:
         async with asyncio.timeout(REQUEST_WITHIN_S):
+            # JSON has keys and values in base64, which makes them a third longer.
             body = await request.clone(client_max_size=REQUEST_BYTES_MAX * 4 // 3).read()
         text = body.decode().strip() or "{}"
         while text:

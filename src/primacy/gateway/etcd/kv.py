@@ -6,6 +6,9 @@ so what a transaction reads is exact even when other keys were written in betwee
 
 The *mirror* is this process's copy of the store (`mirror.py`), and `sync` waits until it is
 current.
+
+`caller.user` is None for a client with all rights. Other clients have grants, which the mirror
+holds too.
 """
 
 from collections.abc import Callable
@@ -28,6 +31,7 @@ async def read(caller: Caller, request: Message) -> Message:
 
 
 async def put(caller: Caller, request: Message) -> Message:
+    """Write a key. The mirror has to be current only if a lease, an old value or a grant counts."""
     if request.lease or request.ignore_value or request.ignore_lease or caller.user is not None:
         await caller.mirror.sync()
     return await _commit(caller, lambda evaluation: evaluation.put(request))
@@ -44,6 +48,7 @@ async def txn(caller: Caller, request: Message) -> Message:
 
 
 async def compact(caller: Caller, request: Message) -> Message:
+    """Record that clients have given up the revisions below the requested one."""
     if caller.user is not None:
         raise Failure.DENIED.error()
     mirror = caller.mirror
@@ -63,6 +68,7 @@ async def compact(caller: Caller, request: Message) -> Message:
 
 
 async def _commit(caller: Caller, evaluate: Callable[[Evaluation], Message]) -> Message:
+    """Evaluate a request and commit its writes, again whenever a compared key has changed."""
     mirror = caller.mirror
     while True:
         evaluation = Evaluation(caller, mirror.history.revision)
@@ -83,6 +89,7 @@ def _replay(
 
     It has taken effect, so a failure here is reported as a timeout and never as a refusal.
     """
+    # `Done(0)` is a deletion that found no key. Without a change, the revision does not rise.
     has_changed_keys = any(each != Done(0) for each in result.results)
     base = result.revision - 1 if has_changed_keys else result.revision
     if base < caller.mirror.history.trimmed:

@@ -2,6 +2,9 @@
 
 Each etcd lease is a store lease with a record that maps its id. Leases without a record, such as
 the primary's, cannot be reached through this API.
+
+The records are read from the *mirror*, this process's copy of the store, and `sync` waits until
+that is current.
 """
 
 import secrets
@@ -25,6 +28,7 @@ async def grant(caller: Caller, request: Message) -> Message:
         raise Failure.DENIED.error()
     if request.TTL > LEASE_TTL_MAX_S:
         raise Failure.TTL_TOO_LARGE.error()
+    # Unless the client has chosen one, take a random id that is positive and never 0.
     lease_id = request.ID or secrets.randbits(62) | 1 << 62
     record = LeaseRecord(lease_id, max(request.TTL, TTL_MIN_S), caller.user)
     store = caller.mirror.store
@@ -51,7 +55,7 @@ async def revoke(caller: Caller, request: Message) -> Message:
 
 
 async def keep_alive(caller: Caller, request: Message) -> Message:
-    """A response without a TTL means that the lease has ended."""
+    """Renew a lease. A response without a TTL tells the client that the lease has ended."""
     if caller.find_lease(request.ID) is None:
         await caller.mirror.sync()
     if (record := caller.find_lease(request.ID)) is not None:
@@ -62,6 +66,7 @@ async def keep_alive(caller: Caller, request: Message) -> Message:
 
 
 async def time_to_live(caller: Caller, request: Message) -> Message:
+    """Report a lease's remaining time, or -1 if it has ended, and its keys if asked."""
     await caller.mirror.sync()
     if (record := caller.find_lease(request.ID)) is None:
         return pb.LeaseResponse(ID=request.ID, TTL=-1)
@@ -70,6 +75,7 @@ async def time_to_live(caller: Caller, request: Message) -> Message:
         raise Failure.NO_LEADER.error()
     left_s = int(max(0, status.lease_left_s.get(record.lease, 0)))
     history, grants = caller.mirror.history, caller.grants
+    # Look for the lease's keys only under the prefixes that the caller may use.
     spans = map(Span.of_prefix, grants.read + grants.write if request.keys else ())
     items = (item for span in spans for item in history.read(span, history.revision))
     keys = sorted({item.key for item in items if item.lease == record.id})

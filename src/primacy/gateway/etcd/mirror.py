@@ -46,6 +46,7 @@ class Mirror:
         self.is_ending = False
         """The process is about to exit, so all watches get progress notifications."""
         self._lease_ids: dict[int, int] = {}
+        """By the id of a store lease, the id that etcd's clients know."""
         self._advanced = asyncio.Event()
 
     async def run(self) -> None:
@@ -65,6 +66,7 @@ class Mirror:
 
     async def sync(self) -> None:
         """Wait until the mirror has every write that finished before this call."""
+        # Any key would do, since only the revision of the answer is used.
         await self.reach((await self.store.range(COMPACTED_KEY)).revision)
 
     async def reach(self, revision: int) -> None:
@@ -131,6 +133,7 @@ class Caller(NamedTuple):
     @property
     def grants(self) -> Grants:
         if self.user is None:
+            # The empty prefix covers all keys.
             return Grants(write=("",))
         return self.mirror.grants.get(GRANTS_PREFIX + self.user, Grants())
 

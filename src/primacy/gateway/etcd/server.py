@@ -23,9 +23,12 @@ from primacy.telemetry import Sink
 STATUS_EVERY_S = 2.0
 DRAIN_POLL_S = 0.2
 _HTTP2 = b"PRI"
+"""The start of HTTP/2's connection preface, and so of every gRPC connection."""
 
 
 class _Detector(asyncio.Protocol):
+    """Reads a connection's first bytes, and hands it to the gRPC or the HTTP/1.1 protocol."""
+
     def __init__(self, running: "Running", http: Callable[[], asyncio.Protocol]) -> None:
         self._running = running
         self._http = http
@@ -75,7 +78,7 @@ class Running:
             transport.write(GO_AWAY)
 
     def count_open(self) -> int:
-        """Also forget the connections that have closed."""
+        """Forget the connections that have closed, and return the number of the others."""
         self.connections = {each for each in self.connections if not each.is_closing()}
         self._grpc &= self.connections
         return len(self.connections)
@@ -98,6 +101,7 @@ class Running:
         for transport in self._grpc:
             transport.write(GO_AWAY)
         await mirror.clock.sleep(STATUS_EVERY_S)  # Connections may still be in a TLS handshake.
+        # First wait for the calls, and then long enough for the watches to get their revision.
         for limit_s in (within_s, 2 * PROGRESS_S):
             await wait_until(
                 lambda: not self.count_open(), mirror.clock, within_s=limit_s, every_s=DRAIN_POLL_S

@@ -122,6 +122,7 @@ class Service:
         self._pending_bytes += size
         try:
             async with asyncio.timeout(REQUEST_WITHIN_S):
+                # The mirror may not be loaded yet, or may lack a user that has just been added.
                 if caller.grants == Grants() or not self.mirror.history.revision:
                     await self.mirror.sync()
                 if caller.grants == Grants():
@@ -131,6 +132,7 @@ class Service:
             self._pending_bytes -= size
 
     def _id(self, node: str) -> int:
+        """Derive etcd's numeric id of a node, or of the cluster if `node` is empty."""
         return int.from_bytes(hashlib.sha256(f"{self._cluster}/{node}".encode()).digest()[:8])
 
     async def _member_list(self, _caller: Caller, _request: Message) -> Message:
@@ -156,7 +158,7 @@ class Service:
 
 
 async def _alarms(_caller: Caller, request: Message) -> Message:
-    """The store has no alarms. Newer versions of `etcdctl endpoint health` ask for the list."""
+    """Answer with an empty list of alarms, which `etcdctl endpoint health` asks for."""
     if request.action != request.GET:
         raise unsupported("changing alarms")
     return pb.HeaderResponse()

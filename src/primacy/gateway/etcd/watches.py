@@ -2,6 +2,8 @@
 
 A watch is a position in the mirror's history, so a slow client needs no queue. One that falls out
 of the history is cancelled as compacted. The changes of a revision are never split.
+
+The *mirror* is this process's copy of the store, with its recent changes (`mirror.py`).
 """
 
 import asyncio
@@ -26,6 +28,7 @@ PROGRESS_S = 5.0
 SYNC_WITHIN_S = 10.0
 BATCH_BYTES = 1 << 20
 NO_WATCH = -1
+"""The watch id of a response that concerns no single watch."""
 
 
 @dataclass(slots=True)
@@ -62,6 +65,7 @@ class WatchStream:
             self._mirror.watchers.discard(self._wake)
 
     async def _follow(self) -> None:
+        """Deliver changes as they arrive, and progress notifications every `PROGRESS_S`."""
         clock = self._mirror.clock
         due_s = clock.now_s() + PROGRESS_S
         while True:
@@ -126,6 +130,7 @@ class WatchStream:
 
     async def _deliver(self, number: int, watch: _Watch, until: int) -> None:
         history = self._mirror.history
+        # A client's compaction stops only a watch that has yet to start. Lost history stops any.
         is_new = watch.next_revision == watch.options.start_revision
         oldest = max(history.trimmed + 1, history.compacted)
         if watch.next_revision < (oldest if is_new else history.trimmed + 1):

@@ -38,6 +38,7 @@ def parse(sql: str) -> AlterColumn | None:
         tokens.pop()
     if [each.name for each in tokens[2:4]] == ["main", "."]:
         del tokens[2:4]
+    # By index: 0 ALTER, 1 TABLE, 2 the table, 3 ALTER, 4 COLUMN, 5 its name, 6 TO, 7 its name.
     words = [each.word for each in tokens]
     if words[3:5] != ["alter", "column"] or words[6:7] != ["to"] or len(words) < 8:
         return None
@@ -94,6 +95,7 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
     before = await ask(layout, name)
     table = quoted_name(name)
     columns = [quoted_name(column) for column, _, hidden in before if not hidden]
+    # Copy the rowid too, under the first of its names that no column has taken.
     if not is_without_rowid:
         taken = {fold(column) for column, *_ in before}
         columns[:0] = [each for each in ("rowid", "_rowid_", "oid") if each not in taken][:1]
@@ -120,6 +122,7 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
 
 
 async def _check_allowed(connection: AsyncConnection, table: str, *, are_keys_on: bool) -> None:
+    """Refuse a site that is linked to others, and a drop that foreign keys would act on."""
     linked = await connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (SITE,))
     if await linked.fetchone():
         raise sqlite_error(
@@ -138,6 +141,7 @@ async def _check_allowed(connection: AsyncConnection, table: str, *, are_keys_on
 
 
 def _with_definition(create: str, change: AlterColumn) -> str:
+    """Return the table's CREATE statement with the column's new definition."""
     body = next(each for each in tokens_of(create) if each.word == "(")
     for item in items_of(create, body):
         if item[0].name == change.column:

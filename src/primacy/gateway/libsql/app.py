@@ -31,7 +31,7 @@ from primacy.net.proxy import Ends
 
 BODY_BYTES_MAX = 16 << 20
 UPLOAD_BYTES_MAX = 128 << 20
-"""Of all bodies that are being received at one time."""
+"""The limit for all request bodies that are being received at one time."""
 BODY_WITHIN_S = 30.0
 TOKEN_CHARS_MAX = 2000
 
@@ -125,6 +125,7 @@ class Gateway:
         stream = await self._pool.take(login, "" if gives_up else baton)
         try:
             if gives_up:
+                # Give the ROLLBACK an empty transaction to end.
                 await stream.connection.begin(read_only=True)
             if key is None:
                 results = await stream.run(pipeline.requests)
@@ -159,6 +160,7 @@ def _response(reply: Reply) -> Response:
 
 
 def _login(header: str) -> Login:
+    """Read `USER:PASSWORD` from an Authorization header, as a bearer token or in Basic form."""
     scheme, _, token = header.encode("latin-1").partition(b" ")
     try:
         if len(token) > TOKEN_CHARS_MAX:

@@ -3,6 +3,9 @@
 The whole pipeline becomes one transaction, which also stores the response in a receipt. The
 client's own transactions become savepoints. Receipts are replicated, so any node can repeat the
 response, also after a failover.
+
+A *pipeline* is the list of SQL requests in one HTTP request, and a *stream* is the session in which
+they run. A *receipt* is a row of an internal table, with a hash of the user and the key.
 """
 
 import hashlib
@@ -37,6 +40,7 @@ async def run_once(stream: Stream, requests: list[Request], *, user: str, key: s
     async def attempt() -> list[Json]:
         async with connection:
             await connection.begin()
+            # The receipt exists already, so an earlier attempt has committed.
             if await claim_async(connection, receipt):
                 return await _stored(connection, receipt, fingerprint)
             results = await _NestedStream(connection).run(requests)
@@ -74,12 +78,14 @@ class _NestedStream(Stream):
         return results
 
     def _report(self, error: driver.Error) -> Json:
+        """Report an error to the client, unless it has to end or repeat the whole pipeline."""
         is_open = self.connection.in_transaction and not self.connection.is_aborted
         if isinstance(error, RETRYABLE) or not is_open:
             raise error
         return super()._report(error)
 
     async def _intercept(self, sql: str) -> bool:
+        """Run BEGIN, COMMIT or ROLLBACK on a savepoint instead. Returns False for other SQL."""
         try:
             if is_read_only_begin(sql) or (pragma_of(sql) or ("",))[0] == "foreign_keys":
                 raise _refusal("not use PRAGMA foreign_keys or a read-only transaction")

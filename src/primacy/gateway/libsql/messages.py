@@ -1,4 +1,9 @@
-"""The JSON requests of Hrana versions 2 and 3, and the encoding of values and errors."""
+"""The JSON requests of Hrana versions 2 and 3, and the encoding of values and errors.
+
+*Hrana* is libSQL's protocol of SQL over HTTP, and the classes have the field names of its
+specification. A `Pipeline` is the body of an HTTP request. Its `baton` names the session, or
+*stream*, that it continues. The steps of a batch can depend on the outcomes of earlier ones.
+"""
 
 import base64
 import math
@@ -15,7 +20,7 @@ from primacy.sqlwire.protocol import Value
 Json = dict[str, Any]
 
 STEPS_MAX = 10_000
-"""Requests in a pipeline, and steps in a batch."""
+"""The limit on the requests in a pipeline, and on the steps in a batch."""
 
 
 class HttpError(Exception):
@@ -58,6 +63,8 @@ class NamedArgument(msgspec.Struct, frozen=True):
 
 
 class Sql(msgspec.Struct, frozen=True):
+    """A statement's text, or the number under which `StoreSql` has stored one."""
+
     sql: str | None = None
     sql_id: int | None = None
 
@@ -113,7 +120,7 @@ class Batch(msgspec.Struct, tag="batch"):
 
 
 class Sequence(Sql, frozen=True, tag="sequence"):
-    pass
+    """A script of several statements, whose rows are discarded."""
 
 
 class Describe(Sql, frozen=True, tag="describe"):
@@ -184,6 +191,7 @@ _CODES: dict[type[driver.Error], str] = {
 
 def encode_error(error: driver.Error) -> Json:
     code = _CODES.get(type(error)) or error.sqlite_errorname or "SQLITE_ERROR"
-    if error.hint == READ_FIRST:  # The client's next request may get another connection.
+    # This hint says to read on the same connection, but the next request may get another one.
+    if error.hint == READ_FIRST:
         error = driver.OutcomeUnknown(error.what, hint=MAY_STILL_APPLY)
     return {"message": str(error), "code": code}

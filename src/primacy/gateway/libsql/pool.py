@@ -28,11 +28,12 @@ STREAMS_MAX = 256
 POOLED_MAX = 32
 STREAM_IDLE_S = 30.0
 TRANSACTION_IDLE_S = 300.0
-"""Of a stream with an open transaction. The server ends one that blocks others much sooner."""
+"""The idle limit of a stream in a transaction. The server ends one that blocks others sooner."""
 POOLED_S = 10.0
 """How long after its login a connection is reused, and so how long a changed password works."""
 
 _PORTABLE = "state-"
+"""The prefix of a baton that contains the session's state."""
 
 
 class Login(NamedTuple):
@@ -53,7 +54,7 @@ class Pool:
         self._connect = connect
         self._clock = clock
         self._reuse_until_s: dict[AsyncConnection, float] = {}
-        """It has every open connection, whether in use, pooled or waiting."""
+        """Every open connection, whether in use, pooled or waiting, with the end of its reuse."""
         self._pooled: dict[AsyncConnection, Login] = {}
         self._waiting: dict[tuple[Login, str], tuple[Stream, float]] = {}
         """By login and baton, the streams that keep their connection, each with its deadline."""
@@ -65,6 +66,7 @@ class Pool:
         return len(self._reuse_until_s) + self._connecting > len(self._pooled)
 
     def has_expired(self, login: Login, baton: str) -> bool:
+        """Whether the baton belongs to a stream that had its own connection, and that is gone."""
         is_held = bool(baton) and not baton.startswith(_PORTABLE)
         return is_held and (login, baton) not in self._waiting
 

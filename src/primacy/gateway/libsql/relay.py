@@ -2,6 +2,9 @@
 
 While the gateway is being replaced, two processes serve. The next request of an open transaction
 can reach either, so a baton names its process, and each process has a private Unix socket.
+
+A *stream* is a database session that spans HTTP requests, and a *baton* is the token by which a
+client continues it.
 """
 
 import asyncio
@@ -29,7 +32,7 @@ class Call(msgspec.Struct, frozen=True):
     idempotency_key: str | None
     body: bytes
     relayed_s: float = math.inf
-    """When another process passed it on, in boot time. Releases up to 0.6.0 do not say."""
+    """When another process passed it on, in boot time. Releases up to 0.6.0 leave it out."""
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -52,6 +55,7 @@ class Relay:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(writer), suppress(OSError, msgspec.DecodeError):
                 call = msgspec.msgpack.decode(await reader.read(), type=Call)
+                # After a freeze, the client may have given up, and its write must not run late.
                 if freeze_watch().was_frozen_since(call.relayed_s):
                     return
                 writer.write(msgspec.msgpack.encode(await answer(call)))
@@ -71,6 +75,7 @@ class Relay:
 
     async def forward(self, baton: str, call: Call) -> Reply | None:
         """Return the answer of the baton's process, or None if that is this one or has exited."""
+        # The baton of a stream with its own connection starts with `PID-`.
         pid, dash, _ = baton[:12].partition("-")
         if not (dash and pid.isascii() and pid.isdigit()) or baton.startswith(self.baton_prefix):
             return None

@@ -21,7 +21,7 @@ from primacy.sqlwire.keywords import blanks_end
 from primacy.sqlwire.protocol import Value
 
 RESULT_BYTES_MAX = 32 << 20
-"""Of the rows in one HTTP response."""
+"""The limit for the rows in one HTTP response."""
 STORED_SQL_MAX = 500
 STORED_CHARS_MAX = 4 << 20
 
@@ -57,6 +57,7 @@ class Stream:
         return results
 
     def _report(self, error: driver.Error) -> Json:
+        """Turn a statement's error into its result. A subclass may raise it instead."""
         return encode_error(error)
 
     async def _respond(self, request: m.Request) -> Json:  # noqa: C901 - one case per request.
@@ -157,6 +158,7 @@ class Stream:
     async def _describe(self, sql: str) -> Json:
         is_alter = alter_column.parse(sql) is not None
         is_extension = is_alter or is_read_only_begin(sql)
+        # SQLite cannot prepare libSQL's extensions. Like them, BEGIN has no parameters or columns.
         description = await self.connection.describe("BEGIN" if is_extension else sql)
         return {
             "params": [{"name": name} for name in description.parameters],
@@ -196,7 +198,7 @@ class Stream:
 
 
 def is_read_only_begin(sql: str) -> bool:
-    """libSQL's extension. SQLite itself would take READONLY for the transaction's name."""
+    """Recognize libSQL's BEGIN READONLY, in which SQLite would take READONLY for a name."""
     return _READ_ONLY.match(sql, blanks_end(sql)) is not None
 
 

@@ -8,15 +8,21 @@ from primacy.sharding.map.model import Shard
 
 
 class Authorities:
-    """The files are kept in memory, where nothing can remove or replace them. Needs Linux."""
+    """Keeps such files in memory, where nothing can remove or replace them. It needs Linux."""
 
     def __init__(self, maps: MapWatcher) -> None:
         self._maps = maps
         self._paths: dict[Shard, str] = {}
-        """Each `primacy shard add` seals the password anew, and so gets an entry of its own."""
+        """By shard, the path of its file, or "" if the store has none.
+
+        Repeating `primacy shard add` gives an unequal `Shard`, so a new certificate is then read.
+        """
 
     def find(self, shard: Shard) -> str:
-        """For `ShardedUrl.find_authority`. Threads that race may each create a file."""
+        """Return a path to use instead of the one in the shard's URL, or "" to keep that.
+
+        Threads that race may each create a file.
+        """
         path = authority_file(shard.url)
         if path in ("", "system") or os.access(path, os.R_OK) or not hasattr(os, "memfd_create"):
             return ""

@@ -33,7 +33,7 @@ _MODES = re.compile(
     "|ISOLATION LEVEL (?:SERIALIZABLE|REPEATABLE READ|READ (?:UN)?COMMITTED) )*"
 )
 _NO_EFFECT = "(?:NOT )?DEFERRABLE "
-"""It matters only to SERIALIZABLE READ ONLY, which then may fail instead of waiting."""
+"""A mode that is dropped. SERIALIZABLE READ ONLY may then fail instead of waiting."""
 
 
 class Blocks:
@@ -69,7 +69,10 @@ class Blocks:
         self.is_implicit = is_implicit
 
     def before_statement(self) -> None:
-        """Call it before anything in a block that may read or write rows."""
+        """Give a read-only REPEATABLE READ block its snapshot of all shards, if it has none.
+
+        Call it before anything in a block that may read or write rows.
+        """
         transaction = self._transaction
         is_unused = not transaction.participants and "READ ONLY" in transaction.modes
         if is_unused and self._executor.level == "REPEATABLE READ":
@@ -177,12 +180,13 @@ class Blocks:
         return tag
 
     def _set_constraints(self, sql: str) -> None:
-        """Report a mistake or a violation now."""
+        """Run SET CONSTRAINTS so that a mistake or a violation is reported at once."""
         executor = self._executor
         if not self._transaction.participants:
             with (session := executor.sessions[executor.anchor()]).transaction():
                 session.query(sql)
         self._control.execute(sql, None)
+        # A shard gets pending settings only before its next statement, so send an empty one.
         for shard in list(self._transaction.participants):
             executor.run(partial(executor.ask, shard, "SELECT"))
 

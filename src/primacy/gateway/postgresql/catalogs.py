@@ -23,10 +23,12 @@ _SCHEMAS = f"(SELECT oid FROM pg_catalog.pg_namespace WHERE nspname IN {_NAMES})
 
 
 def _by_oid(schema: str, name: str) -> str:
+    """Return the filter for a catalog, given its columns for the schema's OID and the name."""
     return f"{schema} <> ALL (ARRAY{_SCHEMAS}) AND {name} !~ '^_?_primacy_'"
 
 
 def _by_name(schema: str, name: str = "") -> str:
+    """Return the filter for a catalog, given its columns for the schema's name and the name."""
     return f"{schema} NOT IN {_NAMES}" + (name and f" AND {name} !~ '^_primacy_'")
 
 
@@ -82,7 +84,7 @@ _COMPUTED_SETTING = re.compile(
 
 
 def without_own_objects(query: str) -> str:
-    """Returns the same object if the query names no such catalog."""
+    """Return the query with filtered catalogs, or the very same object if it names none."""
     if not _MAY_NAME(query):
         return query
     rewrite = _rewritten if len(query) > _CACHED_CHARS_MAX else _remembered
@@ -125,6 +127,7 @@ def _catalogs(names: list[str]) -> dict[str, str]:
     """The schema of each catalog that is named, unless the query has its own use for the name."""
     used: dict[str, str] = {}
     taken = set()
+    # Each name is seen with the two tokens before it and the two after it.
     padded = ["", "", *names, "", ""]
     for index, name in enumerate(names):
         schema, before, _, *after = padded[index : index + 5]

@@ -33,7 +33,7 @@ from primacy.sharding.query.sql.lexer import quote, syntax_error
 
 
 def run_copy(database: Database, client: Client, sql: str) -> bytes:
-    """Returns the command tag."""
+    """Run a COPY statement in either direction, and return its command tag."""
     executor = database.executor
     database.blocks.check_not_failed()
     executor.end_query()
@@ -75,6 +75,7 @@ def _input(database: Database, client: Client, width: int) -> Iterator[bytes]:
 def _copy_out(database: Database, client: Client, copy: Copy) -> int:
     """Choose between the two ways of COPY TO STDOUT, and return the number of rows."""
     executor, blocks = database.executor, database.blocks
+    # Planning any statement yields the context, which has the current map and catalog.
     context = executor.run(lambda: executor.plan("SELECT 1", None)).context
     relation = None if copy.query else context.catalog.find(copy.schema, copy.table)
     query = Statement(copy.query or _table_query(context.catalog, relation, copy))
@@ -83,6 +84,7 @@ def _copy_out(database: Database, client: Client, copy: Copy) -> int:
     names = [each.name.decode() for each in fields]
     if unknown := set(copy.format.force_quote) - {"*", *names}:
         raise SqlError("42703", f'column "{min(unknown)}" does not exist')
+    # The preamble is CopyOutResponse, and the header line as CopyData if there is one.
     preamble = queries.copy_response(b"H", len(names))
     if copy.format.has_header:
         header = row_writer(copy.format, names, is_header=True)
@@ -118,6 +120,7 @@ def _relay_table(
             list(context.map.shards_of(table)) if table.is_sharded else [context.map.first_shard]
         )
         selects = ShardStatement(query).requests(Run(context, executor, {}), shards)
+        # Let every shard accept the query now, while a newer map can still lead to a retry.
         executor.read([Request(each.shard, f"{each.sql} LIMIT 0") for each in selects])
         return selects
 
@@ -141,6 +144,7 @@ def _format_rows(
     preamble: bytes,
     write: Callable[[Values], bytes],
 ) -> int:
+    """Run the query through the planner, and send its rows as CopyData. Returns their number."""
     pack = messages.HEADER.pack
     count = 0
     with closing(database.execute_inner(query)) as output:

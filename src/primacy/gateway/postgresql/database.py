@@ -27,14 +27,17 @@ from primacy.sharding.sessions.qualified import qualified
 from primacy.sqlwire.lexer import Token
 
 NO_VALUES = Bind(b"", b"", (), (), ())
+"""A Bind without names, parameters or result formats."""
 
 _FETCH = re.compile(r"\w+ (?:NEXT |FORWARD |(?:FORWARD )?(?:\+ )?(ALL|[0-9]+) )?(?:FROM |IN )?")
+"""The forward forms of FETCH and MOVE, up to the cursor's name. It captures ALL or a count."""
 
 
 class Database:
     def __init__(
         self, connect: Callable[[str | None], GatewayExecutor], send: Callable[[bytes], None]
     ) -> None:
+        # The codes are the SQLSTATEs for a missing name and for a duplicate one.
         self.statements = Named[Statement]("prepared statement", "26000", "42P05")
         self.portals = Named[Portal]("cursor", "34000", "42P03")
         self._connect = connect
@@ -97,6 +100,7 @@ class Database:
         return statement.signature
 
     def _source(self, verb: str, found: list[Token]) -> Statement:
+        """Return the statement whose rows an EXECUTE or a FETCH returns."""
         if verb == "FETCH":
             return self.portals.find(_name(found, -1)).statement
         return self.statements.find(_name(found, 1))
@@ -120,7 +124,10 @@ class Database:
         return self._runner.execute(statement, bind)
 
     def execute_inner(self, statement: Statement, bind: Bind = NO_VALUES) -> Output:
-        """Run the query of another statement. A position in it would mislead."""
+        """Run a statement that is part of another one, such as the query of a cursor.
+
+        An error loses its position, which would not match the text that the client has sent.
+        """
         try:
             self.describe(statement)
             return self.execute(statement, bind)
@@ -163,6 +170,7 @@ class Database:
         return output
 
     def _evaluated(self, arguments: list[str], types: tuple[int, ...]) -> queries.Values:
+        """Evaluate the arguments of EXECUTE, and return them as parameters in text."""
         sql = qualified("SELECT format_type(t, -1) FROM unnest(%s::oid[]) t")
         names = self.executor.ask(self.executor.sessions.map.first_shard, sql, [types]).rows
         casts = (f"CAST({a} AS {name})" for a, (name,) in zip(arguments, names, strict=True))
@@ -233,6 +241,7 @@ class Database:
             self._open(old.sessions.url.secret)
             self.executor.state.inherit_custom_names(old.state)
             old.close()
+        # PostgreSQL's tag for DISCARD TEMPORARY is DISCARD TEMP.
         return Output(f"DISCARD {what.removesuffix('ORARY')}".encode())
 
 
@@ -253,6 +262,7 @@ def _query_of(statement: Statement, found: list[Token]) -> Statement:
 
 
 def cursor_query(statement: Statement, found: list[Token]) -> Statement:
+    """Return the query of a DECLARE, or refuse its options."""
     query = _query_of(statement, found)
     if re.search("(?<!NO )SCROLL|BINARY", outline(found[2 : find(found, "FOR")])):
         raise refused("a cursor cannot be SCROLL or BINARY on a sharded database", "Remove that.")
@@ -267,11 +277,13 @@ def prepared_text(statement: Statement, found: list[Token]) -> str:
 
 
 def fetched_count(found: list[Token]) -> int:
+    """Return how many rows a FETCH or MOVE asks for, or refuse it unless it moves forward."""
     direction = _FETCH.fullmatch(outline(found[:-1]))
     if direction is None or not (direction[1] or "1").strip("0"):
         raise refused(
             "a cursor can only move forward on a sharded database", "Use NEXT or a count."
         )
+    # 19 digits already exceed any number of rows.
     return ALL_ROWS if direction[1] == "ALL" else int((direction[1] or "1")[:19])
 
 

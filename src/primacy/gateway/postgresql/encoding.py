@@ -35,13 +35,16 @@ def first_shard_types(executor: GatewayExecutor, shard: str, types: Sequence[int
 def translated_fields(
     executor: GatewayExecutor, shard: str, fields: Sequence[Field]
 ) -> tuple[Field, ...]:
-    """The OIDs of tables differ too, and are left out, as for a computed column."""
+    """Return a shard's columns with the first shard's type OIDs.
+
+    The OIDs of tables differ too, so the table and position are 0, as for a computed column.
+    """
     types = first_shard_types(executor, shard, [each.type for each in fields])
     return tuple(Field(f.name, 0, 0, oid, *f[4:]) for f, oid in zip(fields, types, strict=True))
 
 
 def description_of(executor: GatewayExecutor, shard: str, columns: bytes) -> bytes:
-    """The RowDescription message for the body of a shard's one."""
+    """Return the RowDescription for the client, given the body of the shard's own."""
     return plain_description(columns) or queries.row_description(
         translated_fields(executor, shard, queries.decode_fields(columns))
     )
@@ -49,7 +52,7 @@ def description_of(executor: GatewayExecutor, shard: str, columns: bytes) -> byt
 
 @lru_cache(maxsize=256)
 def plain_description(columns: bytes) -> bytes:
-    """Empty if a type's OID has to be translated."""
+    """As `description_of`, but returns b"" if a type's OID has to be translated."""
     fields = [each._replace(table=0, position=0) for each in queries.decode_fields(columns)]
     has_user_types = any(each.type >= FIRST_USER_OID for each in fields)
     return b"" if has_user_types else queries.row_description(fields)
@@ -61,10 +64,12 @@ def text_chunks(result: Result) -> Iterator[bytes]:
     with closing(result):
         while rows := list(islice(result.rows, count)):
             yield (chunk := queries.data_rows([list(map(text_of, each)) for each in rows]))
+            # Double the number of rows in each chunk until it has about `CHUNK_BYTES`.
             count = min(2 * count, count * CHUNK_BYTES // len(chunk) + 1)
 
 
 def _binary_columns(fields: Sequence[Field], formats: Sequence[int]) -> dict[int, int]:
+    """Return the type of each column that the client wants in binary, by its index."""
     codes = queries.each_format(formats, len(fields))
     return {index: each.type for index, each in enumerate(fields) if codes[index]}
 
@@ -81,7 +86,7 @@ def with_first_shard_oids(
     fields: Sequence[Field],
     formats: Sequence[int],
 ) -> Iterator[bytes]:
-    """Rows are decoded only if a binary value may contain the OID of one of the user's types."""
+    """Translate the OIDs inside a shard's binary values. Other rows stay undecoded."""
     types = {n: oid for n, oid in _binary_columns(fields, formats).items() if may_differ(oid)}
     if not types:
         return chunks
@@ -137,7 +142,10 @@ def _converted(
 def _convert_on_server(
     executor: GatewayExecutor, rows: list[list[bytes | None]], types: dict[int, int]
 ) -> None:
-    """The server reads each value as a parameter in text, and returns it in binary."""
+    """Convert the columns in `types` to binary, in place.
+
+    A shard reads each value as a parameter in text, and returns it in binary, which is format 1.
+    """
     width = len(types)
     values = [row[index] for row in rows for index in types]
     marks = [f"${number + 1}" for number in range(len(values))]

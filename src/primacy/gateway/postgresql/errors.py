@@ -69,6 +69,7 @@ def fields_of(error: errors.PrimacyError) -> Fields:
     if fields := given_fields(error):
         return fields
     state = next((state for kind, state in _STATES if isinstance(error, kind)), "")
+    # 57P03, "cannot connect now", is only the general code for `Unavailable`.
     if state in ("", "57P03"):
         worded = (state for text, state in _STATES_BY_TEXT.items() if text in error.what)
         state = next(worded, state or "0A000")
@@ -77,6 +78,7 @@ def fields_of(error: errors.PrimacyError) -> Fields:
 
 
 def response(error: errors.PrimacyError, *, is_fatal: bool = False) -> bytes:
+    """Return the ErrorResponse message. The error's notes become its context, the field W."""
     severity = b"FATAL" if is_fatal else b"ERROR"
     notes = "\n".join(getattr(error, "__notes__", ()))
     context = {b"W": notes.encode()} if notes else {}

@@ -62,6 +62,7 @@ class GatewayExecutor(ConsistentExecutor):
         self.is_cancelled = False
         self.is_in_transaction_block = False
         self.is_reconfigured = False
+        """Whether a setting has changed, so that a shard has yet to report its new value."""
         self.planner = Planner(scopes, self.sessions, self.transaction, self._has_old_snapshot)
         self.router = self.planner.router
         self.translator = Translator(self.planner, self.sessions, self.ask)
@@ -79,7 +80,10 @@ class GatewayExecutor(ConsistentExecutor):
         return cast("WireSession", self.sessions[shard])
 
     def adopt_login(self, session: WireSession) -> None:
-        """Later connections get the time zone of the first, even if their defaults differ."""
+        """Take the parameters of the first connection as those to report to the client.
+
+        Later connections get its time zone, even if their own default differs.
+        """
         self.reports.reporter = session
         self._startup[b"timezone"] = zone = session.parameters[b"TimeZone"]
         self.state.check_value("timezone", zone.decode().lower())
@@ -113,7 +117,7 @@ class GatewayExecutor(ConsistentExecutor):
         self.planner.is_scope_known &= name not in _SCOPE_SETTINGS
 
     def is_current(self, epoch: object) -> bool:
-        """Whether a statement that was described for `epoch` would be described alike now."""
+        """Whether `epoch`, the schema for which a statement was described, is still in use."""
         is_latest = self.planner.is_scope_known and self._maps.current is self.sessions.map
         return is_latest and epoch is self.planner.schema()
 
@@ -165,7 +169,11 @@ class GatewayExecutor(ConsistentExecutor):
     # Requests.
 
     def anchor(self) -> str:
-        """The shard to ask when any would do. A wait outside the transaction could deadlock."""
+        """Return the shard to ask when any would do.
+
+        It is one of the transaction's shards if there are any, since a wait elsewhere could
+        deadlock.
+        """
         self._apply_search_path()
         first = self.sessions.map.first_shard
         connected = (name for name in self.sessions if self.session(name).is_connected)
@@ -205,6 +213,7 @@ class GatewayExecutor(ConsistentExecutor):
             self._is_bookkeeping = was_bookkeeping
 
     def _query_unchecked(self, shard: str, sql: str) -> list[Row]:
+        """Run a query in the transaction, without the check of `_admit`."""
         return list(super().on_shard(shard, sql, None, write=False).rows)
 
     @property

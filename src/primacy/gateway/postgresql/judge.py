@@ -23,15 +23,20 @@ from primacy.sqlwire.lexer import first_word
 SESSIONS_KEPT = 100_000
 
 _ENDS = re.compile(r"(COMMIT|END|ROLLBACK|ABORT) (?!.*\b(TO|AND CHAIN) )")
+"""A statement that leaves the block, unlike ROLLBACK TO and AND CHAIN."""
 _LEVEL = re.compile(r"\b(SERIALIZABLE|REPEATABLE READ|READ (UN)?COMMITTED)\b")
 
 
 class GatewayJudge(Judge):
     def __init__(self, shards: ImaginedShards) -> None:
+        # Judge settings by the gateway's rules. Nothing needs to hear of their changes.
         shards.state = Settings(shards, lambda _: None, lambda _: None)
         super().__init__(shards)
         self._levels: dict[str, tuple[bool, bool | None]] = {}
-        """By session, whether its default level is SERIALIZABLE, and that of an open block."""
+        """By session, whether its default level is SERIALIZABLE, and whether its open block is.
+
+        The second is None outside a block.
+        """
 
     def _judge(self, sql: str) -> Verdict:
         statement = Statement(sql)
@@ -42,6 +47,7 @@ class GatewayJudge(Judge):
             return self._judge(database.prepared_text(statement, tokens))
         if verb == "COPY":
             return self._judge_copy(sql)
+        # These calls are made only for the refusals that they may raise.
         if verb in ("FETCH", "MOVE"):
             database.fetched_count(tokens)
         elif verb == "DISCARD":
@@ -68,7 +74,7 @@ class GatewayJudge(Judge):
         return start == len(tokens) or super()._judge(sql[tokens[start].start :]) == ONE_SHARD
 
     def _judge_copy(self, sql: str) -> Verdict:
-        """A load is refused if an INSERT of its columns would be."""
+        """Judge COPY TO as its query, and COPY FROM as an INSERT of the same columns."""
         copy = parse_copy(sql)
         if not copy.is_load:
             return self._judge(copy.query or f"SELECT * FROM {copy.table_sql}")

@@ -23,6 +23,7 @@ PASSWORD_BYTES_MAX = 1024
 
 
 def ask_for_password(client: Client, frontend: Frontend, startup: Startup) -> str:
+    """Check the client's startup message, and ask for its password in clear text."""
     if not startup.user:
         raise SqlError("28000", "no PostgreSQL user name specified in startup packet")
     if startup.is_replication:
@@ -53,7 +54,11 @@ def connector(
     startup: Startup,
     password: str,
 ) -> Callable[[str | None], GatewayExecutor]:
-    """Returns a function that starts a session as the client's user, given any newer password."""
+    """Return a function that starts a session as the client's user.
+
+    The function takes None at the login. After DISCARD ALL, it takes the session's current
+    password, which the client may have changed.
+    """
 
     def connect(newer: str | None) -> GatewayExecutor:
         url = replace(options.url, user=decoded(startup.user), secret=newer or password)
@@ -73,7 +78,10 @@ def connector(
 
 
 def _log_in(executor: GatewayExecutor) -> None:
-    """Any shard can check the password. If none has a primary, wait for the first."""
+    """Let a shard check the password.
+
+    Each is tried once without waiting. If none has a primary, a last attempt waits for the first.
+    """
     sessions = executor.sessions
     names = list(sessions.map.shards)
     for number, name in enumerate([*names, names[0]]):

@@ -32,6 +32,7 @@ FROM pg_catalog.pg_type t JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespa
   LEFT JOIN pg_catalog.pg_range r ON r.rngtypid = t.oid
   LEFT JOIN pg_catalog.pg_range m ON m.rngmultitypid = t.oid
 WHERE t.oid >= {FIRST_USER_OID}""")
+"""Lists the user's types on a shard, each as its OID and the fields of `UserType`."""
 
 _INTEGER = struct.Struct("!i")
 _OID = struct.Struct("!I")
@@ -79,11 +80,13 @@ class Types:
         return self._by_oid[oid]
 
     def base_of(self, oid: int) -> int:
+        """Return the type whose encoding a domain or citext shares. Others are returned as is."""
         while (found := self._find(oid)).kind == "d":
             oid = found.inner
         return TEXT if found.kind == "s" else oid
 
     def oid_in(self, other: "Types", oid: int) -> int:
+        """Return the OID that the shard with the types `other` has for this shard's `oid`."""
         if oid < FIRST_USER_OID:
             return oid
         if (name := self._find(oid).name) not in other.by_name:
@@ -117,6 +120,7 @@ class Types:
         if depth > DEPTH_MAX:
             raise SqlError("54001", f"a binary value is nested more than {DEPTH_MAX} levels deep")
         _, kind, inner = self._find(oid)
+        # Where the nested values start. A type without any skips the loop below.
         offset = {"c": 4, "m": 4, "r": 1}.get(kind, len(data))
         if kind == "oid":
             replace(0)

@@ -27,7 +27,7 @@ class Output:
     description: bytes = b""
     """The RowDescription message, if the statement is a simple query."""
     reply: Reply | None = None
-    """It has the shard's own tag once all rows have been read."""
+    """The answer of a shard whose rows are passed on. It has the tag once they are all read."""
 
     def close(self) -> None:
         if isinstance(self.chunks, Generator):
@@ -46,6 +46,7 @@ class Portal:
         self.is_held = False
         """It is a cursor that outlasts its transaction."""
         self.is_committed = False
+        """Whether it is such a cursor and its transaction has committed, so that it stays open."""
         self.is_finished = False
         self.count = 0
         """The number of rows of the latest `take`."""
@@ -83,6 +84,7 @@ def spooled(chunks: Iterable[bytes]) -> Iterator[bytes]:
             for each in chunks:
                 file.write(len(each).to_bytes(8) + each)
             file.seek(0)
+            # `spooled` consumes this, so that all rows are read before it returns.
             yield b""
             while size := file.read(8):
                 yield file.read(int.from_bytes(size))
@@ -92,7 +94,10 @@ def spooled(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class Named(Generic[T]):
-    """A session's prepared statements or its portals. The one without a name is always replaced."""
+    """A session's prepared statements or its portals. The unnamed one is always replaced.
+
+    `missing_state` and `duplicate_state` are the SQLSTATEs of the errors about a name.
+    """
 
     def __init__(self, kind: str, missing_state: str, duplicate_state: str) -> None:
         self.items: dict[bytes, T] = {}

@@ -15,7 +15,7 @@ WORKERS_MAX = 64
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     url: str
-    """That of the sharded database. Its key or password is not used."""
+    """The URL of the sharded database. Its key or password is not used."""
     workers: int
     sessions_max: int = SESSIONS_MAX
     tls: Tls | None = None
@@ -23,7 +23,7 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What a worker inherits."""
+    """What a worker process inherits. `index` is its place in `counts` and `inboxes`."""
 
     settings: Settings
     listener: socket.socket

@@ -39,9 +39,11 @@ class Planner:
         has_old_snapshot: Callable[[], bool],
     ) -> None:
         self.loan = Loan.NONE
+        # The blank router and scope are only placeholders, so their memory budget is 0.
         self.router = SharedRouter(0)
         """Without a loan, it is a blank one that plans nothing."""
         self.is_scope_known = False
+        """False until the role and search path have been read, and after a change of either."""
         self._scopes = scopes
         self._sessions = sessions
         self._transaction = transaction
@@ -56,7 +58,10 @@ class Planner:
     # The scope.
 
     def enter_scope(self, role: str, search_path: str, search_schemas: str) -> None:
-        """Call it outside transactions, after `release`."""
+        """Use the scope of this role and search path. `search_schemas` is the resolved path.
+
+        Call it outside transactions, after `release`.
+        """
         self._scope = self._scopes.get((self._sessions.url.user, role, search_path))
         self._search_schemas = search_schemas
         self._schema = None, Schema(None)
@@ -110,7 +115,10 @@ class Planner:
         return self.router
 
     def release(self) -> None:
-        """Call it when a statement has been planned or has ended, and after a transaction."""
+        """Give a shared router back, and drop a private one if the transaction has ended.
+
+        Call it when a statement has been planned or has ended, and after a transaction.
+        """
         if self.loan is Loan.SHARED and self.has_own_schema:
             self.loan = Loan.PRIVATE
         is_over = not self._transaction.is_open

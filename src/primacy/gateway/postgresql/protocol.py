@@ -31,7 +31,7 @@ _READY = {status: messages.message(b"Z", status) for status in (b"I", b"T", b"E"
 _LAST_MESSAGES = (FrontendType.QUERY, FrontendType.SYNC, FrontendType.FUNCTION_CALL)
 """They end a request."""
 _COPY_MESSAGES = (FrontendType.COPY_DATA, FrontendType.COPY_DONE, FrontendType.COPY_FAIL)
-"""They may still arrive after COPY has failed."""
+"""These are ignored outside COPY, because they may still arrive after one has failed."""
 
 
 class Conversation:
@@ -95,11 +95,12 @@ class Conversation:
                 self._ready()
 
     def _begin_request(self) -> None:
-        """A cancel request may have arrived after the last statement."""
+        """Start a request, and forget a cancellation that arrived after the last one."""
         self._database.executor.is_cancelled = False
         self._is_busy = True
 
     def _takes_shortcut(self) -> bool:
+        """Try to answer a repeated read of one key directly, and return whether that worked."""
         self._begin_request()
         self._is_busy = not self._shortcut.answer()
         return not self._is_busy
@@ -115,7 +116,8 @@ class Conversation:
             error = SqlError("XX000", f"the gateway has failed: {error!r}", "See its log.")
         database.executor.explain_eviction(error)
         message = response(error)
-        if is_cancelled and b"\0C57P03\0" in message:  # It was waiting for a shard.
+        # SQLSTATE 57P03 means that the cancellation has ended a wait for a shard.
+        if is_cancelled and b"\0C57P03\0" in message:
             message = response(cancelled())
         self._send(message)
         database.discard_unwanted_rows()
@@ -142,7 +144,7 @@ class Conversation:
         self._client.flush(_READY[database.blocks.status])
 
     def _start(self, statement: Statement, *, is_last: bool) -> None:
-        """As in PostgreSQL, statements that arrive together form a transaction."""
+        """Open an implicit block if more statements follow in this request, as PostgreSQL does."""
         blocks = self._database.blocks
         if blocks.is_open:
             return
@@ -296,7 +298,8 @@ class Conversation:
             return
         if portal.is_finished and not statement.fields:
             raise SqlError("55000", f'portal "{name.decode(errors="replace")}" cannot be run')
-        try:  # A client cannot expect an answer before its next message.
+        # Waiting for the next message is safe: a client gets no answer before a Sync or Flush.
+        try:
             is_last = statement.verb == "COPY" or self._client.link.peek() == FrontendType.SYNC
         except OSError as error:
             raise ClientGone from error

@@ -8,7 +8,7 @@ from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.messages import BackendType
 
 NOTICES_MAX = 1000
-"""So many notices of a statement are remembered, to leave out the other shards' repetitions."""
+"""How many of a statement's notices are remembered, to drop other shards' copies of them."""
 
 
 class Reports:
@@ -25,6 +25,7 @@ class Reports:
         self._lock = threading.Lock()
 
     def on_message(self, session: WireSession, kind: int, body: bytes) -> None:
+        """Record a tag or a changed parameter, or pass a notice on unless another shard has."""
         if kind == BackendType.COMMAND_COMPLETE:
             self.tags[body[:-1].partition(b" ")[0]] = body[:-1]
         elif kind == BackendType.PARAMETER_STATUS:

@@ -1,10 +1,14 @@
-"""Describes and runs the statements that the planner handles. The terms are in `__init__.py`.
+"""Describes and runs the statements that the planner handles.
 
 A statement takes the first of these ways that applies:
 
 1. Its text has a route. The shard follows from the key, and the statement is relayed unplanned.
 2. The planner confines it to one shard. It is relayed, and its route is remembered if it has one.
 3. The plan is executed, and its rows are encoded for the client.
+
+A *route* is a remembered plan for one shard, and names the parameter that has the shard key. To
+*relay* a statement is to pass its rows on undecoded. A *signature* is the types of a statement's
+parameters and columns, and its `epoch` is the schema for which that was found.
 """
 
 from collections.abc import Iterable, Sequence
@@ -71,6 +75,7 @@ class Runner:
         if old is not None and old != new:
             hint = "Prepare the statement again."
             text = "cached plan must not change result type"
+            # Compare the columns' types, without their names, tables and positions.
             if [each[3:] for each in old.fields or ()] != [each[3:] for each in new.fields or ()]:
                 raise SqlError("0A000", text, hint, R="RevalidateCachedQuery")
             new = Signature(old.types, new.fields)  # The client goes on encoding those.
@@ -111,7 +116,11 @@ class Runner:
             executor.end_statement()
 
     def _raise_mistake(self, statement: Statement, error: Error) -> None:
-        """If the statement is not valid, a server says better than the planner what is wrong."""
+        """If the statement is invalid, raise a server's error, which is better than the planner's.
+
+        SQLSTATE class 42 is a mistake in syntax or names, and 22 one in a value. An error with a
+        position, the field P, has come from a server already.
+        """
         fields = given_fields(error) or {b"C": b"42"}
         if b"P" in fields or not fields[b"C"].startswith(b"42"):
             return
@@ -162,6 +171,7 @@ class Runner:
             executor.release()
             return self._relay(shard, statement, bind, writes=plan.writes)
         custom_types = [each.type for each in (parameters or {}).values() if may_differ(each.type)]
+        # Read all shards' types now, since the parameters are translated in other threads.
         for name in executor.sessions.map.shards if custom_types else ():
             executor.translator.between(executor.sessions.map.first_shard, name, custom_types)
         executor.reports.tags.clear()
@@ -224,6 +234,7 @@ class Runner:
     ) -> Result:
         executor = self._executor
         is_upkeep = isinstance(plan.plan, Maintenance) and statement.verb in _UPKEEP
+        # Run it in the client's transaction, so that the shards decide whether that is allowed.
         if is_upkeep and executor.is_in_transaction_block:
             Broadcast(plan.template.text).execute(Run(plan.context, executor, {}))
             return Result(iter(()))
@@ -262,7 +273,7 @@ class Runner:
 
 
 def parameter_value(statement: Statement, bind: Bind | None, number: str) -> object:
-    """A parameter's value, or None if it has to be read more carefully."""
+    """Return the value of the parameter `$number`, or None if it is NULL or not available."""
     index = int(number) - 1
     if bind is None or statement.signature is None or (data := bind.values[index]) is None:
         return None
@@ -272,7 +283,7 @@ def parameter_value(statement: Statement, bind: Bind | None, number: str) -> obj
 
 
 def check_explain_options(statement: Statement) -> None:
-    """For a statement that needs several shards."""
+    """Refuse ANALYZE and other formats than text, for an EXPLAIN that needs several shards."""
     options = top_level(statement.source, "postgresql")[1].text.upper()
     if options.startswith(("(", "ANALY")) and any(
         w in options for w in ("ANALY", "JSON", "XML", "YAML")

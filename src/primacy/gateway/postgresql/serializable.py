@@ -32,12 +32,19 @@ class OneShardRule:
         self._compared: set[str] = set()
 
     def for_query(self, context: Context, sql: str, shard: str) -> str:
-        """Where to send a query that the planner would send to `shard`."""
+        """Return where to send a query that the planner would send to `shard`.
+
+        One that reads only reference tables, and no system catalog, goes to the transaction's
+        shard.
+        """
         is_portable = self._home and "pg_" not in sql.lower() and copies_read(context, sql)
         return self._home if is_portable else shard
 
     def check(self, context: Context | None, first: str, shard: str, sql: str) -> None:
-        """Call it before each request."""
+        """Refuse a request for a second shard, and compare the reference tables when that is due.
+
+        Call it before each request. `first` is the first shard, and `shard` gets `sql`.
+        """
         tables = copies_read(context, sql) if context and shard == first else None
         if tables is not None:
             self._read |= tables

@@ -31,7 +31,7 @@ HANG_LIMITS = HangLimits(blocked_checks=8, cpu_s=30.0)
 
 
 class _Child:
-    """A worker as the main process sees it. The worker answers by setting a shared byte."""
+    """A worker as the main process sees it. It shows that it is alive by setting a shared byte."""
 
     def __init__(self, place: Place, lifeline: tuple[int, int]) -> None:
         self.index = place.index
@@ -71,6 +71,7 @@ def serve(settings: Settings, listener: socket.socket, events: Sink) -> None:
                 child = _Child(Place(settings, listener, index, counts, inboxes, events), lifeline)
                 workers[child.pid] = child
             systemd.report()
+            # This only sleeps.
             select.select([], [], [], CHECK_EVERY_S)
             for pid, code in _ended_children():
                 index = workers.pop(pid).index if pid in workers else -1
@@ -99,6 +100,8 @@ def _ended_children() -> Iterator[tuple[int, int]]:
 
 
 def _work(place: Place, lifeline: tuple[int, int], answer: mmap.mmap) -> NoReturn:
+    """Run a worker in the forked process. It never returns."""
+
     def answer_until_parent_ends() -> None:
         while not select.select([lifeline[0]], [], [], CHECK_EVERY_S)[0]:
             answer[0] = 1

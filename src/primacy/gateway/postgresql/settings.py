@@ -33,8 +33,9 @@ _ACCEPTED_VALUES = {
 }
 """For each setting, a pattern of its allowed values, and the value that an error suggests."""
 _ACCEPTED = ("SEARCH_PATH", "TIMEZONE", *map(str.upper, _ACCEPTED_VALUES))
-"""The driver judges these by name. Here their values decide."""
+"""The settings that the driver would judge by their names, but whose values decide here."""
 _OPTION = re.compile(r"\s*(?:-c\s*|--)([\w.-]+)=((?:[^\s\\]|\\.)*)\s*")
+"""One setting in the startup parameter `options`: `-c name=value` or `--name=value`."""
 
 
 class Settings(SessionState):

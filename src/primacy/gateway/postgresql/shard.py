@@ -208,6 +208,7 @@ class WireSession(PostgresSession):
             return StaleMap()
         if sqlstate == _READ_ONLY_TRANSACTION and self.parameters.get(b"in_hot_standby") == b"on":
             return Disconnected(text, may_have_run=False)
+        # The routine that reports the error tells a lock timeout from the application's NOWAIT.
         is_own_limit = self.lock_timeout_s and fields.get(b"R") == b"ProcessInterrupts"
         translated: Exception = rejection(error, text)
         if sqlstate == _DEADLOCK or (sqlstate == _LOCK_NOT_AVAILABLE and is_own_limit):
@@ -292,7 +293,7 @@ class WireSession(PostgresSession):
         return link.buffer
 
     def take_early_answer(self) -> None:
-        """Call it only if that answer was complete."""
+        """Discard the answer of `ask_early`, which the caller has used. It must be complete."""
         self._server.link.clear()
         self._is_waiting = False
         self._early_request = b""
@@ -307,6 +308,7 @@ class WireSession(PostgresSession):
         text = sql.encode()
         if request.is_described:
             return messages.parse(b"", text, request.types) + messages.describe(b"") + messages.SYNC
+        # The length counts its own four bytes and the final NUL.
         return messages.HEADER.pack(FrontendType.QUERY, len(text) + 5) + text + b"\0"
 
     def _relay(self, sql: str, request: Request) -> Reply:
@@ -334,6 +336,7 @@ class WireSession(PostgresSession):
             if len(self._prepared) >= PREPARED_MAX:
                 preparation = messages.close(self._prepared.pop(next(iter(self._prepared))))
             preparation += messages.parse(name, sql.encode(), request.types)
+        # The part of Bind after the names. Without `encoded`, cut off a header and two empty names.
         rest = bind.encoded or bytes(Bind(b"", b"", *bind[2:5]))[7:]
         header = messages.HEADER.pack(FrontendType.BIND, len(name) + len(rest) + 6)
         return b"%b%b\0%b\0%b%b" % (preparation, header, name, rest, queries.EXECUTE_AND_SYNC)
@@ -436,7 +439,9 @@ class WireSession(PostgresSession):
     def _failure(self) -> Exception:
         if self._was_unreplicated or (fields := self._error) is None:
             return Disconnected("the wait for replicas was cancelled", may_have_run=True)
-        if fields.get(b"R") == b"RevalidateCachedQuery":  # The schema was changed on the shard.
+        # The schema was changed on the shard. Keys that match nothing make every statement be
+        # prepared again, while the old names are still closed in turn.
+        if fields.get(b"R") == b"RevalidateCachedQuery":
             self._prepared = {object(): name for name in self._prepared.values()}
         kind: type[psycopg.Error] = psycopg.OperationalError
         with suppress(KeyError):

@@ -29,7 +29,7 @@ class Route(NamedTuple):
 
     table: Table
     key: str
-    """The number of the parameter, or the name that `generalized` has given to the literal."""
+    """The number of the parameter with the shard key, or the name of the literal that has it."""
     writes: bool
 
 
@@ -41,8 +41,10 @@ class Schema:
     """The parts of the shard map for which it is valid, or None if it belongs to no map."""
     catalog: Catalog | None = None
     types: dict[str, Types] = field(default_factory=dict)
+    """By shard, its user-defined types."""
     routes: Cache[Route] = field(default_factory=Cache)
     signatures: Cache[Signature] = field(default_factory=Cache)
+    """By a statement's text and declared types, the types of its parameters and columns."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -51,6 +53,7 @@ class SharedRouter(Router):
 
     def __init__(self, memory_bytes: int) -> None:
         super().__init__(ENGINE, memory_bytes=memory_bytes)
+        # The store's credentials are the gateway's, so its id counters must not bypass privileges.
         self._ids.is_for_other_user = True
         self.effects = WeakKeyDictionary[Statement, Effects | None]()
         self.schema: Callable[[], Schema] = lambda: Schema(None)
@@ -84,7 +87,7 @@ class Scope:
         self._schema = Schema(None)
 
     def schema(self, shard_map: ShardMap) -> Schema:
-        """A session that still uses an older schema gets one of its own."""
+        """Return the schema for a map. A session with an older map gets one that is not shared."""
         basis = shard_map.id, basis_of(shard_map)
         if (schema := self._schema).basis != basis:
             schema = Schema(basis)

@@ -3,9 +3,9 @@
 The client's request is only looked at. If the shard answers with anything but a short result,
 `Conversation` handles the request as usual, and finds that answer waiting.
 
-It applies if the buffer holds exactly one request, whose statement has a route (see `__init__.py`).
-Messages are sliced rather than decoded: each begins with a byte for its type and four for its
-length.
+It applies if the buffer holds exactly one request, whose statement has a *route*: a remembered plan
+for one shard. Messages are sliced rather than decoded: each begins with a byte for its type and
+four for its length.
 """
 
 from collections.abc import Mapping
@@ -76,6 +76,7 @@ class Shortcut:
         if not literals or (route := schema.routes.get(key)) is None:
             return b""
         answer = self._ask(route, literals.get(route.key), Request(sql))
+        # T is RowDescription.
         if not (answer.startswith(b"T") and _is_result(answer, rows_start := _end(answer, 0))):
             return b""
         self._database.statements.remove(b"")
@@ -122,6 +123,7 @@ class Shortcut:
         return head + (description if is_described else b"") + answer[5:]
 
     def _ask(self, route: Route, key: object, request: Request) -> bytes:
+        """Send a read to the key's shard, and return the start of its answer, or else b""."""
         sessions = self._database.executor.sessions
         session = sessions.get(sessions.map.shard_for(route.table, key))
         if route.writes or not isinstance(session, WireSession):
@@ -136,7 +138,7 @@ def _end(data: bytes, start: int) -> int:
 
 
 def _is_result(answer: bytes, offset: int) -> bool:
-    """Whether only rows, their tag and the end of the request follow."""
+    """Whether only rows (D), their tag (C) and ReadyForQuery follow `offset`."""
     while answer.startswith(b"D", offset):
         offset = _end(answer, offset)
     return answer.startswith(b"C", offset) and answer[_end(answer, offset) :] == _IDLE

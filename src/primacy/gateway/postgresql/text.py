@@ -12,6 +12,7 @@ from primacy.sqlwire.lexer import Token, first_word, statements, tokens
 
 ENGINE = "postgresql"
 QUERY_WORDS = frozenset({"SELECT", "WITH", "VALUES", "TABLE", ""})
+"""The first words of queries. "" is for one that starts with a parenthesis."""
 PLANNED_WORDS = QUERY_WORDS | {"INSERT", "UPDATE", "DELETE", "MERGE", "EXPLAIN", "SHOW", "CALL"}
 """The statements that can have parameters or return rows."""
 
@@ -80,7 +81,10 @@ class Statement:
 
     @cached_property
     def template(self) -> str:
-        """The text with `%(1)s` for `$1`. The planner would take `?` for a placeholder too."""
+        """The text with `%(1)s` for `$1`, or "" if it has no parameters.
+
+        Given the original, the planner would take the operator `?` for a placeholder too.
+        """
         sql = self.sql
         parts = []
         end = 0
@@ -102,6 +106,7 @@ def decoded(text: bytes) -> str:
 def split(text: str) -> list[tuple[int, str]]:
     """The statements of a Query message that are not empty, each with its offset."""
     single = text.rstrip(_BLANKS + ";")
+    # Most messages have one plain statement, which needs no lexer.
     if ";" not in single and "--" not in single and single[:1].isalpha():
         return [(0, single)]
     return list(statements(text, ENGINE))

@@ -1,4 +1,8 @@
-"""Reads the shards' types when a session needs to translate their OIDs. See `oids`."""
+"""Reads the shards' types when a session needs to translate their OIDs.
+
+Each shard has its own OIDs for user-defined types, and clients know only those of the first shard.
+`oids.py` does the translation. The types are cached in the schema that sessions share.
+"""
 
 from collections.abc import Callable, Iterable
 
@@ -24,7 +28,7 @@ class Translator:
         """The types that the current statement has read, by shard."""
 
     def between(self, source: str, target: str, used: Iterable[int]) -> tuple[Types, Types]:
-        """The types of two shards, which know the OIDs `used` of `source`."""
+        """Return the types of two shards, read again if they lack any OID in `used` of `source`."""
         pair = self._types_of(source), self._types_of(target)
         try:
             for each in used:
@@ -36,6 +40,7 @@ class Translator:
         return pair
 
     def for_shard(self, shard: str, parameter: Parameter) -> Parameter:
+        """Return a client's parameter with this shard's OIDs, also inside a binary value."""
         if not oids.may_differ(parameter.type):
             return parameter
         first, own = self._types_of(self._sessions.map.first_shard), self._types_of(shard)

@@ -52,6 +52,7 @@ _FLAT_ARRAY = re.compile(rb"\{(?:(?:%b)(?:,(?:%b))*)?\}" % ((_ELEMENT.pattern,) 
 _MOMENT = re.compile(
     r"(\d+)-(\d\d)-(\d\d)(?: (\d\d):(\d\d):(\d\d)(?:\.(\d+))?(?:([+-])([\d:]+))?)?( BC)?"
 )
+"""A date, with an optional time, fraction, offset and era: `2024-05-01 12:00:00.5+02 BC`."""
 _EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 - it is also that of timestamps without a zone.
 _CYCLE_DAYS = 146_097
 """The calendar repeats after 400 years."""
@@ -82,6 +83,7 @@ class Moment(str):
         if (found := _MOMENT.fullmatch(self)) is None:
             raise refused("dates are sorted across shards only in ISO style", "Reset DateStyle.")
         year, month, day, hour, minute, second = (int(each or 0) for each in found.groups()[:6])
+        # Python knows only the years 1 to 9999, so whole cycles are counted apart. 1 BC is year 0.
         cycles, year = divmod(1 - year if found[10] else year, 400)
         days = cycles * _CYCLE_DAYS + date(year + 400, month, day).toordinal()
         parts = zip((found[9] or "0").split(":"), (3600, 60, 1), strict=False)
@@ -138,6 +140,7 @@ _LOADERS: dict[int, Callable[[bytes], Any]] = {
     **dict.fromkeys((INT2, INT4, INT8, OID), int),
     **dict.fromkeys((FLOAT4, FLOAT8), _keeping_text(_Float, float)),
     **dict.fromkeys((DATE, TIMESTAMP, TIMESTAMPTZ), lambda text: Moment(text, "utf-8")),
+    # Arrays of names and texts, and then arrays of integers. See `_ELEMENTS`.
     **dict.fromkeys((1003, 1009), _keeping_text(_List, lambda t: _text_array(t, bytes.decode))),
     **dict.fromkeys((1007, 1016, 1028), _keeping_text(_List, lambda t: _text_array(t, int))),
     BOOL: b"t".__eq__,
@@ -204,6 +207,7 @@ BINARY_ENCODERS: dict[int, Callable[[bytes], bytes]] = {
     FLOAT8: lambda text: struct.pack("!d", float(text)),
     BYTEA: _bytea,
     UUID_TYPE: lambda text: UUID(text.decode()).bytes,
+    # Binary jsonb is its text after a version byte.
     JSONB: b"\1".__add__,
 }
 """From text to binary. A server converts the other types."""
@@ -244,6 +248,7 @@ def value_of(oid: int, data: bytes, format_code: int) -> object:
 def _binary_array(data: bytes, element: Callable[[bytes], Any]) -> list[Any]:
     dimensions = int.from_bytes(data[:4])
     values = []
+    # Skip the header of 12 bytes, and the length and lower bound of each dimension.
     offset = 12 + 8 * dimensions
     while offset < len(data):
         (length,) = struct.unpack_from("!i", data, offset)
@@ -253,6 +258,7 @@ def _binary_array(data: bytes, element: Callable[[bytes], Any]) -> list[Any]:
 
 
 def _binary_numeric(data: bytes) -> Decimal:
+    """Decode a numeric, whose digits are in base 10000. The sign 0x4000 is negative."""
     count, weight, sign, scale = struct.unpack_from("!HhHH", data)
     digits = "".join(f"{each:04d}" for each in struct.unpack_from(f"!{count}H", data, 8)) or "0"
     exponent = 4 * (weight + 1 - count)
@@ -263,7 +269,7 @@ def _binary_numeric(data: bytes) -> Decimal:
 
 @dataclass(frozen=True, slots=True)
 class _Time:
-    """Only a time key accepts it. A text key would get the server's own spelling."""
+    """A time as text. Only a time key accepts it, as a text key would get the server's spelling."""
 
     text: str
 

@@ -32,7 +32,7 @@ from primacy.telemetry import Event
 MESSAGE_BYTES_MAX = 64 << 20
 LOGIN_WITHIN_S = 10
 LOGINS_MAX = 200
-"""So many connections to one worker may be logging in. Further ones wait to be accepted."""
+"""How many connections to one worker may be logging in. Further ones wait to be accepted."""
 KEEPALIVE_S = 60
 SWITCH_INTERVAL_S = 0.001
 """How long a busy session keeps the GIL from another, which needs it again after every read."""
@@ -54,6 +54,7 @@ class Worker:
 
     def serve(self) -> None:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
+        # Start the process's watch for freezes before the first client arrives.
         freeze_watch()
         threading.Thread(target=self._receive_cancels, daemon=True).start()
         while True:
@@ -127,13 +128,17 @@ class Worker:
     # A cancel request may arrive at any worker. The first byte of its key names the right one.
 
     def _register(self, conversation: Conversation) -> bytes:
+        """Return a new cancel key of 8 bytes, whose first four serve as the process ID."""
         while True:
             key = bytes([self._place.index + 1]) + secrets.token_bytes(7)
             if self._sessions.setdefault(key[:4], (key, conversation))[1] is conversation:
                 return key
 
     def _forward(self, key: bytes, connected: socket.socket) -> None:
-        """The client waits until its socket is closed, so the other worker gets that too."""
+        """Pass a cancel request to the worker that has its session.
+
+        The client's socket goes along, because the client waits until that is closed.
+        """
         inboxes = self._place.inboxes
         if len(key) == 8 and 1 <= key[0] <= len(inboxes):
             socket.send_fds(
