@@ -63,6 +63,7 @@ def admin_socket(config: Config) -> Iterator[Path]:
         return
     on_host = config.model_copy(update={"directory": Path()}).state_dir(node) / socket
     ssh = logins_for(config)[config.node(node).host].command
+    # The relay runs in a thread. `entrance` gets its local socket, and `is_over` ends it.
     entrance: Future[Path] = Future()
     is_over: Future[None] = Future()
 
@@ -92,7 +93,10 @@ async def _primary(config: Config) -> str:
 
 
 def _on_this_host(config: Config, node: str, socket: Path) -> Path:
-    """Name the directory by a descriptor, because its path may be too long for a socket."""
+    """Return a path to the primary's socket, or raise `Rejected` if it cannot be opened here.
+
+    The directory is named by a descriptor, because its own path may be too long for a socket.
+    """
     path = config.state_dir(node) / socket
     try:
         path.stat()
@@ -116,7 +120,7 @@ async def _run_beside_relay(command: Invocation) -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, partial(_pass_on, client, number))
     status = await client.wait()
-    return status if status >= 0 else 128 - status
+    return status if status >= 0 else 128 - status  # As a shell reports a fatal signal.
 
 
 def _pass_on(client: asyncio.subprocess.Process, number: int) -> None:

@@ -3,6 +3,8 @@
 A command works with a URL alone, as on a new host after a disaster. If the cluster's configuration
 is at hand and names the same archive, it supplies the key, the credentials and the server's
 programs.
+
+A *catalog* is a listing of the archive, and its `end_s` is the time up to which the log reaches.
 """
 
 import math
@@ -103,7 +105,7 @@ def opened(
     url: str | None, path: Path | None, key: Path | None, credentials: Path | None
 ) -> Opened:
     """Open `url`, or the configured archive. The latter uses the configured key and credentials."""
-    use_one_heap()
+    use_one_heap()  # Otherwise each thread that downloads would keep memory of its own.
     config = configured(path) if url is None else loaded(path) if path else None
     with suppress(Rejected, OSError):
         config = config or loaded(None)
@@ -130,6 +132,7 @@ def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
     wanted_s = min(time_s or math.inf, clock.wall_s())
 
     catalog = archive.catalog()
+    # This is set if the cluster uploads writes within that time, but other log only rarely.
     if within_s := catalog.head.write_within_s:
         return _after_last_write(archive, catalog, wanted_s, within_s if time_s else 0.0)
 
@@ -160,4 +163,5 @@ def _after_last_write(
             report("waiting for the cluster's next upload of the log; see backup.log_every_s")
             run_to_end(clock.sleep(5 * POLL_S))
         catalog = archive.catalog()
+    # A write before `quiet_until_s` would have been archived by now, so there was none.
     return replace(catalog, quiet_until_s=min(wanted_s, catalog.end_s + silence_max_s))

@@ -18,6 +18,7 @@ def as_caller(arguments: Sequence[str]) -> AbstractContextManager[None]:
     from primacy.cluster.control.audit import acting
 
     line = " ".join(arguments[:3] if arguments[0] == "kv" else arguments)
+    # Remove a URL's login, and then its query and the options that are secret or irrelevant.
     line = re.sub(r"://.*@", "://", line)
     line = re.sub(r"\?\S+| (--config|-c|--password|--token)[ =]\S+| --json", "", line)
     return acting(f"{_login_name()}@{socket.gethostname()}", line)

@@ -7,6 +7,9 @@ The two processes exchange lines of JSON over a socket pair. This one sends an *
 command, and then new times for SIGTERM and SIGKILL whenever the lease is extended. The guard
 reports the command's start and its exit code. *Leftovers* are the processes that are still running
 when the command's first one has exited.
+
+On Linux, this process is a *subreaper* while a command runs: the command's processes become its
+children if the guard dies, so that it can find and kill them.
 """
 
 import asyncio
@@ -55,10 +58,11 @@ class Command:
         self._leftovers = leftovers
         self._argv = argv
         self._grace_s = grace_s
+        # The first two times follow the lease. `stop` sets the third, which no extension moves.
         self._term_at_s = self._kill_at_s = self._kill_limit_s = math.inf
         self._is_stopping = self._is_running = False
         self._channel: socket.socket | None = None
-        self._guard = ProcessName(0, 0)
+        self._guard = ProcessName(0, 0)  # A placeholder until the guard has started.
         self._strangers: list[ProcessName] = []
         """Children that are not the command's, such as those of a shell that executed primacy."""
 
@@ -104,6 +108,7 @@ class Command:
                 resign_as_subreaper()  # Nothing here would reap other orphans.
             self._channel = None
             channel.close()
+        # A negative code is a fatal signal. A killed command cannot restore the terminal itself.
         if (code := task.result()) is None or code < 0:
             restore_terminal()
         if cancelled is not None:
@@ -123,7 +128,7 @@ class Command:
                 env=needed | {"PYTHONPATH": str(Path(primacy.__file__).resolve().parent.parent)},
                 close_fds=False,  # The command gets the files that its caller opened for it.
             )
-        ours.setblocking(False)  # noqa: FBT003 - as above.
+        ours.setblocking(False)  # noqa: FBT003 - it takes no keywords.
         self._guard = ProcessName(guard.pid, process_start_time(guard.pid) or 0)
         return ours, guard
 
@@ -167,12 +172,14 @@ class Command:
             "variables": [
                 (_as_bytes(k), _as_bytes(v)) for k, v in environment.items() if v is not None
             ],
+            # On a terminal, the command stays in this process group, so that Ctrl-C reaches it.
             "joins_job": IS_LINUX and has_terminal(),
             "grace_s": self._grace_s,
             "leftovers": self._leftovers.value,
         }
 
     def _note(self, report: dict[str, Any]) -> None:
+        """Act on a report of the guard, and tell the user of processes that had to be stopped."""
         if "started" in report or "exited" in report:
             self._is_running = "started" in report
         if names := ", ".join(report.get("stopped", ())):
@@ -184,6 +191,7 @@ class Command:
 
     def _times(self) -> dict[str, object]:
         return {
+            # A time of 0 has passed, and so means at once.
             "term_at_s": 0 if self._is_stopping else self._term_at_s,
             "kill_at_s": min(self._kill_at_s, self._kill_limit_s),
         }
@@ -201,12 +209,13 @@ class Command:
         self.stop(0)
         if running := family(self._guard, with_session=False):
             kill_together(lambda: {*family(self._guard, with_session=False)} - {self._guard})
+            # The guard may be suspended. Once it continues, it reports the end and exits.
             signal_each([each for each in running if each == self._guard], SIGCONT)
         return POLL_S
 
     def _orphans(self) -> set[ProcessName]:
         """Return the processes that this one has inherited from the dead guard."""
-        others = [*self._strangers, *(each._guard for each in _RUNNING)]  # noqa: SLF001 - as above.
+        others = [*self._strangers, *(each._guard for each in _RUNNING)]  # noqa: SLF001 - the same class.
         spared = {name for each in others for name in family(each, with_session=False)}
         return {each for each in descendants() if each.started >= self._guard.started} - spared
 

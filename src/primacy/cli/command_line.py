@@ -38,6 +38,7 @@ class RunsCommand(TyperCommand):
                 is_value = False
             elif word == "--":
                 break
+            # Users of flock(1) know this option for a time limit.
             elif word[:2] == "-w" and self.name == "lock":
                 raise Rejected("there is no option -w", hint="Write --timeout SECONDS.")
             elif _is_option(word):

@@ -69,5 +69,5 @@ async def _adopt_newest(config: Config, members: Mapping[NodeId, Store]) -> bool
         stored, _ = parsed(text, config.directory)
         if stored is not None and stored.cluster.nodes_version > config.cluster.nodes_version:
             adopt_nodes(config, stored)
-            reach(config)
+            reach(config)  # New nodes may need SSH tunnels too.
     return config.cluster.nodes_version != version

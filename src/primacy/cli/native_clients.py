@@ -114,7 +114,7 @@ def login_for(config: Config, options: ClientOptions) -> Login:
 
 
 def psql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
-    """psql tries the addresses in turn, and asks for a password if it needs one."""
+    """Build the command line of psql, which tries the addresses in turn."""
     bin_dir = config.postgresql.bin_dir
     program = _find(["psql"], config.directory / bin_dir if bin_dir else None, "postgresql-client")
     settings = {
@@ -184,7 +184,7 @@ def _find(names: Sequence[str], beside_server: Path | None, package: str) -> str
 
 
 def _first_listening(addresses: Sequence[Address]) -> Address:
-    """MySQL's client takes only one address."""
+    """Return the first address that accepts a connection, since MySQL's client takes only one."""
     for address in addresses:
         target = (address.host, address.port)
         with suppress(OSError), socket.create_connection(target, CONNECT_WITHIN_S):

@@ -68,7 +68,10 @@ NodeOption = Annotated[
 
 
 def loaded(config: Path | None) -> Config:
-    """Load the given or default file, and reach its nodes. Raises `ConfigRejected`."""
+    """Load the given or default file, and open SSH tunnels to its nodes if they are needed.
+
+    Raises `ConfigRejected`.
+    """
     cluster = load(path_of(config))
     reach(cluster)
     return cluster

@@ -78,7 +78,7 @@ class ApiClient:
                 raise _refusal(error.code, raw, self.url, is_change=is_change) from None
         except (URLError, OSError, http.client.HTTPException) as error:
             raise _transport_error(self.url, error, is_change=is_change) from None
-        if status == HTTPStatus.ACCEPTED:
+        if status == HTTPStatus.ACCEPTED:  # The agent does not know the outcome.
             raise _refusal(status, raw, self.url, is_change=is_change)
         try:
             return msgspec.json.decode(raw, type=kind)
@@ -117,6 +117,7 @@ def _refusal(status: int, raw: bytes, url: str, *, is_change: bool) -> PrimacyEr
 def _transport_error(url: str, error: Exception, *, is_change: bool) -> PrimacyError:
     """Convert a transport error. A change whose response was lost has an unknown outcome."""
     reason = error.reason if isinstance(error, URLError) else error
+    # urllib wraps only the errors of connecting and sending in `URLError`.
     was_sent = not isinstance(error, URLError)
     if isinstance(reason, ssl.SSLCertVerificationError):
         return Rejected(

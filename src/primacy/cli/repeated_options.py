@@ -30,6 +30,7 @@ def refuse_lost_values(root: Any, words: list[str]) -> None:  # Any: typer's cla
         depth += 1
     name = " ".join(words[:depth])
 
+    # Parse with a copy of the command in which those options keep all their values.
     probe = copy.copy(command)
     probe.params = [copy.copy(each) for each in command.params]
     subjects = [each for each in probe.params if _names_one_subject(name, each)]

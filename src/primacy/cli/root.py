@@ -39,6 +39,8 @@ EXPECTED_COMMANDS = {
 
 
 class _Root(TyperGroup):
+    """The program's group of commands, with primacy's changes to typer's parsing and errors."""
+
     def __init__(self, **settings: Any) -> None:  # Any: typer's classes are private.
         super().__init__(**settings)
         _add_common_spellings(self)

@@ -26,10 +26,11 @@ def save_terminal() -> Callable[[], None]:
     """Return a function that undoes what a killed command has done to the terminal."""
     modes = None
     with suppress(OSError, termios.error), _opened() as fd:
-        if os.tcgetpgrp(fd) == os.getpgrp():
+        if os.tcgetpgrp(fd) == os.getpgrp():  # This process is in the foreground.
             modes = termios.tcgetattr(fd)
 
     def restore() -> None:
+        # A process that changes the terminal from the background would be stopped by SIGTTOU.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         with suppress(OSError, termios.error), _opened() as fd:
             owner = os.tcgetpgrp(fd)
@@ -43,7 +44,7 @@ def save_terminal() -> Callable[[], None]:
 
 def _has_ended(group: int) -> bool:
     try:
-        os.killpg(group, 0)
+        os.killpg(group, 0)  # Signal 0 only tests whether the group exists.
     except ProcessLookupError:
         return True
     return False

@@ -25,7 +25,10 @@ class Section(BaseModel):
 
     @classmethod
     def _is_choice(cls, key: str, word: str) -> bool:
-        """The engines are listed in their registry, and all other choices in the key's type."""
+        """Whether `word` is one of the fixed values that the key can have.
+
+        The engines are listed in their registry, and all other choices in the key's type.
+        """
         field = cls.model_fields.get(key)
         return field is not None and (key == "engine" or _has_literal(field.annotation, word))
 

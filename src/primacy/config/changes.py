@@ -186,6 +186,7 @@ def _security_refusals(before: Config, after: Config) -> Iterator[Problem]:
     new = after.tls.mode
     if abs(modes.index(old) - modes.index(new)) > 1:
         yield Problem("tls.mode", repr(new), f"change it one step at a time: {', '.join(modes)}")
+    # TLS is being turned on.
     elif old == "off" != new and not any(
         Path(tls.ca_file).exists() and Path(tls.cert_file).exists()
         for tls in map(after.node_tls, after.members)

@@ -86,7 +86,7 @@ class EngineKeys:
     router_mode: str = "tcp"
     """The `router.mode` that `init` and `up` choose."""
     router_refusals: tuple[tuple[str, str], ...] = ()
-    """The keys of `[router]` that they set to guard against lost writes, each with its value."""
+    """The keys of `[router]` that `init` and `up` set against lost writes, each with its value."""
     adoption_source: str = ""
     """Its `Source` class, for `primacy adopt`."""
     adoption_replica: str = ""
@@ -246,6 +246,7 @@ ENGINES: Mapping[str, Capabilities] = {
 """The capabilities of each engine, by name."""
 
 ENGINES_PLANNED: tuple[str, ...] = ()
+"""The engines that are announced but not implemented. At present there are none."""
 
 MEMBER_PORTS = ("peer_port", "store_port", "api_port")
 ROUTER_PORTS = ("rw_port", "ro_port", "peer_router_port")

@@ -44,6 +44,7 @@ def _broken_rule(host: str) -> str:
     if ":" in host:
         return "must be a host name or an IP address without a port; ports have their own keys"
     labels = host.removesuffix(".").split(".")
+    # DNS allows at most 63 characters between two dots.
     is_name = all(0 < len(label) < 64 for label in labels) and all(
         letter.isalnum() or letter in "-_." for letter in host
     )

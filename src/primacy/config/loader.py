@@ -31,6 +31,7 @@ FIRST_MEMBER = "default"
 LOCAL_DIRECTORY = ".primacy"
 CONFIG_VARIABLE = "PRIMACY_CONFIG"
 KEY_PARTS_MAX = 32
+# Matches a line that begins with a key or table name like `a."b".c`, with too many dotted parts.
 _LONG_KEY = re.compile(
     rf"""[\s\[]*+(?:(?:[\w-]++|"[^"]*+"|'[^']*+')\s*+\.\s*+){{{KEY_PARTS_MAX}}}"""
 )
@@ -70,7 +71,10 @@ def read_config_text(path: Path, *, bytes_max: int = CONFIG_BYTES_MAX) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Raises `ValueError` or `RecursionError`. A dotted key takes the parser quadratic memory."""
+    """Parse TOML, or raise `ValueError` or `RecursionError`.
+
+    A key with very many dotted parts is refused first, since it takes the parser quadratic memory.
+    """
     for number, line in enumerate(text.split("\n"), 1):
         if _LONG_KEY.match(line):
             raise ValueError(f"the key in line {number} has more than {KEY_PARTS_MAX} parts")
@@ -205,6 +209,7 @@ def _without_invalid_keys(
     cluster = left.get("cluster")
     nodes = left.get("nodes")
     known = cluster if isinstance(cluster, dict) else {}
+    # These two keys are required, so placeholders stand in for missing or invalid ones.
     left["cluster"] = {"name": "unnamed", "engine": "mariadb", **known}
     if isinstance(nodes, dict):
         left["nodes"] = {

@@ -97,6 +97,11 @@ class MariaDb(BinlogServer):
 
 
 def _broken_rule(name: str, value: str, owned: frozenset[str]) -> str:
+    """Return the rule that a variable breaks, or an empty string.
+
+    The server also accepts a name that is abbreviated or has a prefix such as `loose_`. `is_one_of`
+    and `bare` allow for that.
+    """
     if not re.fullmatch(r"[a-z0-9_]+", name) or "\n" in value:
         return "not the name of a variable with a value on one line"
     if is_one_of(name, owned) or bare(name).startswith(_OWNED_FAMILIES):

@@ -6,6 +6,8 @@ from primacy.config.mariadb import OWNED_SETTINGS, BinlogServer
 from primacy.config.problems import Problem
 
 NODE_NAME_MAX = 32 - len("primacy_repl_")
+"""MySQL's user names have up to 32 characters, and each node has an account with this prefix."""
+# The variables that primacy sets itself on MySQL, besides those that it sets on MariaDB.
 _ALSO_OWNED = """
     binlog_encryption binlog_error_action binlog_order_commits disabled_storage_engines
     enforce_gtid_consistency gtid_mode init_file log_replica_updates persisted_globals_load

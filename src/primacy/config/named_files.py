@@ -1,6 +1,7 @@
 """The files that a configuration names and that every host needs, apart from certificates.
 
-Bundles and `primacy deploy` copy the files of this list.
+`primacy deploy` copies the files of this list to the hosts. They also go into each node's *bundle*,
+the directory with its configuration and keys.
 """
 
 import os
@@ -16,17 +17,19 @@ from primacy.config.sections import Config
 from primacy.errors import Rejected
 
 _RESERVED = re.compile(r"(.*/)?\..*|ca/ca\.key.*|bundles/.*|tls/(admin|node-|user-).*", re.I | re.S)
-"""Hidden paths, and the places where primacy keeps private keys."""
+"""Hidden paths, and the places where primacy keeps private keys, such as `tls/admin.pem`."""
 
 
 @dataclass(frozen=True, slots=True)
 class NamedFile:
     key: str
+    """The setting that names the file."""
     name: str
     """The path as it is configured, which is usually relative to the configuration file."""
     is_replaceable: bool = False
     """Whether its content may change while the cluster runs, because the nodes read it again."""
     is_reserved: bool = False
+    """Whether it is hidden or may have a private key, so that it is never copied."""
 
     @property
     def is_portable(self) -> bool:

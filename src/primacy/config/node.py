@@ -85,6 +85,7 @@ class Node(Section):
 
     @model_validator(mode="after")
     def _derive_defaults(self) -> "Node":
+        # The model is frozen, so the derived values are written to its `__dict__`.
         if self.delay_s and not self.purpose:
             self.__dict__["purpose"] = "delayed"
         if not self.voter or self.purpose:
@@ -92,7 +93,7 @@ class Node(Section):
         if self.base_port is not None:
             for offset, key in enumerate(PORT_OFFSETS):
                 if key not in self.model_fields_set:
-                    self.__dict__[key] = self.base_port + offset  # The model is frozen.
+                    self.__dict__[key] = self.base_port + offset
         return self
 
     @property

@@ -12,6 +12,8 @@ from primacy.config.base import Section
 from primacy.config.problems import Problem
 from primacy.engines.postgresql.parameters import RESERVED, STANDBY_MINIMUMS
 
+# `_RULE` matches a line of pg_hba.conf such as `host app,"my db" all 10.0.0.0/24 ldap
+# ldapport=389`. A `_FIELD` is one name, and a `_LIST` has the databases or the users.
 _FIELD = r'(?:"[^"]*"|[^\s",@#][^\s",#]*)'
 _LIST = rf"{_FIELD}(?:,{_FIELD})*"
 _RULE = re.compile(
@@ -39,6 +41,7 @@ def _check_rule(text: str) -> str:
         )
     if found["method"] not in _METHODS:
         raise _invalid(f"the method must be one of {', '.join(_METHODS)}")
+    # Unless it is a host name or a keyword, the address must be a network with a prefix length.
     if re.search(r"[:/]|^[\d.]+$", address := found["address"]):
         try:
             ipaddress.ip_network(address if re.search(r"/\d+$", address) else "", strict=False)
@@ -55,6 +58,7 @@ def _check_settings(given: Settings) -> Settings:
             problems.append(f"{name!r} is not a parameter name")
         elif RESERVED.fullmatch(name):
             problems.append(f"{name} is managed by primacy and cannot be set")
+        # primacy compares these with the primary's values, below which a standby cannot start.
         elif name in STANDBY_MINIMUMS and not str(value).isdecimal():
             problems.append(f"{name} must be a whole number")
         elif name == "wal_level" and value not in ("replica", "logical"):

@@ -1,4 +1,10 @@
-"""Validation of purpose replicas, locations and recovery objectives."""
+"""Validation of purpose replicas, locations and recovery objectives.
+
+A purpose replica is reserved for one job, such as backups. A location is a node's `site`. The
+objectives are `rpo_s` and `rto_s`: how many seconds of writes a failure may lose, and for how long
+it may interrupt them. The *active* nodes count for durability, and the *candidates* are those of
+them that a failover may promote.
+"""
 
 from collections.abc import Iterator
 
@@ -49,6 +55,7 @@ def _site_problems(config: Config) -> Iterator[Problem]:
     if config.cluster.dr_site and not config.dr_nodes:
         rule = "needs a data node that has this site and no purpose"
         yield Problem("cluster.dr_site", repr(config.cluster.dr_site), rule)
+    # The other rules apply only if acknowledgements must come from another site.
     if not config.ack_sites:
         return
     if unplaced := [name for name in config.active_nodes if not config.nodes[name].site]:

@@ -1,4 +1,8 @@
-"""Validation rules that involve several keys, and warnings about risky but valid settings."""
+"""Validation rules that involve several keys, and warnings about risky but valid settings.
+
+The *active* nodes are the data nodes that count for durability. A *cascading* replica has an
+`upstream`, another replica from which it receives the log.
+"""
 
 import ipaddress
 from collections.abc import Iterator
@@ -170,7 +174,7 @@ def _cascade_problems(config: Config) -> Iterator[Problem]:
             rule = "a witness has no data and gets no log: remove it"
         elif upstream not in config.data_nodes:
             rule = f"is not a data node; the data nodes are {', '.join(config.data_nodes)}"
-        elif name in way_up(name, upstreams):
+        elif name in way_up(name, upstreams):  # The node is among its own upstreams.
             rule = f"forms a cycle: {' < '.join([name, *way_up(name, upstreams)])}"
         if rule:
             yield Problem(f"nodes.{name}.upstream", repr(upstream), rule)

@@ -63,7 +63,7 @@ def token_problems(path: Path, key: str) -> Iterator[Problem]:
     except (OSError, ValueError, Rejected) as error:
         make = f"(umask 077; openssl rand -hex 32 > {path})"
         hint = f"Copy it to every host, or make one: {make}"
-        if key.startswith("--"):
+        if key.startswith("--"):  # The file was named on a command line.
             hint = "Use the cluster's api.token_file, or a file from `primacy token add --output`"
         yield Problem(key, shown, unread(error, hint))
         return

@@ -238,6 +238,7 @@ class Config(Section):
     directory: Path = Field(default=Path(), exclude=True)
     """The directory of the configuration file, for relative paths. It is not a key."""
 
+    # Only `primacy promote` may make a node of the disaster-recovery site primary.
     @model_validator(mode="after")
     def _hold_back_dr_site(self) -> "Config":
         for name in self.dr_nodes:

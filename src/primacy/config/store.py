@@ -30,6 +30,7 @@ class StoreSection(Section):
 
     @property
     def default_lease_s(self) -> float | None:
+        # `require_store` returns the lease that suits this kind of service.
         return parse_url(self.url).require_store() if self.url else None
 
     def problems(self, *, has_databases: bool, consensus: str) -> Iterator[Problem]:

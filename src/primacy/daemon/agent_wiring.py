@@ -22,12 +22,14 @@ from primacy.node.policy import policy
 from primacy.runtime.tasks import background
 
 FOUNDING_S = 0.2
-"""A new cluster has no leader to wait for, however long its lease is."""
+"""The wait before a new store's first election. There is no leader to wait for, so it need not grow
+with the lease."""
 
 
 def store_server(
     parts: Components, window: SnapshotSlot, *, on_leader: Callable[[NodeId], None]
 ) -> StoreServer:
+    """Build this node's member of the embedded store. `window` has the agent's latest view."""
     config = parts.config
     node = parts.node
     settings = StoreSettings(
@@ -103,6 +105,7 @@ async def agent_of(
             instance=instance,
             restart=restart,
             restore_dir=Layout(config.state_dir(node)).restore,
-            # Other servers must be watched for changed settings and unknown replicas.
+            # Only with primacy's own server may an idle agent look less often. Other servers must
+            # be watched for changed settings and unknown replicas.
             may_idle=config.engine.is_builtin,
         )

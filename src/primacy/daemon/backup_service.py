@@ -3,6 +3,9 @@
 On every node it retains unarchived log, supplies it to a primary that lacks it, proves its access
 to the archive, and takes the base backups and test restores that fall to that node. On the primary
 it also runs the `Archiver`.
+
+The file `HOLD_MARKER` exists for as long as the node retains log for an archive. It makes the
+process run even after backups have been turned off, so that the log is released.
 """
 
 import asyncio
@@ -102,6 +105,7 @@ class _Node:
         self._statuses_asked_s = 0.0
 
     async def repeat(self, duty: str, work: Callable[[], Awaitable[None]], every_s: float) -> None:
+        """Call `work` again and again, and log each new error under the name of the duty."""
         reported = ""
         while True:
             try:
@@ -184,6 +188,7 @@ class _Node:
 
     async def archive_while_primary(self) -> None:
         election = await self._election()
+        # The archive records steps of the clock, including that from the former primary's to this.
         own_offset_s = self._clock.wall_s() - self._clock.now_s()
         watch = ClockWatch(self._clock.now_s, self._primary_clock.take_offset_s(own_offset_s))
         archiver = Archiver(self._parts, self._store, election, watch)

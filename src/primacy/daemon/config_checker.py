@@ -1,9 +1,10 @@
 """The program that checks a new configuration on one host. The agent starts it.
 
-It reads a request from its first line of input and prints the answer. It then keeps its marker in
-the archive until the input ends. A process of its own can be killed if a mount hangs.
+It reads a request from its first line of input and prints the answer. A process of its own can be
+killed if a mount hangs. `operations/config_check/` has the exchange with the command.
 
-`operations/config_check/` has the exchange with the command, and explains the markers.
+To show that all nodes reach the same backup archive, each writes a small object there, its
+*marker*, and lists those of the others. The program removes its marker when its input ends.
 """
 
 import hashlib
@@ -31,6 +32,8 @@ from primacy.operations.config_check.records import ARCHIVE_KEYS, Answer, Reques
 from primacy.operations.config_sync import parsed, untrusted_code
 from primacy.security.inspection import tls_problems
 
+# The names of server settings that take a path, such as `ssl_ca`, and of those whose file the
+# server creates, such as `slow_query_log_file`.
 _PATH_SETTING = re.compile(r".*(file|dir|director(y|ies)|path|[_-](ca|cert|key|crl))", re.I)
 _OUTPUT_SETTING = re.compile(r".*(log|pid).*file", re.I)
 
@@ -58,6 +61,8 @@ def check(before: Config, request: Request, node: NodeId, cleanup: ExitStack) ->
         problems += error.problems
     except (PrimacyError, OSError) as error:
         problems.append(Problem("backup", "", reason_of(error)))
+    # The command compares the nodes' secrets by these hashes. They pass through the store, so they
+    # are salted and slow to compute.
     fingerprints = {
         key: hashlib.scrypt(secret.encode(), salt=request.id.encode(), n=1 << 14, r=8, p=5).hex()
         for key, secret in secrets.items()
@@ -83,9 +88,8 @@ def _engine_problems(before: Config, after: Config, keys: Set[str]) -> Iterator[
         return [*adapter_for(config).program_problems(config), *server_setting_problems(config)]
 
     if new_problems := problems_of(after):
-        old_problems = problems_of(
-            before
-        )  # A plugin's variables work although they are refused here.
+        # Only new problems count, since a plugin's variables work although they are refused here.
+        old_problems = problems_of(before)
         yield from (each for each in new_problems if each not in old_problems)
     engine = after.cluster.engine
     for name, value in getattr(getattr(after, engine), "settings", {}).items():
@@ -104,6 +108,7 @@ def _try_archive(
     storage = storage_of(config.backup, config.directory)
     stem = f"{STAGING}{request.id}-"
     storage.retry_for_s = CHECK_RETRY_S
+    # An existing archive has a label that names its cluster. Opening it tests the key.
     if (label := read_label(storage)) is not None:
         check_owner(label, request.archive_owner, storage.url)
         Archive(storage, passphrase_of(config.backup, config.directory))

@@ -1,4 +1,8 @@
-"""The side process that serves the etcd v3 API on a node's `etcd_port`."""
+"""The side process that serves the etcd v3 API on a node's `etcd_port`.
+
+It answers from a `Mirror`, its own copy of the store's keys. When a newer process takes over the
+port, this one finishes its open requests and exits.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -22,6 +26,7 @@ async def serve(parts: Components, port: ServicePort) -> None:
 
     def members() -> list[Member]:
         return [
+            # The fields are the name, the peer URL, the client URL, and whether it is a learner.
             Member(name, f"primacy://{node.peer}", config.etcd_url(name), not node.voter)
             for name, node in config.nodes.items()
         ]

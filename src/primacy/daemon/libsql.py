@@ -34,17 +34,22 @@ STOP_WITHIN_S = 3.0
 
 class _Protocol(LimitedProtocol):
     def _free_slot(self) -> bool:
+        """Make room for a new connection, under this service's own, higher limit."""
         return len(self.connections) <= CONNECTIONS_MAX or super()._free_slot()
 
 
 async def serve(parts: Components, port: ServicePort) -> None:
     allow_open_files(3 * CONNECTIONS_MAX)
     network = parts.config.network(parts.node)
+    # A baton names a client's open stream. The relay passes a request to the process that has the
+    # stream, which may be one that is being replaced.
     relay = Relay(port.run_dir)
     pool = Pool(partial(_connect, parts), parts.clock, relay.baton_prefix)
     allowed_path = parts.config.state_dir(parts.node) / FILE_NAME
     clients = AllowedClients(allowed_path, parts.config.router.allow)
     gateway = Gateway(pool, relay, clients)
+    # uvicorn takes a protocol class. It gets a function instead, which wraps the protocol in TLS
+    # and in a filter that drops the input from before a freeze of this process.
     arguments: dict[str, Any] = {}
     secured = network.secured(
         lambda: _Protocol(**arguments), admit=Admit.CLIENTS, events=parts.events
@@ -86,6 +91,7 @@ async def serve(parts: Components, port: ServicePort) -> None:
 
 
 async def _connect(parts: Components, login: Login) -> AsyncConnection:
+    """Connect to the primary through any router, trying this node's own first."""
     config = parts.config
     network = parts.config.network(parts.node)
     others = [node.rw for name, node in config.nodes.items() if name != parts.node]

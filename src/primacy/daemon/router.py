@@ -113,7 +113,7 @@ def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
     events = noting_failures(events if siblings.is_first else _own(events), run_dir, "router")
     parts = Components(config, path.absolute(), name, clock, events)
     if not siblings.is_first:
-        _run_child(lambda: _router(parts, shared, has_pid_file=True))
+        _run_child(lambda: _router(parts, shared, has_pid_file=True))  # The first writes that.
     _declare(parts)
     with pid_file(router_pid_file(config, name), note=router_digest(config)) as is_written:
         try:
@@ -134,7 +134,7 @@ def process_count(config: Config, node: NodeId) -> int:
 
 
 def _load_code(config: Config) -> None:
-    """What is imported before the fork takes memory only once."""
+    """Import the router's code before the fork, so that it takes memory only once."""
     adapter_for(config)
     resolve_name(config.engine.router_session)
     loops.new_event_loop().close()
@@ -171,7 +171,7 @@ async def _end_with_child(parts: Components, index: int, pid: int) -> None:
         with closing(child):
             await until_exit(child, "router", path, router_hang_limits(parts.config), tell_agent)
     parts.events(Event("router-process-ended", {"pid": pid}))
-    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)  # Stop this process in the usual way.
 
 
 def _declare(parts: Components) -> None:
@@ -200,6 +200,7 @@ async def _router(parts: Components, shared: _Shared, *, has_pid_file: bool) -> 
 
 
 async def _follow_nodes(parts: Components, siblings: Siblings) -> None:
+    """Take over each new node list, and put the new digest of the settings into the pid file."""
     config = parts.config
     async for _ in adopted_node_changes(config, parts.path, parts.node, parts.clock):
         if siblings.is_first:
@@ -297,6 +298,7 @@ def _session_mode(config: Config, node: NodeId) -> SessionMode | None:
 
 
 def _reply_gate(config: Config, node: NodeId) -> ReplyGate | None:
+    """Return what holds PostgreSQL's replies after an interrupted commit, if it is turned on."""
     if not config.has_reply_gate or node not in config.data_nodes:
         return None
     from primacy.engines.postgresql.settings import PostgresLayout

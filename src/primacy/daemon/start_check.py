@@ -40,6 +40,7 @@ def problems(path: Path, node: str) -> list[str]:
 
 def _of_host(config: Config, node: str) -> Iterator[Problem]:
     """Repeat the checks of a start, except for the ports and the data, which are in use."""
+    # These calls raise if a file is missing or invalid.
     config.secret()
     if config.api.enabled:
         config.api_token()

@@ -70,6 +70,7 @@ async def _start_over(damage: Corrupt, parts: Components, store: Store) -> None:
 
 
 async def _works(store: Store) -> bool:
+    """Whether the store answers a read. The feature level is only a convenient key."""
     with suppress(PrimacyError):
         await cluster_level(store)
         return True
@@ -97,6 +98,7 @@ async def report_older_disk(server: StoreServer, parts: Components, store: Store
 async def _report(parts: Components, store: Store, ident: str, why: str, *, path: str = "") -> None:
     """Log that the member's files were replaced, and record it as replaced data of this node."""
     parts.events(Event("data-suspected", {"nodes": parts.node, "reason": why}))
+    # No transactions have diverged, so there is no epoch and no count.
     record = DivergedRecord(
         ident=ident,
         node=parts.node,

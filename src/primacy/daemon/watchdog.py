@@ -1,6 +1,7 @@
 """Kills a router or a side process whose event loop has stopped, so that it is started again.
 
-The process answers on a Unix socket. While an answer is outstanding, `runtime/hangs.py` judges it.
+The process answers each connection to a Unix socket. While an answer is outstanding, `judge` looks
+at the process, and returns a reason to kill it once it has been blocked or busy beyond the limits.
 """
 
 import asyncio

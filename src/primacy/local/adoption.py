@@ -1,5 +1,8 @@
 """Run an adoption from this host, creating and managing a local cluster where one is meant.
 
+An adoption moves a running server, the *source*, into a new cluster. The nodes copy it and follow
+it until the *cutover*, when its writes stop and the cluster takes over.
+
 The steps that need no control of processes are in `primacy.operations.adoption.run`.
 """
 
@@ -138,6 +141,7 @@ class Adoption:
             while self.clock.now_s() < deadline_s:
                 with suppress(Unavailable):
                     view = await read_view(store, self.clock)
+                    # With a time of 0, a report of any age counts.
                     if view.primary and not primary_problems(view, config.data_nodes, 0):
                         return view.primary.node
                 self.report("the cutover is committed; waiting for the first primary")

@@ -12,6 +12,7 @@ from primacy.node.store.access import store_of
 
 POLL_S = 0.1
 ERROR_TIMEOUT_S = 15.0
+"""The wait ends early once the archiver has been failing for this long."""
 
 
 async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -> str:
@@ -28,9 +29,12 @@ async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -
                 state = None
                 with suppress(PrimacyError):
                     state = await read_state(store)
+                # The archive must have had everything acknowledged, and a restore must reach it.
                 reached_s = min(state.current_at_s, state.recoverable_to_s or 0) if state else 0
                 if reached_s >= began_s:
                     return ""
+                # After each round of the archiver, ask again for the log that it holds back when
+                # idle.
                 if state and state.current_at_s != seen_s:
                     seen_s = state.current_at_s
                     with suppress(PrimacyError):

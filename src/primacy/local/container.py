@@ -38,12 +38,14 @@ def run_as_init(config_path: Path, node: str, *, is_json: bool, note: Callable[[
     Returns the container's exit status: 0 after a requested stop, otherwise the agent's.
     """
     config = load(config_path)
+    # Remove the temporary files that the previous container has left.
     shutil.rmtree(config.state_dir(node) / SPARE_NAME, ignore_errors=True)
     with _showing_database_log(config, node, is_json=is_json):
         return _supervise(config_path, node, note)
 
 
 def _supervise(config_path: Path, node: str, note: Callable[[str], None]) -> int:
+    # Each signal writes its number into the pipe, so the handlers themselves do nothing.
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
@@ -55,7 +57,7 @@ def _supervise(config_path: Path, node: str, note: Callable[[str], None]) -> int
         while (child := os.waitpid(-1, os.WNOHANG))[0]:
             if child[0] == agent.pid:
                 code = os.waitstatus_to_exitcode(child[1])
-                return code if code >= 0 else 128 - code
+                return code if code >= 0 else 128 - code  # As a shell reports a fatal signal.
     config = load(config_path)  # Nodes may have been added since the start.
     asyncio.run(hand_over(config, node, timeout_s=SWITCHOVER_WITHIN_S, force=True, note=note))
     asyncio.run(shut_down(config, node, config_path))

@@ -11,10 +11,11 @@ from primacy.local.relay_network import RelayNetwork
 from primacy.model import NodeId
 
 STORE = NodeId("(store)")
+"""The store's name as one more node of the relay, which can cut the traffic between nodes."""
 
 
 async def check_store(url: str) -> None:
-    """Raise the error that the agents would meet."""
+    """Connect to the store once, to raise the error that the agents would meet."""
     async with open_store(url) as store:
         await store.status()
 

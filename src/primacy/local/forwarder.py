@@ -45,6 +45,7 @@ LEVEL_OPTION = f"-Xprimacy_level={int(NEWEST_LEVEL)}"
 def stable_address(config: "Config", *, is_read: bool = False, port: str = "") -> Address:
     """Return the address for writes, reads or one of `PORTS`, starting the forwarder if needed."""
     ports = served_ports("primacy.local.forwarder", config.directory / PORTS_FILE, len(PORTS))
+    # As an index, `is_read` chooses between the first two ports.
     return Address(LOOPBACK, ports[PORTS.index(port) if port else is_read])
 
 
@@ -152,6 +153,7 @@ async def _serve(directory: Path, fds: list[str]) -> None:
             tasks.create_task(server.serve_forever())
 
 
+# The parent exits at once, and the child serves in the background.
 if __name__ == "__main__" and os.fork() == 0:
     allow_open_files(OPEN_FILES)
     asyncio.run(_serve(Path(sys.argv[1]).parent, sys.argv[2:]))

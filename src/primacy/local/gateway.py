@@ -1,6 +1,7 @@
 """The gateway of local PostgreSQL shards. It runs until the first shard is stopped.
 
-It loads its code at the first connection, so it costs little if only the Python driver is used.
+The gateway lets ordinary PostgreSQL clients use the shards as one database. It loads its code at
+the first connection, so it costs little if only the Python driver is used.
 """
 
 import os
@@ -32,6 +33,7 @@ def postgres_url(shards: "list[Config]") -> str | None:
 
 
 def _serve(directory: Path, listener: socket.socket) -> None:
+    # Wait for the first client.
     select.select([listener], [], [])
     from primacy.clock import SystemClock
     from primacy.config import CONFIG_NAME, load
@@ -45,5 +47,6 @@ def _serve(directory: Path, listener: socket.socket) -> None:
     serve(Settings(url=url, workers=WORKERS), listener, events)
 
 
+# The parent exits at once, and the child serves in the background.
 if __name__ == "__main__" and os.fork() == 0:
     _serve(Path(sys.argv[1]).parent, socket.socket(fileno=int(sys.argv[2])))

@@ -61,6 +61,7 @@ class GroupRecord(msgspec.Struct, kw_only=True):
     kind: Kind
     members: list[str] = []
     joined: list[str] = []
+    """The members that have been connected to the others."""
     restored: list[str] = []
     """The members that start from the parts of one restored database."""
     parameters: dict[str, str] = {}

@@ -100,6 +100,7 @@ class Namespaces:
         self._tag = ""
         for _ in range(TRIES):
             self._net = f"10.{rng.randrange(64, 256)}.{rng.randrange(256)}"
+            # The tag names this network's devices and namespaces, as `prm40ff` for 10.64.255.
             self._tag = "prm{:02x}{:02x}".format(*map(int, self._net.split(".")[1:]))
             if self._create_bridge():
                 break
@@ -184,6 +185,7 @@ class Namespaces:
         run(["ip", "netns", "add", namespace])
         run(["ip", "-n", namespace, "link", "set", "dev", "lo", "up"])
         number = self._nodes.index(node) + 1
+        # The name of a network device has at most 15 characters.
         self._attach(["ip", "-n", namespace], device="eth0", port=f"to-{node}"[:15], number=number)
         run(
             self.inside(node, ["nft", "-f", "-"]),

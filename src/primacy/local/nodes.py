@@ -101,6 +101,7 @@ class LocalCluster:
             for name, upstream in upstreams.items():
                 tables[name]["upstream"] = upstream
             given = tomllib.loads(settings) if isinstance(settings, str) else settings
+            # `given` comes first for the order of the tables, and last so that its values win.
             self._create(merged(given, {"nodes": tables}, given))
         else:
             self.reload()
@@ -273,6 +274,7 @@ class LocalCluster:
 def _final_error(log: Path) -> str:
     """Return an agent's last error message without the events around it, or else its last line."""
     lines = log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").splitlines()
+    # The line of an event begins with a timestamp.
     messages = "".join(f"\n{line}" for line in lines if not re.match(r"\d[\d.:TZ-]+ ", line))
     _, found, error = messages.rpartition("\nprimacy: ")
     return (error if found else "".join(lines[-1:])).rstrip(".") or "it logged nothing"

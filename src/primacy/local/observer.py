@@ -41,6 +41,7 @@ class ClusterObserver:
     def __init__(self, cluster: LocalCluster, *, clock: Clock, narrate: Narrate) -> None:
         self._clock = clock
         self._narrate = narrate
+        # The records are read as an agent would read them, but on behalf of no node.
         self._records = Records(NodeId(""), clock.now_s())
         self._changed = asyncio.Event()
         self.nodes = tuple(name for name, node in cluster.nodes.items() if not node.is_witness)

@@ -23,6 +23,8 @@ POLL_S = 0.05
 
 
 class _GuardStatus(msgspec.Struct, frozen=True):
+    """The part of the guard's status file that identifies its own process and the database's."""
+
     guard: ProcessName
     database: ProcessName
 
@@ -106,7 +108,7 @@ def send(processes: Iterable[ProcessName], number: signal.Signals) -> None:
 async def terminate(processes: list[ProcessName], clock: Clock, within_s: float) -> None:
     """Ask the processes to exit, and wait until they have or the time is up."""
     send(processes, signal.SIGTERM)
-    send(processes, signal.SIGCONT)
+    send(processes, signal.SIGCONT)  # A suspended process would not act on SIGTERM.
     await _exited(processes, clock, clock.now_s() + within_s)
 
 

@@ -41,7 +41,9 @@ async def carry_out(
     node = plan.node
     if plan.method == "recover":
         await shut_down(config, node, path)
+        # These nodes cannot become primary, so they need not be stopped.
         bystanders = set(config.members) - {node, *config.active_nodes}
+        # The user has already confirmed the plan.
         await recover(path, node, lambda _: True, may_run=bystanders)
     else:
         async with _context(config) as context:

@@ -19,6 +19,7 @@ from primacy.runtime.ports import is_listening
 async def read_view(store: Store, clock: Clock) -> StoreView:
     """Read the cluster's current records."""
     found = await read_all(store, PREFIX)
+    # The records are read as an agent would read them, but on behalf of no node.
     records = Records(NodeId(""), clock.now_s())
     records.load(found.items, found.revision, clock.now_s())
     return records.view(clock.now_s(), clock.wall_s())
@@ -43,6 +44,7 @@ def cluster_problems(
     """Return why `nodes` are not all in sync and listening. Ignores reports before `since_s`."""
     if config.store.only:
         return [problem for name in nodes for problem in _closed_ports(config, name)]
+    # After a major upgrade, one replica is held at the old version, and stays stopped.
     held = view.upgrade.held if view.upgrade is not None and view.upgrade.holds else None
     data_nodes = [name for name in config.data_nodes if name in nodes and name != held]
     is_synchronous = view.durability is not None and view.durability.acks > 0
@@ -57,7 +59,10 @@ def cluster_problems(
 
 
 def _closed_ports(config: Config, name: NodeId) -> list[str]:
-    """The API's port is left out: a running agent has opened it, and a probe would load the API."""
+    """Report the node's router ports that do not accept connections.
+
+    The API's port is left out: a running agent has opened it, and a probe would load the API.
+    """
     node = config.node(name)
     addresses = [node.rw, node.ro]
     return [f"{name} is not listening on {each}" for each in addresses if not is_listening(each)]

@@ -55,6 +55,7 @@ class RelayNetwork:
         """Return the relay address of `node` for `by`. A node reaches itself directly."""
         if node == by:
             return LOOPBACK
+        # The tens of the last octet number the viewer, and its units the node.
         return f"{self._net}.{(self._nodes.index(by) + 1) * 10 + self._nodes.index(node) + 1}"
 
     def certify(self, config: Config) -> None:

@@ -24,6 +24,7 @@ async def resize(processes: LocalCluster, count: int, *, report: Report, timeout
         change = NodeChange(
             action="remove",
             nodes={name: {} for name in names},
+            # A single node has no replica that could acknowledge.
             acks=0 if count == 1 and config.durability.acks == 1 else None,
         )
         await change_nodes(
@@ -52,6 +53,7 @@ async def _grow(
                 issue_node(grown, name)
 
     def start_announced(line: str) -> None:
+        """Report the job's progress, and start each new node once the configuration names it."""
         report(line)
         processes.check_agents()
         processes.reload()
@@ -63,6 +65,7 @@ async def _grow(
     change = NodeChange(
         action="add",
         nodes={name: processes.new_node_table(name) | role for name in names},
+        # A cluster that gets its first replicas becomes synchronous.
         acks=1 if len(config.nodes) == 1 and config.durability.acks == 0 else None,
     )
     await change_nodes(

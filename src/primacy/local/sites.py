@@ -90,7 +90,7 @@ async def _link(group: Group, new: list[str]) -> None:
             name: await stack.enter_async_context(site_control(member.config))
             for name, member in group.members.items()
         }
-        previous = None
+        previous = None  # The site that joined last, from which the next learns the numbers in use.
         for number, name in enumerate(new, 1):
             async with sites[name].joining(name, number if are_empty else None, previous):
                 group.progress(f"linking {name}")

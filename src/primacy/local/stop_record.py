@@ -14,7 +14,10 @@ RECORD_WITHIN_S = 2.0
 
 
 async def record_stop(config: Config) -> None:
-    """A cluster without a primary or a majority has already failed, so nothing is recorded."""
+    """Record the epoch that ends with this stop.
+
+    A cluster without a primary or a majority has already failed, so nothing is recorded then.
+    """
     with suppress(PrimacyError, TimeoutError):
         async with asyncio.timeout(RECORD_WITHIN_S), store_of(config) as store:
             primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)

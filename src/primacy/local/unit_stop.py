@@ -20,6 +20,7 @@ SWITCHOVER_WITHIN_S = 20.0
 
 def is_leaving(jobs: str, agent_unit: str, guard_unit: str) -> bool:
     """Whether the jobs, as `systemctl list-jobs` prints them, take the node out of service."""
+    # Each line has a job's number, its unit and its type.
     queued = {tuple(line.split()[1:3]) for line in jobs.splitlines()}
     return bool(queued & {(agent_unit, "stop"), (guard_unit, "stop"), (guard_unit, "restart")})
 

@@ -36,7 +36,7 @@ class _Entry:
 
 
 def prepare_volume(config_path: Path, node: str, bundle: Path) -> None:
-    """Take the bundle unless the node has joined, and close the node's files to their group."""
+    """Copy the bundle unless the node has joined, and take away the group's extra rights."""
     _close_to_group(config_path.parent)
     state_dir = load(config_path).state_dir(node) if config_path.exists() else None
     if state_dir is None or not _has_joined(state_dir):

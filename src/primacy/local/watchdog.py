@@ -11,7 +11,8 @@ read -r _ && exit
 "$0" -m primacy.cli.main down --dir "$1" || exit
 [ "$2" != temporary ] || rm -rf -- "$1"
 """
-"""A line on standard input dismisses it. The input ends without one if the owner has died."""
+"""A line on standard input dismisses the script. The input ends without one if the owner has died.
+Its arguments are the Python interpreter, the cluster's directory, and `temporary` or nothing."""
 
 
 @contextmanager

@@ -81,6 +81,7 @@ def _reload(profile: Profile) -> str:
 
 
 def _loaded_profile(program: str) -> Profile | None:
+    """Return the program's profile if the kernel has loaded it, which gives it a mode."""
     profile = apparmor.profile_of(program) if program else None
     return profile if profile is not None and profile.mode else None
 

@@ -39,6 +39,7 @@ class ProcessLifecycle:
         self.is_leaving = False
         """The node was removed or moved, so its database and router must stop with the agent."""
         self.before_restart: Callable[[], object] = lambda: None
+        """Called once the event loop has ended. A drill uses it to keep the agent away."""
         self._end: Callable[[], object] = lambda: None
         self._slow: asyncio.Task[None] | None = None
 
@@ -46,6 +47,7 @@ class ProcessLifecycle:
         self._end = end
 
     def stop_first(self, slow: "asyncio.Task[None]") -> None:
+        """Have `end` cancel this task, and wait for it, before it stops everything else."""
         self._slow = slow
 
     def end(self) -> None:
@@ -82,7 +84,8 @@ async def until_signal(
 def pid_file(path: Path, *, note: str = "") -> Iterator[bool]:
     """Write a pid file and remove it on exit.
 
-    Yields False if the disk is full, because the process must run even then.
+    `note` is a word for the file's readers, such as the digest of a router's settings. Yields False
+    if the disk is full, because the process must run even then.
     """
     try:
         yield write_pid_file(path, note)

@@ -84,6 +84,7 @@ def stage(
             warnings += error.warnings
         if isinstance(adapter, IsolatesSeed):
             Path(scratch).chmod(0o711)  # The server's user has to reach the copy.
+            # A function is asked only about restored data.
             choice = isolate if companion(source).exists() else isolate is True
             warnings += _settle_outbound(adapter, config, copy, report, choice)
         if seed == unconfirmed_seed(seed.parent):
@@ -121,7 +122,7 @@ def _settle_outbound(
 
 
 def _shown(phrases: list[str]) -> list[str]:
-    """The phrases contain names that the data's users chose, so control characters are escaped."""
+    """Return the first phrases, with control characters in the names that users chose escaped."""
     shown = [each if each.isprintable() else ascii(each) for each in phrases[:OUTBOUND_SHOWN]]
     more = len(phrases) - len(shown)
     return [*shown, f"{more} more"] if more else shown

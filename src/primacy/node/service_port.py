@@ -43,6 +43,7 @@ class ServicePort:
         except OSError:  # On a full disk, the process serves but cannot be replaced smoothly.
             yield
             return
+        # The agent connects to `offer` to borrow the socket, which is sent along with a dummy byte.
         lent = self.listener.dup()
 
         def lend() -> None:

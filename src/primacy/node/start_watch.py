@@ -24,6 +24,7 @@ from primacy.runtime.files import last_change_ns
 PROGRAM = "primacy.daemon.doctor.start_check"
 """The released name of `daemon/start_check.py`; see `moved.py`."""
 LOOK_EVERY_S = 5.0
+"""A look only reads the times of files. The FAILED intervals apply while there are problems."""
 LOOK_FAILED_EVERY_S = 1.0
 CHECK_EVERY_S = 600.0
 CHECK_FAILED_EVERY_S = 30.0
@@ -89,7 +90,7 @@ async def start_problems(parts: Components) -> list[Finding]:
 
 
 class StartWatch:
-    """`run` it in a task of the agent."""
+    """Repeats the check and keeps its `problems`. `run` it in a task of the agent."""
 
     def __init__(self, parts: Components) -> None:
         self._parts = parts

@@ -1,4 +1,4 @@
-"""Finds replicas by tag. A replica's tag is its purpose.
+"""Finds replicas by tag. A replica's tag is its configured `purpose`, such as `analytics`.
 
 Clients connect to these servers directly: they are never primary, so no router has to fence them.
 """

@@ -1,4 +1,9 @@
-"""`primacy app-router`: give an application's host a router of its own, and run it."""
+"""`primacy app-router`: give an application's host a router of its own, and run it.
+
+The cluster's store has a record of each such router, from which its key is derived. The *bundle* is
+a directory with what the application's host needs: that key, some nodes' addresses and the CA's
+certificate.
+"""
 
 import secrets
 from pathlib import Path

@@ -2,7 +2,9 @@
 
 Only `create` needs a running cluster. The other commands work on the archive directly, through its
 *catalog*: a listing of its base backups and log. A *discarded* history is one that a restore in
-place or an upgrade has replaced. It can still be restored until it is pruned.
+place or an upgrade has replaced. It can still be restored until it is pruned. The archive's *label*
+names its cluster and engine. A backup has a *doubt* if its last verification failed, or its node
+was found damaged.
 """
 
 import asyncio
@@ -106,6 +108,7 @@ def list_backups(
     as_json: JsonOption = False,
 ) -> None:
     """Show the base backups and the range of times that can be restored."""
+    # The URL may also name the destination of `backup copy`, or the archives of several shards.
     if url is not None and list_copies(url, config, credentials_file, as_json=as_json):
         return
     if database := database_archive(url, config, key_file, credentials_file):
@@ -216,6 +219,7 @@ def verify(  # noqa: PLR0913 - one parameter per option.
     access = opened(chosen_copy(url, config, credentials_file), config, key_file, credentials_file)
     archive = access.archive
     catalog = access.archive.catalog()
+    # A chosen backup is verified up to the end of the log that can be replayed from it.
     ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
     if base is None and catalog.whole_bases and catalog.whole_bases[-1].id in catalog.doubts:
         base = catalog.whole_bases[-1].id  # A restore would avoid it.

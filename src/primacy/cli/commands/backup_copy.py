@@ -99,6 +99,7 @@ def _check(source: str, destination: str, policy: Policy) -> None:
         raise Rejected("a run with --name deletes nothing", hint="Leave --days and --months out.")
     if policy.months and not policy.days:
         raise Rejected("without --days, all copies are kept", hint="Add --days, such as --days 7.")
+    # Each is a URL split at its question mark. With equal options, compare the paths.
     one, other = (parse_location(each).url.partition("?") for each in (source, destination))
     paths = sorted(f"{each[0].rstrip('/')}/" for each in (one, other))
     if one[2] == other[2] and paths[1].startswith(paths[0]):
@@ -113,6 +114,7 @@ def _destination(url: str, credentials_file: Path | None) -> Destination:
 
 def _source(url: str, key_file: Path | None, credentials_file: Path | None) -> Source:
     database = database_archive(url, None, key_file, credentials_file)
+    # For a sharded database, take the name of the shard whose archive has the restore points.
     holder = database.holder.partition("?")[0].rpartition("/")[2] if database else ""
     return Source(
         lambda it: opened(below(url, it) if it else url, None, key_file, credentials_file).archive,

@@ -149,13 +149,13 @@ def rotate(
     if node and ca:
         raise Rejected("a new CA concerns every node", hint="Leave out --node.")
     if node:
-        cluster.node(node)
+        cluster.node(node)  # Raises for an unknown name.
     nodes = [NodeId(node)] if node else list(cluster.members)
     is_key_lost = ca and bundles.current_authority(cluster) is None
     if is_key_lost:
         _check_replaceable(cluster)
     else:
-        bundles.authority_of(cluster)
+        bundles.authority_of(cluster)  # Raises unless the CA's key is here.
     rotated: Sequence[str] = nodes
     needs_ssh = is_deployed(cluster) and (is_key_lost or run_to_end(_is_locked_out(cluster, nodes)))
     if needs_ssh and ca:
@@ -220,7 +220,7 @@ async def _await_access(config: Config, nodes: Sequence[NodeId], timeout_s: floa
         async with asyncio.timeout(timeout_s), store_of(config) as store:
             while True:
                 with suppress(Unavailable):
-                    await store.range(REQUESTS_PREFIX)
+                    await store.range(REQUESTS_PREFIX)  # Any read shows that there is a leader.
                     if not await _is_locked_out(config, nodes):
                         return
                 await SystemClock().sleep(POLL_S)
@@ -232,7 +232,7 @@ def retire(
 ) -> None:
     """Stop trusting earlier CAs, and with them every certificate that they issued."""
     cluster = _with_tls(config)
-    bundles.authority_of(cluster)
+    bundles.authority_of(cluster)  # Raises unless the CA's key is here.
     _run(cluster, cluster.members, timeout_s, Rotation.retire)
     if as_json:
         echo_json({"is_done": True})
@@ -285,6 +285,7 @@ def _bundle(config: Path | None, node: str, days: int | None) -> Path:
 
 
 async def _reported(config: Config) -> dict[NodeId, bytes]:
+    """Return the certificates that the nodes have reported so far, without waiting for more."""
     try:
         async with store_of(config) as store:
             records = Records(store, config.base_secret(), SystemClock())
@@ -299,6 +300,7 @@ def _row(
     holder: str, certificate: x509.Certificate, source: object, pem: bytes = b""
 ) -> dict[str, str | int]:
     expires = certificate.not_valid_after_utc
+    # A node's file can have successors, later certificates to which it moves by itself.
     last = max(each.not_valid_after_utc for each in (certificate, *successors_in(pem)))
     return {
         "holder": holder,

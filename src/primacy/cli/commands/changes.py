@@ -75,7 +75,7 @@ def _as_json(value: Any) -> Any:
 
 
 def _summary(change: feed.Change) -> str:
-    if change.key is None:
+    if change.key is None:  # It is a statement, and not the change of one row.
         return f"{change.sql}  {change.parameters}" if change.parameters else f"{change.sql}"
     images = " -> ".join(f"({_columns(row)})" for row in (change.old, change.new) if row)
     return f"{change.table}  {_columns(change.key)}  {images}"

@@ -70,7 +70,7 @@ def apply(
     plan = plan_change(before, path_of(config), text, str(file))
     if is_deployed(before):
         run_to_end(directory.send_new_files(before, plan.after, complain))
-    replace_outdated(before)
+    replace_outdated(before)  # A local cluster's forwarder must understand the new settings.
     progress = Progress()
     applying = apply_plan(
         plan,

@@ -251,6 +251,7 @@ def _assignments(texts: list[str], json_texts: list[str]) -> dict[str, Value]:
             raise Rejected(what, hint="Write COLUMN=VALUE, once for each column.")
         try:
             values[column] = parse(text)
+            # This only tests that both are valid UTF-8.
             msgspec.msgpack.encode((column, values[column]))
         except (ValueError, msgspec.DecodeError) as error:
             hint = 'Give UTF-8 text. JSON may be null, a number, a string or {"hex": "00ff"}.'
@@ -331,7 +332,7 @@ def _site(path: Path | None) -> Iterator[Site]:
     url = run_to_end(own_url())
     with closing(driver.connect(url, isolation_level=None)) as connection:
         site = Site(connection, callbacks=config.conflicts.callbacks, directory=config.directory)
-        site.linked_state()
+        site.linked_state()  # Raises if the cluster has no links.
         yield site
 
 

@@ -1,4 +1,8 @@
-"""`primacy cron`: start a command once per tick of a schedule, on one of several hosts."""
+"""`primacy cron`: start a command once per tick of a schedule, on one of several hosts.
+
+A *tick* is a time at which the schedule is due. The host that first claims it in the store runs the
+command, and gets a fencing token for it.
+"""
 
 import asyncio
 import signal
@@ -67,6 +71,7 @@ async def _run_ticks(
         try:
             report("started", tick=time, token=tick.token)
             code = await new_run().run({"PRIMACY_TICK": time, TOKEN_VARIABLE: str(tick.token)})
+            # The code is None if the command had to be stopped.
             report("finished", tick=time, exit_code=128 + signal.SIGTERM if code is None else code)
         finally:
             slots.release()

@@ -26,17 +26,22 @@ BATCH_ROWS = 5000
 BATCH_CHARS = 1 << 20
 USAGE = "Write .import [--csv] [--skip LINES] [--encoding NAME] [--decimal-point] FILE TABLE"
 
+# A number that SQLite accepts, such as `-1.5e3`.
 _PLAIN_NUMBER = re.compile(r"\s*[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?\s*", re.ASCII)
+# A number as a spreadsheet shows it, such as `$1,234.50`, `(12)` or `15 %`.
 _FORMATTED_NUMBER = re.compile(
     r"[-+\u2212(\s$\u20ac\u00a3]*\d[\d.,'\u2019\s]*[-)%$\u20ac\u00a3\s]*"
 )
+# The common case, which needs no further check.
 _SAFE_NUMBER = re.compile(r"-?[0-9]{1,15}(?:\.[0-9]{1,2})?")
 _LONG_INTEGER = re.compile(r"\s*[+-]?[0-9]{19,}\s*")
+# Such as `1.234`, which means 1234 in some countries.
 _MAYBE_THOUSANDS = re.compile(r"\s*[+-]?[1-9][0-9]{0,2}\.[0-9]{3}\s*")
 _NUMERIC_TYPE = re.compile("INT|REAL|FLOA|DOUB|NUMERIC|DECIMAL", re.IGNORECASE)
 _SKIP_TITLE = "If the file begins with a title, leave that out with --skip LINES."
 
 _Row = tuple[int, list[str | None]]
+"""The number of its line, and the values to insert."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,8 +20,11 @@ _OTHER_FORMATS = {
     b"\x1f\x8b": "compressed",
     b"SQLite format 3": "a SQLite database",
 }
+# Excel's way to name the separator in the first line, such as `sep=;`.
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[\r\n]*', re.IGNORECASE)
+# A value in quotation marks, which may be cut off by the end of the text.
 _QUOTED = re.compile(rf'(?<![^{SEPARATORS}\r\n])"(?:[^"]++|"")*+(?:"|\Z)')
+# With `surrogateescape`, each invalid byte becomes one of these characters.
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 Record = tuple[int, list[str]]
@@ -103,7 +106,7 @@ class CsvReader:
             try:
                 line = self._text.readline(RECORD_CHARS_MAX + 1)
             except UnicodeError:
-                line = "\udc80"
+                line = "\udc80"  # `_check` reports this as an invalid byte.
             if not line or line == "\x1a":  # DOS programs end a file with Ctrl-Z.
                 return
             self._check(line, number)

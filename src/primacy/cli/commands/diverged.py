@@ -1,4 +1,10 @@
-"""`primacy diverged`: inspect saved unreplicated transactions. See docs/manual/damage.md."""
+"""`primacy diverged`: inspect saved unreplicated transactions. See docs/manual/damage.md.
+
+A node has *diverged* if it has transactions that the current primary lacks, as a failed primary
+may. It saves them in a file before it rejoins, and records an entry in the store. An entry with
+`why_replaced` stands for data that was replaced as a whole. `ended` says how the node's data was
+repaired, and `is_errant` that the transactions were written on a replica.
+"""
 
 import sys
 from typing import Annotated

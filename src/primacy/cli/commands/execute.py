@@ -30,6 +30,7 @@ COMMAND_CLASS = RunsCommand
 
 DATABASES_MAX = 100
 ASK_CLUSTER_S = 5.0
+# The groups are the path, `file:` or `env:` or nothing before a URL, and the rest.
 _DATABASE = re.compile(r"(.+?)=(file:|env:|(?=[a-z+]+://))(.*)", re.DOTALL)
 _USAGE = "Write PATH=URL, PATH=file:FILE_WITH_THE_URL or PATH=env:VARIABLE."
 
@@ -80,7 +81,7 @@ def _parse_database(argument: str) -> tuple[Path, str]:
         name, url = url, os.environ.get(url, "").strip()  # noqa: TID251 - the user names it.
         if not url:
             raise Rejected(f"the variable {printable(name[:40])} is not set", hint="Export it.")
-    target_of(url)
+    target_of(url)  # Raises if the URL is invalid.
     return Path(path).expanduser().resolve(), url
 
 

@@ -1,4 +1,10 @@
-"""`primacy import`: move a PostgreSQL database into a running cluster, without a superuser."""
+"""`primacy import`: move a PostgreSQL database into a running cluster, without a superuser.
+
+The *source* is the database that is moved. An online import copies it and follows its changes until
+the *cutover*, which closes it to writes and opens the copy. An offline import closes it first. The
+*record* is a file that remembers the import between commands. `operations/importing/` does the
+work.
+"""
 
 import shlex
 import sys
@@ -159,6 +165,8 @@ def _target(config: Config, database: str) -> Iterator["Target"]:
 
     section = config.postgresql
     with admin_socket(config) as socket:
+        # The socket's name ends with the port, as in `.s.PGSQL.5432`. An empty `hostaddr` overrides
+        # PGHOSTADDR.
         login = {"host": str(socket.parent), "hostaddr": "", "port": socket.suffix[1:]}
         login |= {"user": section.superuser, "dbname": "postgres"}
         yield Target(login, database, section.bin_dir and str(config.directory / section.bin_dir))
@@ -211,7 +219,7 @@ def _dry_run_command(
 def _print_verdict(
     verdict: "Verdict", command: str | None, *, as_json: bool, is_dry_run: bool
 ) -> None:
-    """Return only if the import is to begin."""
+    """Print the findings of the checks, and exit unless the import is to begin."""
     findings = verdict.findings
     is_ready = not any(each.is_blocking for each in findings)
     is_last = is_dry_run or not is_ready

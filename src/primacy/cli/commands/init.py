@@ -1,7 +1,8 @@
 """`primacy init`: write the configuration, secrets and certificates of a new cluster.
 
 The options are validated before anything is written. An existing configuration file, secret or CA
-is never overwritten.
+is never overwritten. With TLS, each node gets a *bundle*: a directory with its configuration and
+keys. With `--from`, the data is copied beside the configuration, as the first primary's *seed*.
 """
 
 import re

@@ -2,7 +2,7 @@
 
 A *site* is one such cluster, and a *link* brings it the changes of another. The commands change the
 site's record in the store through `operations/links/control.py`, and a side process on the primary
-runs the links.
+runs the links. They are *drained* when every site has applied the changes of all others.
 """
 
 from collections.abc import Awaitable, Callable

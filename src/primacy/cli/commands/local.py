@@ -155,6 +155,7 @@ def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_jso
 
     If that fails, the cluster is stopped again only if no node was running before.
     """
+    # An existing cluster gets a new archive only once it runs, from `use_archive`.
     setup_options = replace(options, backup=None) if is_local(root) else options
     processes = prepared(
         root, setup_options, partitions=False, progress=progress_printer(), warn=complain

@@ -39,7 +39,7 @@ def use_archive(cluster: Cluster, url: str | Path | None) -> None:
     for each in outcome.warnings:
         complain(f"warning: {each}")
     sys.stderr.write(f"done: {outcome.detail}\n")
-    cluster.start()
+    cluster.start()  # All nodes run, so this waits until they are ready again.
 
 
 def _print_step(message: str) -> None:

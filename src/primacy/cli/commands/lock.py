@@ -185,6 +185,7 @@ class _Job:
         default_s = max(GRACE_S, self.options.ttl_s)
         grace_s = default_s if self.grace_s is None else self.grace_s
         command = Command(self.argv, grace_s=grace_s, leftovers=self.leftovers)
+        # `extend` is called with the lease's new end after each renewal.
         held: HeldLock[asyncio.Event] | None = None
 
         def extend(deadline_s: float) -> None:
@@ -213,6 +214,7 @@ class _Job:
         backend.check_name(name)
         with suppress(Unavailable, OutcomeUnknown, ValueError, OSError):
             holder = await backend.holder(name)
+            # A holder describes itself as HOST:PID.
             host, _, pid = (holder.value if holder else "").rpartition(":")
             outer = ProcessName(int(pid), process_start_time(int(pid)) or 0)
             is_below = outer != own_name() and own_name() in family(outer, with_session=False)

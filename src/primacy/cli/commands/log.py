@@ -1,4 +1,8 @@
-"""`primacy log`: verify, print and search a node's log files without changing them."""
+"""`primacy log`: verify, print and search a node's log files without changing them.
+
+The files are the replication log of the SQLite engine. Each record has an *index*, its number in
+the log, and a *chain*, a hash that also covers the records before it.
+"""
 
 import sys
 from datetime import UTC, datetime

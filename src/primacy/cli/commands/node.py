@@ -192,6 +192,7 @@ def address(
     is_json: JsonOption = False,
 ) -> None:
     """Change the address of a node that keeps its data. Only that node restarts."""
+    # None deletes each port that is set individually, so that all count up from the new base.
     ports = {} if base_port is None else dict.fromkeys(PORT_OFFSETS) | {"base_port": base_port}
     tables = {name: own_keys | ports for name, own_keys in _tables([node], needs_host=True).items()}
     change = NodeChange(action="address", nodes=tables)

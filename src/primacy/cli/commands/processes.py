@@ -53,12 +53,13 @@ def run(
 
         prepare_volume(path_of(config, or_local=False).absolute(), node, Path(bundle))
         sys.orig_argv += ["--bundle", ""]  # The agent is started again with these arguments.
-    if os.getpid() == 1:
+    if os.getpid() == 1:  # This is the first process of a container.
         from primacy.local.container import run_as_init
 
         path = path_of(config).absolute()
         raise typer.Exit(run_as_init(path, node, is_json=as_json, note=complain))
     cluster = loaded(config)
+    # Fall back on the state directory if the usual place for temporary files is unusable.
     use_spare_directory(cluster.state_dir(node))
     check_run(cluster, node)
     for each in warnings(cluster):

@@ -125,6 +125,7 @@ def dns(
 
 
 def _instance(service: str, address: str) -> Instance:
+    # HOST:PORT, where an IPv6 address may be in brackets.
     if (parts := re.fullmatch(r"\[?(.+?)\]?:([0-9]{1,5})", address)) is None:
         raise Rejected(f"invalid address {address[:300]!r}", hint="Write HOST:PORT.")
     return Instance(service, parts[1], int(parts[2]))

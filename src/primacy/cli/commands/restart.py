@@ -63,7 +63,7 @@ def restart(  # noqa: PLR0913 - one parameter per option.
             echo_json(as_json(progress.answer(is_done=False, detail=str(error))))
         raise
     if agents and api is None:
-        replace_outdated(loaded(config))
+        replace_outdated(loaded(config))  # A local cluster's forwarder needs the new release too.
     if is_json:
         echo_json(as_json(answer))
     else:

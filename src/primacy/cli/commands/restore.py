@@ -102,6 +102,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
 
         restore_in_place(config, goal, yes=yes, dry_run=dry_run, as_json=as_json)
         return
+    # If the URL is a destination of `backup copy`, choose the copy that covers the time.
     url = chosen_copy(url, config, credentials_file, time_s)
     files = (key_file, credentials_file)
     if sharded_archive := database_archive(url, config, *files, is_holder=bool(shards)):
@@ -134,6 +135,7 @@ def _check_in_place(*unused: object) -> None:
 def _restore_copy(access: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
     archive = access.archive
     target = goal.target
+    # Each restore in place begins a new history in the archive. Take the one with the goal.
     catalog = goal.history(archive, recent_catalog(archive, goal.time_s))
     engine = access.restorer()
     try:

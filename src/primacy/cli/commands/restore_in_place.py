@@ -110,6 +110,9 @@ def _preview_lines(config: Config, goal: Goal, preview: Preview) -> Iterator[str
 def discard_lines(preview: Preview) -> Iterator[str]:
     """Describe what a restore in place or a rollback discards."""
     end = f"{format_time(preview.end_s)} ({preview.end})"
+    # The cases are a target in the current history, the rollback of an upgrade, a target in a
+    # history that an earlier restore has discarded, and the same as previewed by an earlier
+    # release.
     if not preview.is_earlier_history:
         yield f"This discards everything after that point, which is now up to {end}:"
     elif not preview.backup:

@@ -71,6 +71,7 @@ def database_archive(
     given = {"credentials_file": str(credentials_file.absolute())} if credentials_file else {}
     with closing(storage_of(Backup(url=url).model_copy(update=given), Path())) as storage:
         try:
+            # These objects show that the URL is itself an archive, and not a folder of archives.
             if storage.exists(LABEL) or storage.list(HEADS):
                 holders = [url] if is_holder and storage.list(POINTS) else []
             else:

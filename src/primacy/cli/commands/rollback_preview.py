@@ -22,6 +22,7 @@ async def show_discards(config: Config, show: Report) -> dict[str, Any] | None:
     """Return the list as JSON, if there is one. Nothing here can keep a rollback from starting."""
     async with store_of(config) as store:
         view = await read_view(store)
+        # There is nothing to roll back to unless a replica still has the old version.
         if view.upgrade is None or not view.upgrade.holds:
             return None
         reason = "the cluster has no archive"

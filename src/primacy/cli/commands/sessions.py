@@ -23,6 +23,7 @@ from primacy.web.sessions import SESSIONS, RouterAnswer, SessionAnswer, Sessions
 COLUMNS = ("router", "user", "database", "client", "port", "server", "state", "would move")
 CAUSES_SHOWN = TABLES_SHOWN = 20
 
+# By the harm to an object that only the primary has: its last copy is dropped, or it stays behind.
 _OUTCOMES = {
     "destroyed": "A switchover waits for a failover slot's copy, and is refused without it.",
     "stranded": 'A switchover is refused while cluster.on_left_behind is "refuse".',

@@ -1,4 +1,8 @@
-"""Progress and output for `primacy sim shrink`."""
+"""Progress and output for `primacy sim shrink`.
+
+To *shrink* a failing simulation is to remove faults, clients and nodes for as long as it still
+fails. An outcome's `record` describes its run, and the `strikes` in it are the injected faults.
+"""
 
 from pathlib import Path
 

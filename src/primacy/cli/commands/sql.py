@@ -149,6 +149,7 @@ def _run(shell: Shell, connection: Connection, url: str, commands: list[str]) ->
         _run_interactive(shell)
         return
     is_sharded = type(shell) is not Shell
+    # Unless the URL sets a timeout of its own, raise the server's time limits.
     if not is_sharded and target_of(url).is_patient:
         shell.raise_time_limits()  # A script does not leave its transaction idle.
     if commands:
@@ -204,6 +205,7 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
 
     With neither, it is `DEFAULT_URL`. Raises `Rejected` if the argument is SQL or a file name.
     """
+    # It begins with a word and a space, or with a command of the shell such as `.tables`.
     if url and (re.match(r"\s*\w+\s|\.\w", url) or url.endswith(";")):
         raise Rejected(
             "the argument must be a URL, but this looks like SQL",
@@ -258,6 +260,7 @@ def _shell(connection: object, *, is_json: bool) -> Shell:
 
 def _warn_of_single_shard(connection: object, config: Path | None) -> None:
     """A configuration file must not lead to a part of a sharded database unnoticed."""
+    # Only a shard has this table.
     sql = f"SELECT 1 FROM sqlite_schema WHERE name = '{FENCE_TABLE}'"
     if isinstance(connection, Connection) and connection.execute(sql).fetchall():
         if run_to_end(_holds_shard_map(loaded(config))) is not False:

@@ -44,6 +44,8 @@ READINGS_PER_CONNECTION = 10
 
 RANGES_SHOWN_MAX = 2
 
+# `io` and `sql` say whether a replica is receiving and applying the log. `phi` is the node's
+# highest suspicion that a peer has failed.
 COLUMNS = (
     "node", "role", "state", "health", "epoch", "position", "io", "sql", "behind", "heartbeat",
     "sync", "phi", "store", "doing",
@@ -182,7 +184,7 @@ def headline(answer: ClusterAnswer) -> list[str]:
     if proof := answer.backup_proof:
         lines.append(f"last proven restore: {when(proof.finished_s)} UTC, {proof.outcome}")
     if change is not None:
-        # See `is_lossless`.
+        # Only the agent that claimed the epoch knows whether its promotion allowed a loss.
         is_known = change.kind in ("failover", "start") and "claiming" in change.steps_s
         is_safe = is_known and not (change.may_have_lost or change.accepted_loss)
         fate = "set aside, none of them acknowledged" if is_safe else "lost"

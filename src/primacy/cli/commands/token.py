@@ -76,6 +76,7 @@ def list_tokens(*, config: ConfigOption = None, as_json: JsonOption = False) -> 
             return await tokens.stored_tokens(Records(store, cluster.base_secret(), SystemClock()))
 
     stored = run_to_end(read())
+    # The configured token is listed too, unless it has been revoked. It has no stored record.
     named = (
         {}
         if stored.is_revoked(default)

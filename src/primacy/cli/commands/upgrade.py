@@ -2,7 +2,8 @@
 
 With `--bin-dir`, the command first shows a *proposal*: the method, the expected pause and whatever
 blocks the upgrade. Once that is confirmed, it runs the job of `operations/upgrade/`. `--finish` and
-`--rollback` are jobs without a proposal. If the job already exists, the command continues it.
+`--rollback` are jobs without a proposal. They concern the *held* replica, which keeps the old
+version after a major upgrade. If the job already exists, the command continues it.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""`primacy user`: manage SQL users and store users on a running cluster."""
+"""`primacy user`: manage SQL users and store users on a running cluster.
+
+A *SQL user* logs in to the SQLite engine with a password, of which only a hash, the *verifier*, is
+kept. A *store user* has a certificate, and rights on prefixes of the store's keys.
+"""
 
 import secrets
 from collections.abc import Awaitable, Callable
@@ -127,7 +131,7 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
 def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Remove a SQL user and close its connections."""
 
-    def change(user: User | None) -> None:
+    def change(user: User | None) -> None:  # A result of None removes the user.
         _existing(name, user)
 
     _change_sql(config, name, change, "Removed", as_json=as_json)

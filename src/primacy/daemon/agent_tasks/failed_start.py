@@ -26,6 +26,7 @@ async def restart_for_new_settings(
     section = f"{parts.config.cluster.engine}."
     while True:
         await parts.clock.sleep(CHECK_EVERY_S)
+        # `failures` names the planner's actions whose last attempt has failed.
         if snapshots.newest is None or Start.__name__ not in snapshots.newest.view.failures:
             continue
         with suppress(Rejected):

@@ -30,6 +30,7 @@ async def sync_feature_level(parts: Components, store: Store, agent: str) -> Non
     announced = None
     while True:
         try:
+            # A node without data may belong to a new cluster, which begins at the newest level.
             if is_blank:
                 await features.start_at_newest(store)
                 is_blank = False
@@ -51,7 +52,10 @@ async def sync_feature_level(parts: Components, store: Store, agent: str) -> Non
 
 
 def supported_level(state_dir: Path) -> int:
-    """A SQLite server outlives an upgrade of its agent, and holds the level until it restarts."""
+    """Return this release's level, or the lower one of a SQLite server that is still running.
+
+    Such a server outlives an upgrade of its agent, and holds the level back until it restarts.
+    """
     pid_file = Layout(state_dir).run / "db.pid"
     server = read_pid_file(pid_file, lambda arguments: SQLITE_SERVER in arguments)
     if server is None:

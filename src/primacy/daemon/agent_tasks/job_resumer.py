@@ -24,6 +24,7 @@ async def resume_jobs(parts: Components, store: DeclaredStore) -> None:
     random = rng()
     previous: set[str] = set()
     while True:
+        # The pause varies, so that the agents seldom start a child at the same time.
         await parts.clock.sleep(CHECK_EVERY_S * (0.5 + random.random()))
         with contextlib.suppress(PrimacyError, OSError, msgspec.DecodeError):
             wanted = [job for job in await jobs.unfinished() if job.auto_resume]

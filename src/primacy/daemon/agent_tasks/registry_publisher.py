@@ -65,7 +65,8 @@ async def _refresh_view(
 def _instances(parts: Components, view: RouterView, now_s: float) -> list[Instance]:
     """List the primary, and each replica whose own router would serve reads from it.
 
-    A replica with a purpose is listed as `replica-PURPOSE`, with the port of its database.
+    A replica that is reserved for a purpose, such as analytics, is listed as `replica-PURPOSE` with
+    the port of its database. It need only be healthy itself, even if it has lost its upstream.
     """
     config = parts.config
     instances = []

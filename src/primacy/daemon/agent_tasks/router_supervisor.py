@@ -26,6 +26,7 @@ from primacy.telemetry import Event
 
 ADOPTED_WITHIN_S = 5.0
 
+"""How long a router has to take over a new node list by itself."""
 RESTART_DELAY_S = 0.5
 """A router that exits is started again after this long."""
 
@@ -34,7 +35,7 @@ class RouterSupervisor:
     """Keeps this host's router running and answering.
 
     A router started by an earlier agent is adopted. If its settings differ, it is restarted and its
-    clients must reconnect.
+    clients must reconnect. The `note` in its pid file is the digest of those settings.
     """
 
     def __init__(self, parts: Components) -> None:
@@ -65,6 +66,7 @@ class RouterSupervisor:
         return status is not None and status.is_listening
 
     def _report_hang(self) -> None:
+        """Log the hang that the router's first process has noted about another of its processes."""
         path = router_hang_file(self._parts.config, self._parts.node)
         with suppress(OSError, ValueError):
             text = path.read_bytes()
@@ -79,6 +81,7 @@ class RouterSupervisor:
             self.replace_if_outdated()
 
     def replace_if_outdated(self) -> None:
+        """Terminate the router if its settings are outdated. `run` then starts another."""
         if (watched := self._running()) is not None:
             watched.close()
 

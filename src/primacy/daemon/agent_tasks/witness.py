@@ -63,7 +63,7 @@ class WitnessTasks:
         task = decoded(NodeTask, item.value)
         is_done = task.kind == "restart-agent"
         reason = "the agent has started again" if is_done else f"{self._node} is a witness"
-        if is_done and task.of == self._instance:
+        if is_done and task.of == self._instance:  # The request is about this very process.
             try:
                 check()
             except Rejected as error:

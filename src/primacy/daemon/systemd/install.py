@@ -48,7 +48,7 @@ class Plan:
 
 
 def unit_paths(config: Config, node: str, path: Path) -> UnitPaths:
-    config.node(node)
+    config.node(node)  # Raises for an unknown name.
     return UnitPaths(
         cluster=config.cluster.name,
         node=NodeId(node),

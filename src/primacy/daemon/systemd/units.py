@@ -3,7 +3,8 @@
 `primacy-CLUSTER-NODE.service` runs the agent and can be restarted alone.
 `primacy-CLUSTER-NODE-guard.service` runs the launcher with the guard, database and router; stopping
 it stops the database. Both switch over before they take a primary out of service. Neither unit
-drops CAP_KILL, which the guard needs.
+drops CAP_KILL, which the guard needs. The *launcher* starts those processes on the agent's behalf,
+so that they lie outside the agent's unit.
 """
 
 from collections.abc import Iterable
@@ -19,6 +20,7 @@ MARK = "# Written by `primacy service install`; `primacy service uninstall` remo
 MASKED = "# It masked: "
 """Precedes the names of the masked units, which `uninstall` unmasks."""
 
+# The file has the number of recent starts and the uptime of the last. `%n` is the unit's name.
 _STARTS = "/run/%n.starts"
 _DELAY_START = "; ".join(
     [
@@ -89,7 +91,7 @@ def guard_unit(placed: UnitPaths, masked: tuple[str, ...]) -> str:
         "primacy.runtime.launcher",
         placed.launcher,
     ]
-    # It does nothing for other engines.
+    # This shuts PostgreSQL down cleanly, and does nothing for other engines.
     shut_down: list[object] = ["-P", "-m", "primacy.engines.postgresql.shutdown", placed.state_dir]
     return f"""{_head(masked)}
 [Unit]

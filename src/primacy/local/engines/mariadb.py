@@ -1,4 +1,7 @@
-"""Connections to a local MariaDB cluster, with a user and a database for the application."""
+"""Connections to a local MariaDB cluster, with a user and a database for the application.
+
+This module is the `LocalEngine` of MariaDB, for `primacy up`. MySQL uses its functions too.
+"""
 
 import shlex
 from typing import TYPE_CHECKING
@@ -60,7 +63,8 @@ def prepare(config: Config, primary: str) -> None:
             pymysql.connect(unix_socket=socket, user=agent_user(), read_timeout=TIMEOUT_S) as admin,
             admin.cursor() as cursor,
         ):
-            if config.cluster.engine == "mariadb":  # Each linked site has its own password.
+            # A linked site has a domain other than 0. Its password must not reach the other sites.
+            if config.cluster.engine == "mariadb":
                 cursor.execute("SET sql_log_bin = (@@gtid_domain_id = 0)")
             if not cursor.execute("SELECT 1 FROM mysql.db WHERE user = %s AND host = %s", account):
                 cursor.execute(f"CREATE DATABASE IF NOT EXISTS {DATABASE}")
@@ -74,7 +78,7 @@ def prepare(config: Config, primary: str) -> None:
             )
             reset_imported_password(config, lambda: cursor.execute(alter))
         tls = config.admin_tls()
-        pymysql.connect(
+        pymysql.connect(  # Check that the application can log in through a router.
             host=address.host,
             port=address.port,
             user=user(config),

@@ -1,4 +1,7 @@
-"""Connections to a local PostgreSQL cluster, with a user and a database for the application."""
+"""Connections to a local PostgreSQL cluster, with a user and a database for the application.
+
+This module is the `LocalEngine` of PostgreSQL, for `primacy up`.
+"""
 
 import shlex
 from collections.abc import Iterator
@@ -82,7 +85,7 @@ def prepare(config: Config, primary: str) -> None:
 
         alter = SQL("ALTER ROLE {} LOGIN PASSWORD {}").format(Identifier(user(config)), hashed)
         reset_imported_password(config, lambda: admin.execute(alter))
-        for is_read in (False, True):
+        for is_read in (False, True):  # Check that the application can log in on both ports.
             psycopg.connect(url(config, is_read=is_read), connect_timeout=TIMEOUT_S).close()
 
 

@@ -34,7 +34,11 @@ def buffer_pool_mb(config: Config, node: NodeId, section: BinlogServer) -> int:
 
 
 def _share_mb(config: Config, node: NodeId, share: float) -> int:
-    """The data nodes on one host divide its memory. Under systemd, each has a unit of its own."""
+    """Return this share of the memory that the node can use, in whole steps.
+
+    The data nodes on one host divide its memory. Under systemd, each also has the limit of the unit
+    in which its database runs.
+    """
     own = config.node(node).host
     hosts = [config.node(each).host for each in config.data_nodes]
     count = sum(map(is_loopback, hosts)) if is_loopback(own) else hosts.count(own)

@@ -1,4 +1,8 @@
-"""Connects the MySQL engine to the configuration and to the checks before a start."""
+"""Connects the MySQL engine to the configuration and to the checks before a start.
+
+The adapter is MariaDB's, except for the programs, their checks and the backups. `node/adapter.py`
+describes the methods.
+"""
 
 import os
 import shutil

@@ -46,6 +46,8 @@ from primacy.routing.refusals import Refusal
 from primacy.security.redaction import shown_setting
 
 _CONTROL_BYTES = 8192
+"""The size of `pg_control`."""
+# The messages of a failed check of the settings that do not tell its cause.
 _SAYS_NOTHING = re.compile(r"postgresql\.auto\.conf|contains errors|is shut down")
 
 
@@ -90,6 +92,7 @@ class PostgresAdapter:
             " [postgresql.settings] and postgresql.hba in primacy.toml"
         ]
         settings = _without_credentials(config, config.data_nodes[0])
+        # Restored data has a companion file, and a node's data has a mark beside it.
         if not (companion(source).exists() or source.with_name(MARK_NAME).exists()):
             # A cluster's own data never ran with the postgresql.conf that it contains.
             warnings = [take_over_settings(settings, source, target, shown_setting)]
@@ -147,12 +150,14 @@ class PostgresAdapter:
             program = str(bin_dir_of(settings) / "postgres")
             done = run_briefly([program, "-C", asked, "-D", folder], owner=owner)
         if done.returncode != 0:
+            # Take REASON from each line such as `FATAL:  REASON in file "..." line 3`.
             found = re.findall(r"(?:LOG|HINT|FATAL): +(.*?)(?: in file .*)?$", done.stderr, re.M)
             reasons = [each for each in found if not _SAYS_NOTHING.search(each)]
             yield Problem("postgresql.settings", "", "; ".join(reasons) or done.stderr.strip())
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
         state, reason = _without_credentials(config, node).data_directory().state()
+        # Foreign data is data that does not belong to this node of this cluster.
         if state is ServerState.FOREIGN:
             rule = f"{reason}. Move it away or choose another directory"
             yield Problem(f"nodes.{node}.state_dir", repr(str(config.state_dir(node))), rule)
@@ -199,6 +204,7 @@ class PostgresAdapter:
             _without_credentials(config, config.data_nodes[0]), secret=config.secret()
         )
         roles = (AGENT_ROLE, *map(node_role, config.data_nodes))
+        # Access rules can have secrets in options such as ldapbindpasswd and radiussecrets.
         in_rules = re.findall(r'(?:passwd|secrets)=("[^"]+"|\S+)', "\n".join(settings.hba))
         own = (settings.password(role, version) for role in roles for version in PASSWORD_VERSIONS)
         return {*own, *(each.strip('"') for each in in_rules)}

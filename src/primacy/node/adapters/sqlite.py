@@ -68,6 +68,7 @@ class SqliteAdapter:
         settings = replace(sqlite_settings(config, node), launcher=context.launcher)
         engine = SqliteEngine(settings, context.clock, context.events)
         if context.store is not None:
+            # A linked site has to learn before each epoch whether it may have lost writes.
             engine.before_epoch = partial(
                 prepare_epoch, context.store, config.cluster.id, node, settings.state_dir
             )
@@ -76,6 +77,7 @@ class SqliteAdapter:
         async with engine.serve(), AsyncExitStack() as stack:
             if (files := settings.tls_files) is not None:
                 tasks = await stack.enter_async_context(asyncio.TaskGroup())
+                # Keep the server's own copies of the certificates up to date.
                 copying = files.keep_current(None, context.clock, context.events)
                 stack.callback(tasks.create_task(copying).cancel)
             yield engine
@@ -176,6 +178,7 @@ def sqlite_settings(config: Config, node: NodeId) -> SqliteSettings:
 
 
 def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
+    """Build a node's settings. Callers that connect to no node give an empty `secret`."""
     sqlite = config.sqlite
     return SqliteSettings(
         cluster=config.cluster.name,
@@ -260,6 +263,7 @@ def _directory_problems(config: Config, node: NodeId) -> Iterator[Problem]:
         settings.layout, cluster=settings.cluster, node=node, database=settings.database
     )
     state, reason = directory.state()
+    # Foreign data is data that does not belong to this node of this cluster.
     if state is ServerState.FOREIGN:
         rule = f"{reason}. It is never touched: move it away, or choose another directory"
         yield Problem(key, shown, rule)

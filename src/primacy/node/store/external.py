@@ -108,7 +108,7 @@ class AgentView(PrefixedStore):
     """Stands in for a node's own store member: `status` fails unless its agent is running."""
 
     def __init__(self, store: DeclaredStore, node: NodeId) -> None:
-        super().__init__(store, "")
+        super().__init__(store, "")  # With an empty prefix, all other calls pass through unchanged.
         self._node = node
 
     async def status(self) -> StoreStatus:

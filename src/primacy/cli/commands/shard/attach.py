@@ -1,4 +1,8 @@
-"""`primacy shard attach`: connect the shards of a restored database."""
+"""`primacy shard attach`: connect the shards of a restored database.
+
+A restored shard map has no addresses. To *attach* a shard is to give it the address of the new
+cluster that was started from its data.
+"""
 
 from pathlib import Path
 from typing import Annotated

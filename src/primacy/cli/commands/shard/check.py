@@ -1,4 +1,8 @@
-"""`primacy shard check`."""
+"""`primacy shard check`: shows how an application's statements would fare on several shards.
+
+The statements are planned against `ImaginedShards`, which pretends that the tables are spread out
+and runs nothing. A *judge* gives the verdict on each statement.
+"""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -49,6 +53,7 @@ def check(
 
     options = options_of(database_url(url, config).render(), {})
     current = with_store(options.url, read_map)
+    # A table that has been declared but not created has no columns.
     if not any(each.is_sharded and each.columns for each in current.tables.values()):
         raise Rejected(
             "no table is sharded, so every statement would go to the first shard",

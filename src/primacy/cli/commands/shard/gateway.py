@@ -1,4 +1,8 @@
-"""`primacy shard gateway`: the files with which hosts run the gateway as a service."""
+"""`primacy shard gateway`: the files with which hosts run the gateway as a service.
+
+The *gateway* lets ordinary PostgreSQL clients use the shards as one database. Its *bundle* is a
+directory with its settings and certificates, which is copied to each of its hosts.
+"""
 
 import dataclasses
 from pathlib import Path

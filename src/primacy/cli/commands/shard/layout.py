@@ -179,6 +179,7 @@ def _show_declaration(declaration: Table, shard_map: ShardMap, *, as_json: bool)
     how = keyless.get(
         declaration.scheme, f"sharded by {declaration.scheme} on the key {declaration.key}"
     )
+    # A table that has been declared but not created has no columns.
     if not declaration.columns:
         echo(printable(f"{declaration.name} does not exist yet. Once created, it will be {how}."))
         return
@@ -204,7 +205,7 @@ def print_url(
 ) -> None:
     """Print the URL for `primacy.connect`. Treat it as a password."""
     database = database_url(None, config)
-    with_store(database, read_map)
+    with_store(database, read_map)  # Raises if the cluster has no shard map.
     if user:
         database = dataclasses.replace(database, user=user, secret="PASSWORD")
     if as_json:

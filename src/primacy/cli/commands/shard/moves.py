@@ -2,7 +2,8 @@
 
 The commands differ only in the method of `Planner` that chooses which ranges of keys move.
 `_Command` shows that choice and runs it as a job. The rows are copied online, and clients pause
-only at each *cutover*, when a range changes its owner.
+only at each *cutover*, when a range changes its owner. A *keyspace* is the set of ranges that
+co-located tables share.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,8 @@
-"""`primacy shard repair`."""
+"""`primacy shard repair`: makes the other shards agree with the first.
+
+It repairs either the *reference tables*, of which every shard has a full copy, or the *catalog*:
+the schemas, owners, privileges and roles.
+"""
 
 import sys
 from functools import partial

@@ -1,4 +1,8 @@
-"""`primacy shard function`."""
+"""`primacy shard function`: declares which rows a routine, trigger or policy uses.
+
+Stored code that might use the rows of another shard is refused. With a *declaration*, the user
+promises that it does not, for example because one parameter is the shard key of all its rows.
+"""
 
 from dataclasses import asdict
 from functools import partial
@@ -42,6 +46,7 @@ def function(
     as_json: JsonOption = False,
 ) -> None:
     """Declare that a function concerns one shard key, so that it can use sharded tables."""
+    # A name needs exactly one kind of declaration, and the listing needs none.
     kinds = bool(key) + per_row + unsharded + withdraw
     if kinds != bool(name) or bool(table) != bool(key or per_row):
         raise Rejected(

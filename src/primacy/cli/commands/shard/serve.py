@@ -69,9 +69,10 @@ def serve(
             raise Rejected("--file replaces the other options", hint="Set them in the file.")
         given = load_file(file)
         os.chdir(file.absolute().parent)
+    # The gateway logs in to the shards as each client, so it keeps no login of its own.
     database = dataclasses.replace(database_url(given.url or None, config), user="", secret="")
     check_engine(shard_map := with_store(database, read_map))
-    options_of(database.render(), {})
+    options_of(database.render(), {})  # Raises now if an option of the URL is invalid.
     settings = server.Settings(
         url=dataclasses.replace(database, engine=shard_map.engine).render(),
         workers=given.workers or min(os.cpu_count() or 1, WORKERS_DEFAULT_MAX),
@@ -98,7 +99,7 @@ def _tls(certificate: str, key: str) -> Tls | None:
             raise Rejected("--tls-key needs --tls-cert", hint="Give both.")
         return None
     tls = Tls(certificate, certificate, key)
-    tls.context(is_server=True)
+    tls.context(is_server=True)  # Raises now if the files cannot be loaded.
     return tls
 
 

@@ -13,6 +13,8 @@ from primacy.sqlwire.lexer import statements
 
 
 class ShardedShell(Shell):
+    """Splits statements by the rules of the shards' engine, and lists tables from the shard map."""
+
     def __init__(self, connection: Any, *, is_json: bool) -> None:
         super().__init__(connection, is_json=is_json)
         self._sharded: ShardedConnection = connection
@@ -34,9 +36,9 @@ class ShardedShell(Shell):
         return self._sharded.cursor(stream=True).execute(text)
 
     def _tables(self) -> None:
-        self._sharded.execute("SELECT 1")  # Picks up the latest map.
+        self._sharded.execute("SELECT 1")  # Any statement makes the connection refresh its map.
         for name, table in sorted(self._sharded.shard_map.tables.items()):
-            if table.columns:
+            if table.columns:  # Otherwise it has been declared, but not created.
                 echo(shown(name))
 
     def _schema(self, name: str) -> None:

@@ -1,4 +1,8 @@
-"""`primacy shard status`."""
+"""`primacy shard status`: examines the shards now, and shows the result with the shard map.
+
+*Drift* is a difference between the shards' schemas. A *reference table* has a full copy on every
+shard, and those copies are compared only if all shards answer and none has drifted.
+"""
 
 import asyncio
 from functools import partial

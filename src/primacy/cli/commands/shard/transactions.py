@@ -1,4 +1,8 @@
-"""`primacy shard transactions`."""
+"""`primacy shard transactions`: lists or finishes the transactions that are in doubt.
+
+A transaction across shards is *in doubt* while it is prepared on a shard but not finished there.
+Its *decider* is the shard that records whether it commits.
+"""
 
 from contextlib import closing
 from typing import Annotated
@@ -28,7 +32,7 @@ def transactions(
     database = database_url(url, config)
     with closing(Resolver(with_store(database, read_map), database, _report)) as resolver:
         if resolve:
-            resolver.resolve(grace_s=0)
+            resolver.resolve(grace_s=0)  # Do not leave recent ones to their own clients.
         report = resolver.report()
     if as_json:
         echo_json(msgspec.to_builtins(report))
