@@ -12,8 +12,8 @@ from primacy.config.base import Section
 from primacy.config.problems import Problem
 from primacy.engines.postgresql.parameters import RESERVED, STANDBY_MINIMUMS
 
-# `_RULE` matches a line of pg_hba.conf such as `host app,"my db" all 10.0.0.0/24 ldap
-# ldapport=389`. A `_FIELD` is one name, and a `_LIST` has the databases or the users.
+# `_RULE` matches a line of pg_hba.conf such as `host app,"my db" all 10.0.0.0/24 md5`, which may
+# end with options. A `_FIELD` is one name, and a `_LIST` has the databases or the users.
 _FIELD = r'(?:"[^"]*"|[^\s",@#][^\s",#]*)'
 _LIST = rf"{_FIELD}(?:,{_FIELD})*"
 _RULE = re.compile(

@@ -49,7 +49,7 @@ async def serve(parts: Components, port: ServicePort) -> None:
     clients = AllowedClients(allowed_path, parts.config.router.allow)
     gateway = Gateway(pool, relay, clients)
     # uvicorn takes a protocol class. It gets a function instead, which wraps the protocol in TLS
-    # and in a filter that drops the input from before a freeze of this process.
+    # and in a filter that drops the requests which arrived while this process was frozen.
     arguments: dict[str, Any] = {}
     secured = network.secured(
         lambda: _Protocol(**arguments), admit=Admit.CLIENTS, events=parts.events

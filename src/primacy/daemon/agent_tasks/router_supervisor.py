@@ -25,7 +25,6 @@ from primacy.runtime.spawn import SOURCES, Launch, launch
 from primacy.telemetry import Event
 
 ADOPTED_WITHIN_S = 5.0
-
 """How long a router has to take over a new node list by itself."""
 RESTART_DELAY_S = 0.5
 """A router that exits is started again after this long."""

@@ -96,8 +96,7 @@ def recovered_record(given: Record, target: Target) -> Record:
     with target.admin() as admin, given.connect() as source:
         ledger = read_ledger(admin, given)
         if has_loader(admin) and not ledger.is_rehearsal:
-            # An empty digest would mean that the load has not ended, so that the copy could be
-            # dropped unchecked.
+            # Any digest will do, since only an empty one means that the load has not ended.
             return replace(given, database=ledger.copy_name, digest="unknown")
         slot = following.read_slot(source)
         if gate.is_source_closed(source) or (slot and slot.is_active):
