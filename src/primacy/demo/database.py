@@ -19,6 +19,7 @@ from primacy.model import NodeId
 PAYMENTS = "payments"
 """A table that the clients do not write, so that its page stays as a fault leaves it."""
 PAYMENT = "pay 1000"
+"""The text of that table's only row. A fault finds it in the data files and damages it."""
 
 
 def flip_payment(files: Iterable[Path]) -> None:

@@ -15,7 +15,9 @@ class Account(msgspec.Struct, frozen=True):
 
     acknowledged: int
     lost: int
+    """The number of acknowledged writes that the primary lacks."""
     late: int
+    """The number of writes that a node acknowledged after it was replaced as primary."""
     late_direct: int
     """The number of late acknowledgements that went to direct clients of the old primary."""
     outage_s: float
@@ -100,6 +102,7 @@ def settle(
 
     def is_late(line: LedgerLine) -> bool:
         newest = bisect_left(moments, line.sent_s)
+        # Skip writes from before the first primary record, and from before this fault.
         if newest == 0 or line.acked_s < from_s:
             return False
         later = bisect_left(moments, line.acked_s)

@@ -159,6 +159,7 @@ class MariaDbDemo:
         return made
 
     def _ask(self, node: NodeId, statement: str) -> list[tuple[int, ...]]:
+        """Run a query as the demo's user, directly on a node's server."""
         where = self._cluster.nodes[node].address("database_port")
         try:
             with (

@@ -59,7 +59,7 @@ class MariaDbClient:
         except (pymysql.err.Error, OSError) as error:
             self.close()
             raise _unavailable(error) from error
-        # The engine numbers nodes from 1, sorted by name.
+        # Each node has its own range of server IDs. The ranges count from 1, in order of name.
         self.node = self._whole.nodes[int(server_id) // SERVER_IDS_PER_NODE - 1]
 
     def close(self) -> None:

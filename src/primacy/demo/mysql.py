@@ -12,5 +12,5 @@ class MySqlDemo(MariaDbDemo):
     )
 
     def _client_host(self) -> str:
-        """MySQL sees the address of whichever router a client came through."""
+        """Allow any host, because MySQL sees the address of the router that a client used."""
         return "%"

@@ -86,7 +86,7 @@ class PostgresDemo:
             f"INSERT INTO {PAYMENTS} VALUES ('{PAYMENT}')",
         )
         self._query(primary, f"VACUUM FREEZE {PAYMENTS}")
-        self._query(primary, "CHECKPOINT")  # Or recovery would write the page again.
+        self._query(primary, "CHECKPOINT")  # Otherwise recovery would repair the damaged page.
         ((self._payments_file,),) = self._query(
             primary, f"SELECT pg_relation_filepath('{PAYMENTS}')"
         )
@@ -101,7 +101,7 @@ class PostgresDemo:
         self.payments(node)
 
     def keep_down(self, node: NodeId) -> ExitStack:
-        """The server refuses to start on a data directory that other users may enter."""
+        """Let other users enter the data directory, which makes the server refuse to start."""
         pgdata = self.data_directory(node) / "pgdata"
         with required_file(pgdata):
             pgdata.chmod(0o701)

@@ -49,7 +49,10 @@ class PostgresClient:
             connection.close()
 
     def _value(self, statement: str, *values: object) -> str:
-        """Use libpq directly, because psycopg has no timeout for a frozen server."""
+        """Run a statement, and return the first value of its result.
+
+        It uses libpq directly, because psycopg has no timeout for a frozen server.
+        """
         if self._connection is None:
             raise Unavailable("there is no connection", hint="Connect first.")
         libpq = self._connection.pgconn

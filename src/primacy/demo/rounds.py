@@ -24,9 +24,11 @@ class FaultResult(msgspec.Struct, frozen=True):
     outage_s: float
     acknowledged: int
     lost: int
+    # Writes that a node acknowledged after it was replaced as primary.
     late: int
     primary: str
     healthy: bool
+    # The seconds that each step of the failover took.
     steps: dict[str, float]
 
 
@@ -121,6 +123,7 @@ class Rounds:
         return True
 
     async def _settle(self, *, until_s: float) -> Account:
+        """Compare the ledger with the primary's rows, and measure the outage."""
         context = self._context
         lines = self._ledger.lines().copy()  # Before reading the rows, so that all must be present.
         present = await asyncio.to_thread(context.database.rows, await context.wait_for_primary())

@@ -58,10 +58,12 @@ class DemoOptions:
     profile: str = "default"
     consensus: str = "raft"
     store: str = ""
+    """The URL of an external store, or empty for the built-in one."""
     rounds: int = 1
     is_verbose: bool = False
     is_json: bool = False
     is_kept: bool = False
+    """Whether to keep the data and the logs afterwards."""
     acks: int = 1
     promote_laggard: bool = False
     """The negative control: deliberately promote a replica that lacks acknowledged writes."""
@@ -90,6 +92,7 @@ def run_demo(options: DemoOptions) -> int:
             )
         asyncio.run(check_store(options.store))
     if plan.needs(DISK) and needs_namespace():
+        # Start again in a user namespace, where a small disk can be mounted without root.
         enter_namespace([sys.executable, *sys.orig_argv[1:], "--relay"])
     root = Path(tempfile.mkdtemp(prefix="primacy-demo-"))
     root.chmod(0o755)  # The server runs as another user and must reach its own directory.
@@ -105,7 +108,7 @@ async def _until_signal(play: Coroutine[None, None, int]) -> int:
     try:
         return await play
     except asyncio.CancelledError:
-        return 130
+        return 130  # The shell's exit code for an interrupted command.
 
 
 class Demo:
@@ -161,6 +164,7 @@ class Demo:
             network.close()
 
     async def _run_cluster(self, root: Path, network: Network) -> bool:
+        """Start a cluster and run the faults. Return whether all nodes end with equal rows."""
         cluster = LocalCluster(
             root,
             clock=self._clock,
@@ -295,6 +299,7 @@ class Demo:
         everywhere = set.intersection(*rows.values())
         for node, held in rows.items():
             only = sorted(held - everywhere)[:DIFFERENCES_SHOWN]
+            # A row's ID has the client's number above its 40 lowest bits, which count its rows.
             shown = ", ".join(f"{row >> 40}:{row & (1 << 40) - 1}" for row in only)
             self._narrate(
                 node, f"{len(held)} rows; missing elsewhere (client:row): {shown or 'none'}"

@@ -23,6 +23,7 @@ class SqliteClient:
 
     @property
     def node(self) -> str:
+        """The node whose server is connected, or empty without a connection."""
         return self._connection.server if self._connection is not None else ""
 
     def connect(self) -> None:

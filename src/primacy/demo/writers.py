@@ -44,12 +44,15 @@ class WriterSpec(msgspec.Struct, frozen=True):
     """One client. `endpoint` is `rw`, or the name of the node that it connects to directly."""
 
     number: int
+    """Distinguishes the client. It is part of the IDs of its rows."""
     endpoint: str
     host: str
     port: int
 
 
 class WritersSpec(msgspec.Struct, frozen=True):
+    """All clients of a demo, and the path of the ledger that they share."""
+
     engine: str
     nodes: tuple[str, ...]
     """The data nodes, sorted by name."""

@@ -7,6 +7,9 @@ could be overwritten by it.
 `Core` calls `note` when it gives up on a response. Before its next request outside a transaction it
 calls `settle`, which asks the primary to end the noted sessions and waits for the answer. Pooled
 connections share the notes, because the application's next request may use any of them.
+
+A session is identified by the nonce in the server's `Greeting`. `Steps` is a generator that yields
+its I/O for the caller to perform.
 """
 
 from collections.abc import Callable
@@ -40,6 +43,7 @@ class _Record:
 
 @lru_cache(maxsize=POOLS_MAX)
 def _pool_record(_hosts: tuple[Address, ...], _database: str) -> _Record:
+    """Return the one record that the cache keeps for these arguments."""
     return _Record()
 
 
@@ -53,6 +57,7 @@ class AbandonedWrites:
         self._target = target
         self._record = _Record()
         self._settled = b""
+        """The record's `latest` when this connection last settled it."""
         self.hint = MAY_STILL_APPLY
         """The advice for the request that was noted last."""
 

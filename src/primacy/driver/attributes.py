@@ -251,6 +251,7 @@ class CursorAttributes:
     def description(self) -> Described | None:
         described = self._sql_results.description
         if described and self.connection.detect_types & PARSE_COLNAMES:
+            # As in sqlite3, the column `total [money]` is then called `total`.
             return tuple((re.split(r" ?\[", each[0])[0], *each[1:]) for each in described)
         return described
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING or not stdlib.IS_PRESENT:  # The driver's signatures are wider 
         """`sqlite3.Cursor`."""
 
 else:  # A redirection replaces these names with subclasses.
+    # The last class before `object` is always sqlite3's original.
     ConnectionBase, CursorBase = sqlite3.Connection.__mro__[-2], sqlite3.Cursor.__mro__[-2]
 
 _CONNECTION: Any = ConnectionBase
@@ -217,6 +218,7 @@ def _query_for(names: tuple[str, ...]) -> str:
 
 @cache
 def _describer(_pid: int) -> _Describer:
+    """Return the describer of a process. `_pid` gives a forked child one of its own."""
     return _Describer()
 
 

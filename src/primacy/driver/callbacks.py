@@ -45,6 +45,7 @@ STATEMENT_INSTRUCTIONS = 10
 """Nearly every statement has this many, so a handler with a shorter interval sees each one."""
 
 _INTERRUPT = 9
+"""The result code SQLITE_INTERRUPT."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -82,6 +83,7 @@ class Callbacks:
         self._aggregates: dict[int, Any] = {}
         self._handler: Callable[[], object] | None = None
         self._due_s = 0.0
+        """When the progress handler is called next."""
 
     def begin(self, functions: tuple[ClientFunction, ...], *, reports_progress: bool) -> None:
         """Prepare for a request. The server refers to its functions by their index in the tuple."""

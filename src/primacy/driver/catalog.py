@@ -38,6 +38,7 @@ def without_own_tables(sql: str) -> str:
     if not _MENTION.search(sql):
         return ""
     hidden = [pattern for text, pattern in _HIDDEN.items() if text not in sql]
+    # A condition in which `{0}` stands for the column with the table's name.
     visible = " AND ".join(f"{{0}} NOT GLOB '{pattern}'" for pattern in hidden)
     start = blanks_end(sql)
     if listing := _TABLE_LIST.fullmatch(sql, start):
@@ -71,11 +72,13 @@ def with_table_expressions(query: str, expressions: str) -> str:
 
 
 def names_own_table(parameters: Parameters) -> bool:
+    """Whether a parameter is the name of a hidden table, which the query should then find."""
     values = parameters.values() if isinstance(parameters, dict) else parameters
     return any(isinstance(each, str) and each.startswith(tuple(_HIDDEN)) for each in values)
 
 
 def _shadow(name: str, visible: str, *, has_rowid: bool) -> str:
+    """Return the common table expression that takes the place of the schema table `name`."""
     columns = "*, rowid AS rowid" if has_rowid else "*"
     table = "name" if name == "pragma_table_list" else "tbl_name"
     return f"{name} AS (SELECT {columns} FROM main.{name} WHERE {visible.format(table)})"

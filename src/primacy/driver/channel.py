@@ -1,6 +1,9 @@
 """Encodes requests for one server connection and matches them with their responses, without I/O.
 
 Any failure of the connection raises `Lost`, after which the request's outcome is unknown.
+
+A method that returns `Steps` is a generator. It yields effects such as `Send`, which the blocking
+or the asyncio runner performs, and gets their results back.
 """
 
 import math
@@ -85,6 +88,7 @@ class Channel:
         try:
             return (yield from self.receive(deadline_s=until_s))
         except Lost as lost:
+            # Our own time limit has no errno, unlike the kernel's timeout of a dead connection.
             if isinstance(lost.__cause__, TimeoutError) and lost.__cause__.errno is None:
                 return None
             raise
@@ -168,6 +172,7 @@ class Channel:
 
     def _left_s(self, deadline_s: float) -> float:
         left_s = deadline_s - self._now_s()
+        # Never 0 or less, which would not wait at all.
         return left_s if left_s > 0.001 else 0.001
 
 

@@ -23,6 +23,7 @@ converters: dict[str, Converter] = {}
 _MISSING: Any = object()
 _PLAIN = frozenset((kind, stdlib.PROTOCOL) for kind in (int, float, str, bytes, type(None)))
 _TYPE_IN_NAME = re.compile(r"\[([^][]*)\]")
+"""The type in a column name such as `total [money]`."""
 
 
 def register_adapter(kind: type, adapter: Callable[[Any], Any], /) -> None:
@@ -70,6 +71,7 @@ def converter_for(column: str, declared: str | None, detect_types: int) -> Conve
 
 @lru_cache(maxsize=1000)
 def _type_names(column: str, declared: str | None, detect_types: int) -> tuple[str, ...]:
+    """Return the names under which to look for a converter, in order of precedence."""
     names = _TYPE_IN_NAME.findall(column)[:1] if detect_types & PARSE_COLNAMES else []
     if detect_types & PARSE_DECLTYPES and declared:
         names.append(re.split(r"[ (]", declared)[0])
@@ -77,6 +79,7 @@ def _type_names(column: str, declared: str | None, detect_types: int) -> tuple[s
 
 
 def convert(value: object, converter: Converter | None, text_factory: Converter) -> Any:
+    """Apply a column's converter, which gets bytes, or else the text factory to a string."""
     if converter is None:
         is_custom = text_factory is not str
         return text_factory(value.encode()) if is_custom and isinstance(value, str) else value
@@ -85,4 +88,5 @@ def convert(value: object, converter: Converter | None, text_factory: Converter)
     if isinstance(value, float):
         value = stdlib.text_of(value)
     data = value if isinstance(value, bytes) else str(value).encode()
+    # As in sqlite3, an empty value becomes None.
     return converter(data) if data else None

@@ -118,9 +118,12 @@ class Core:
     def __init__(self, target: Target, *, now_s: Clock, nonce: Callable[[], bytes]) -> None:
         self.target = target
         self._now_s = now_s
+        # Finds a server and logs in.
         self._joiner = Connector(target, now_s=now_s, nonce=nonce)
         self._channel: Channel | None = None
+        # Moves a busy session to a direct connection that bypasses the router.
         self._shortcut = Shortcut(Channel(now_s), target, now_s)
+        # The primary's address as a refusing server has named it, which is tried first.
         self._leader = ""
         self.callbacks = Callbacks(now_s)
         self.outstanding = 0
@@ -140,7 +143,7 @@ class Core:
         self.abort_count = 0
         self._abort_reason = ""
         self._is_cut_short = False
-        """The caller has not been told of the abort yet."""
+        """The transaction was aborted by an interruption, and the caller has not been told yet."""
         # The error of a COMMIT with an unknown outcome, which a repeated commit raises again.
         self._unknown_commit: OutcomeUnknown | None = None
         self.abandoned = AbandonedWrites(target)
@@ -376,6 +379,8 @@ class Core:
         self._unknown_commit = None
 
     def _settle(self, channel: Channel, deadline_s: float) -> Steps[Failure | None]:
+        """Have the primary end the sessions whose writes lost their response. Return a refusal."""
+
         def ask(sessions: list[bytes]) -> Steps[Done | Failure]:
             within_ms = max(0, int(1000 * SERVER_SHARE * (deadline_s - self._now_s())))
             return self._exchange(channel, Settle(self._number(), sessions, within_ms), deadline_s)
@@ -524,6 +529,7 @@ class Core:
         return self._channel
 
     def _drop(self, *, resets: bool = False) -> Steps[None]:
+        """Close the connection, which aborts any transaction. `resets` discards unsent data."""
         if self._channel is not None:
             self._forget()
             yield Close(resets)

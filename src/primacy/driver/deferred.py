@@ -49,6 +49,7 @@ CHECK_S = 0.5
 """For how long a check of the reads may hold the write lock."""
 
 _BUSY_SNAPSHOT = 517
+"""The result code SQLITE_BUSY_SNAPSHOT."""
 _OBJECTS = RunRequest(
     [Statement("SELECT group_concat(type || ' ' || name) FROM sqlite_schema", [[]])], is_read=True
 )
@@ -96,7 +97,7 @@ class DeferredTransaction:
             core.trace = trace
 
     def end(self, *, is_commit: bool) -> Steps[None]:
-        """This succeeds whatever has become of the server's transaction."""
+        """End the transaction. That succeeds whatever has become of the one on the server."""
         self._core.check_open()
         if not self._core.is_in_transaction:
             self._core.trace_sql("COMMIT" if is_commit else "ROLLBACK")
@@ -229,6 +230,7 @@ class DeferredTransaction:
         keeps_snapshot = self._held is Access.READ and self._commit_count is not None
         if not keeps_snapshot:
             yield from self._end_on_server()
+        # A request without statements only begins the transaction.
         done = yield from core.run(RunRequest((), access, is_read=True, is_deferred=True))
         self._held = Access.NONE
         # The count is exact only while the write lock is held.

@@ -26,7 +26,10 @@ KEEPALIVE_S = 5.0
 """One request takes the first connection this often, so that no proxy closes it as idle."""
 
 _unreachable_until_s: dict[Address, float] = {}
-"""Shared by all connections, so that a firewall that drops packets delays only one of them."""
+"""By address, until when no direct connection is tried after a timeout.
+
+All connections share it, so that a firewall that drops packets delays only one of them.
+"""
 
 
 class Shortcut:
@@ -56,6 +59,7 @@ class Shortcut:
             self.due_s = self._now_s() + KEEPALIVE_S
 
     def _open(self, address: Address) -> Steps[bool]:
+        """Make the router's socket the spare one, and connect directly. A failure undoes that."""
         yield Swap()
         try:
             if (yield from self._attach(address)):

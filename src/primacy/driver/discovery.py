@@ -12,6 +12,7 @@ PAUSE_MAX_S = 0.5
 PROBLEMS_SHOWN_MAX = 8
 
 SILENCE = "no answer came in time"
+"""The reason that is recorded for a host that has timed out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,8 +25,10 @@ class Next:
 
 @dataclass
 class HostSelector:
-    """Tries the hosts in turn, starting with the last good one. A primary that a replica names goes
-    first, once per round.
+    """Tries the hosts in turn, starting with the last good one.
+
+    A *round* tries each host once, and the pause between rounds doubles. A primary that a replica
+    names goes first, once per round.
     """
 
     hosts: tuple[Address, ...]

@@ -51,6 +51,7 @@ def _tables(ask: Ask, only: str) -> dict[bytes, tuple[Value, bool]]:
     """By folded name: the kind of each table or view, and whether it has rowids."""
     tables = {}
     for _, name, kind, _, without_rowid, *_ in ask("PRAGMA main.table_list"):
+        # A shadow table such as `docs_content` holds data of the virtual table `docs`.
         owner = str(name).rpartition("_")[0] if kind == "shadow" else name
         is_wanted = not only or _folded(only) == _folded(owner)
         if is_wanted and not str(name).startswith(("sqlite_", OWN_PREFIX)):
@@ -95,6 +96,7 @@ def _rows(ask: Ask, name: str, *, has_rowid: bool) -> Iterator[str]:
     info = list(ask(f"PRAGMA main.table_xinfo({table})"))
     columns = [quoted_name(str(column)) for _, column, *_, hidden in info if not hidden]
     rowid = _hidden_rowid(ask, table, info) if has_rowid else ""
+    # Rowids from 1 without gaps come back by themselves if the rows are inserted in order.
     if rowid:
         ((has_gaps,),) = ask(
             f"SELECT min({rowid}) <> 1 OR max({rowid}) <> count(*) FROM main.{table}"
@@ -138,6 +140,7 @@ def _bookkeeping(ask: Ask, tables: Collection[bytes]) -> Iterator[str]:
     for table, highest in rows_of("sqlite_sequence"):
         yield f"DELETE FROM sqlite_sequence WHERE name = {literal(table)};"
         yield f"INSERT INTO sqlite_sequence VALUES ({literal(table)}, {literal(highest)});"
+    # The first ANALYZE creates the table of statistics, and the second loads its new rows.
     if statistics := rows_of("sqlite_stat1"):
         yield "ANALYZE sqlite_master;"
         values = (f"({', '.join(map(literal, row))})" for row in statistics)

@@ -7,6 +7,9 @@ Exchange as Send and then Receive; `Unsolicited` if something had arrived before
 Swap     nothing
 Close    nothing
 Pause    nothing
+
+The driver's logic does no I/O itself, so that a blocking and an asyncio *runner* can share it.
+`Steps[T]` is such a generator with the result T, and `within_s` is an effect's time limit.
 """
 
 from collections.abc import Generator

@@ -143,6 +143,7 @@ _BY_BRANCH: dict[Branch, type[Error]] = {
     Branch.OUTCOME_UNKNOWN: OutcomeUnknown,
     Branch.CONFLICT: Conflict,
 }
+"""By the server's word on whether a retry is safe. `_BY_KIND` takes precedence."""
 
 _BY_PRIMARY_CODE: dict[int, type[Error]] = {
     2: InternalError,  # SQLITE_INTERNAL
@@ -163,6 +164,7 @@ def raised_by(failure: Failure) -> Error:
     if failure.hint == TEMPORARY_LOST:
         made = TemporaryObjectLost
     elif made is None:
+        # The low byte of an extended result code is its primary code.
         made = _BY_PRIMARY_CODE.get(failure.code & 0xFF, StatementRefused)
     return made(failure.what, hint=failure.hint, code=failure.code, name=failure.name)
 

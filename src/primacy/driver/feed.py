@@ -47,6 +47,7 @@ _WITHOUT_ROWS = (
     ' sqlite.logging = "row" and STORED instead of VIRTUAL columns.'
 )
 _INTERNAL_SQL = re.compile(r'(?:[A-Z]+ )+"?_primacy_')
+"""A statement on one of primacy's own tables, such as `CREATE TABLE _primacy_receipts`."""
 _ANSWERS: "msgspec.msgpack.Decoder[Page | Batch | Blocked | Gap]" = msgspec.msgpack.Decoder(
     Page | Batch | Blocked | Gap
 )
@@ -161,6 +162,7 @@ class ChangeFeed:
                 continue
             yield page
             after = page.position
+            # Only the first page sets the end.
             end = end or parse_position(page.newest).record
             is_whole = not page.pieces or page.pieces[-1].is_last
             if not self._follow and is_whole and parse_position(after).record >= end:
@@ -248,6 +250,7 @@ def _row_change(table: TableMap, row: images.Row) -> Change:
     names = table.columns
     values = row.values if isinstance(row, images.Insert) else row.old or ()
     image = dict(zip(names, values, strict=True))
+    # The key's column numbers: the primary key, or a column that is the rowid, or none.
     columns = table.primary or table.key or (() if table.alias is None else (table.alias,))
     key = {names[at]: values[at] for at in columns} or {"rowid": row.rowid}
     match row:

@@ -62,10 +62,13 @@ _INLINED = {"coalesce", "ifnull", "iif", "if", "likely", "unlikely", "likelihood
 """SQLite can compile these into instructions that do not name them."""
 _HAS_NO_PLAN = ("", "PRAGMA", "EXPLAIN", "VACUUM", "SAVEPOINT", "RELEASE", "ROLLBACK")
 _MISSING = re.compile(r"(?:(?:no such|unknown) (function|collation) ?\w*:|unsafe use of) ([^\s(]+)")
+"""SQLite's errors for a function or collation that it lacks or may not use there."""
 _CALL = re.compile(r"(\w+|->>?)\((-?\d+)\)")
+# The columns `opcode` and `p4` of EXPLAIN.
 _OPCODE, _OPERAND = 1, 5
 
 _LISTINGS: dict[str, tuple[float, frozenset[Row]]] = {}
+"""By cluster, when its functions and collations were listed, and that list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +118,7 @@ class ClientFunctions:
         self._distinct: list[ClientFunction] = []
         """The functions whose names the server does not have."""
         self._has_integer_floor = False
+        """Whether `math.floor` is registered as `floor`. See `with_integer_floor`."""
 
     def register_function(self, declaration: Function, code: object) -> None:
         """Note a function, unless the server can compute the same without calling back."""
@@ -314,7 +318,7 @@ class ClientFunctions:
 
 
 def _is_equivalent(code: object) -> bool:
-    """The server has the functions of Django and SQLAlchemy."""
+    """Whether the function is one of Django's or SQLAlchemy's, which the server has too."""
     return f"{getattr(code, '__module__', None)}.".startswith(_EQUIVALENT_MODULES)
 
 
@@ -390,7 +394,10 @@ def _is_in_plan(own: _Registration, plan: list[Row]) -> bool:
 
 
 def with_integer_floor(sql: str) -> str:
-    """SQLAlchemy registers `math.floor`, which returns an integer. SQLite's own keeps a REAL."""
+    """Wrap each call of `floor` in a cast to INTEGER.
+
+    SQLAlchemy registers `math.floor`, which returns an integer, whereas SQLite's own keeps a REAL.
+    """
     if "floor" not in sql.lower():
         return sql
     insertions = []

@@ -148,7 +148,7 @@ class Connector:
                 return ""
 
     def _log_in(self, channel: Channel, greeting: Greeting, *, deadline_s: float) -> Steps[str]:
-        """Return nothing on success, or the reason for a failure that another attempt may cure."""
+        """Return "" on success, or the reason for a failure that another attempt may cure."""
         target = self._target
         login = Login(
             VERSIONS.agree(greeting.version, greeting.newest),
@@ -184,6 +184,7 @@ class Connector:
         return ""
 
     def _refused(self, failure: Failure) -> str:
+        """Return the reason for a refused login, or raise it if no further attempt can help."""
         if failure.branch is Branch.REJECTED:
             if self._password == self._target.password:
                 raise raised_by(failure)

@@ -36,7 +36,9 @@ STALE_AFTER_MS = 5000
 
 REOPEN_EVERY_S = 0.25
 BUDGET_S = 0.01
+"""How long a local query may run before it is left to the server."""
 CATCH_UP_AFTER_READS = 16
+"""After this many misses in a row, the connection pauses for the copy to catch up."""
 CATCH_UP_PAUSES = 15
 CATCH_UP_PAUSE_S = 0.003
 CATCH_UP_EVERY_S = 0.5
@@ -67,6 +69,7 @@ class LocalReads:
         self._reader: QuickReader | None = None
         self._map: mmap.mmap | bytes = b""
         self._seen = b""
+        """The status file's bytes at the last check, and `_token` the connection's token then."""
         self._token = ""
         self._generation = 0
         self._until_s = self._reopen_s = self._catch_up_s = self._hurry_s = -math.inf
@@ -87,6 +90,7 @@ class LocalReads:
                 status = decode_status(self._map[:])
                 if status is None or status.generation != self._generation:
                     return False
+            # The token is raised only when a server is next asked, which saves a query here.
             self._core.update_token = self._update_token
             results.reset()
             results.columns = reader.query.columns
@@ -145,6 +149,7 @@ class LocalReads:
         if status.generation != self._generation or now_s >= until_s:
             self.close()  # The directory may have been replaced by a clone.
             return False
+        # A token's `place` is its index in the log, and is 0 if the connection has seen nothing.
         needed = token_in(self._core.token)
         applied = token_in(status.token)
         # Only a server can tell whether a transaction of an earlier epoch survived.
@@ -203,6 +208,7 @@ class LocalReads:
                 connection.execute(
                     "PRAGMA cache_size = -16384; SELECT 1 FROM sqlite_schema LIMIT 0"
                 )
+                # The directory may have been replaced between opening the two files.
                 if not os.path.samestat(os.fstat(file.fileno()), path.stat()):
                     return False
                 self._reader = QuickReader(

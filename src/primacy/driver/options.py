@@ -63,6 +63,7 @@ class Options:
         name = (_PRAGMAS | _INVERTED_PRAGMAS)[option]
         if name in QUERY_FLAGS and core.greeting is not None:
             core.require_private_state("this option")
+        # The pragma reaches the server with the next request, which the read below makes.
         core.set_pragmas({name: int(is_enabled != (option in _INVERTED_PRAGMAS))})
         yield from self._session.read_pragma(name)
 

@@ -41,7 +41,10 @@ def parameters_of(given: Given, sql: str = "") -> Parameters:
 
 
 def _named(given: Mapping[str, object], sql: str) -> Parameters:
-    """Sorted, because the server recognizes a repeated idempotent request by its bytes."""
+    """Convert a mapping, ignoring an unsupported value that the statement does not use.
+
+    The names are sorted, because the server recognizes a repeated idempotent request by its bytes.
+    """
     values = {}
     for name in sorted(given, key=str):
         try:
@@ -56,6 +59,7 @@ def _named(given: Mapping[str, object], sql: str) -> Parameters:
 
 
 def value_of(value: object, place: str) -> Value:
+    """Convert one parameter. `place` is its position or name, for error messages."""
     match value := _adapted(value):
         case None:
             return None
@@ -102,7 +106,10 @@ def _is_missing(value: object) -> bool:
 
 
 def _buffer_of(value: Any, place: str) -> bytes:
-    """An array is a BLOB. So is a NumPy integer in sqlite3, which no caller means."""
+    """Return the bytes of an array, or raise an error for any other value.
+
+    sqlite3 also stores a NumPy integer as a BLOB, but no caller means that.
+    """
     with suppress(TypeError, ValueError):
         if (buffer := memoryview(value)).ndim and hasattr(value, "__len__"):
             return buffer.tobytes()

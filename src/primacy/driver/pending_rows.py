@@ -12,6 +12,8 @@ from primacy.sqlwire.protocol import Parameters
 
 
 class PendingRows:
+    """`send` returns a generator that performs the request and gives the rows changed."""
+
     def __init__(self, send: Callable[[list[Parameters]], Steps[int]]) -> None:
         self.rows: list[Parameters] = []
         self.rowcount = 0
@@ -33,6 +35,6 @@ class PendingRows:
                 raise
 
     def _check(self) -> None:
-        """A failure ends `executemany` even if the iterator has caught it."""
+        """Raise an earlier failure again, to end `executemany` even if its iterator caught it."""
         if self._error is not None:
             raise self._error

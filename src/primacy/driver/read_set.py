@@ -32,7 +32,10 @@ _encode = msgspec.msgpack.encode
 
 
 def may_write(request: RunRequest) -> bool:
-    """`defer_foreign_keys` counts as a write, because it ends with the server's transaction."""
+    """Whether the request may write.
+
+    Setting `defer_foreign_keys` counts as a write, because it ends with the server's transaction.
+    """
     if request.is_read:
         return False
     return any(
@@ -69,7 +72,7 @@ class ReadSet:
         self.is_over_limit = False
         self._results: list[tuple[_Query, ReceivedRows]] = []
         self._latest: dict[_Query, tuple[_Query, ReceivedRows]] = {}
-        """The key is repeated so that all results of a query share one copy of its text."""
+        """By query, its first object and its latest result, so that results share one text."""
         self._repeated: ReceivedRows | None = None
         """The previous result of the last query, if that has run before."""
         self._size_bytes = 0
@@ -80,7 +83,7 @@ class ReadSet:
         return not (self._results or self.is_over_limit)
 
     def add(self, request: RunRequest, outcome: Done | StatementRefused, core: Core) -> None:
-        """An error such as "no such table" tells the program something too."""
+        """Record a query with its first page, or with its error, which the program has seen too."""
         self._fetching = None
         self._drop_repeated_result()
         if self.is_over_limit or request.is_internal or request.describe:
@@ -107,9 +110,10 @@ class ReadSet:
         self._latest[query] = query, result
 
     def _drop_repeated_result(self) -> None:
-        """A query can give another result on the same snapshot, for example if it reads a clock.
+        """Drop the last query's result if it equals the one that the same query gave before.
 
-        Both are kept then, so that any check fails.
+        A query can give another result on the same snapshot, for example if it reads a clock. Both
+        are kept then, so that any check fails.
         """
         earlier, self._repeated = self._repeated, None
         if earlier is not None:

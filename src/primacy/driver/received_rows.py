@@ -1,4 +1,8 @@
-"""Recognizes the part of a result that has been received, when its query runs again."""
+"""Recognizes the part of a result that has been received, when its query runs again.
+
+After a lost connection or snapshot, a query can be run again and continued, provided that it begins
+with the same rows. A `Done` is one page of rows, whose `cursor` is 0 on the last page.
+"""
 
 import hashlib
 from collections.abc import Callable
@@ -20,11 +24,11 @@ class ReceivedRows:
         self.row_count = 0
         self.is_complete = True
         self.calls_digest = 0
-        """Of the calls to the connection's functions, which can keep what is in no row."""
+        """A digest of the query's calls of the client's functions, which see values in no row."""
         self._hash = hashlib.sha256(_encode(heading))
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
-        # Encoding the rows together is faster. MessagePack puts the array's length before them.
+        # Encoding the rows together is faster. The array's header, of 1, 3 or 5 bytes, is cut off.
         length_bytes = 1 if len(rows) < 1 << 4 else 3 if len(rows) < 1 << 16 else 5
         self._hash.update(memoryview(_encode(rows))[length_bytes:])
         self.row_count += len(rows)

@@ -26,6 +26,7 @@ _STAY_READ_ONLY = RunRequest(
     [Statement("PRAGMA query_only = ON", [[]])], is_read=True, is_internal=True
 )
 _LISTING = re.compile(r"pragma (\w+ \. )?database_list( ;)*")
+"""The pragma, as its tokens in lower case with spaces between them."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class Database(os.PathLike[str]):
         *("timeout", "detect_types", "isolation_level", "check_same_thread", "factory"),
         *("cached_statements", "uri", "autocommit"),
     )
-    """Those of `sqlite3.connect` after the database, in order."""
+    """The arguments of `sqlite3.connect` after the database, in order."""
 
     target: Target = field(repr=False)
     name: str
@@ -69,7 +70,10 @@ class RedirectedFile:
             core.set_pragmas({"query_only": 1})
 
     def run(self, request: RunRequest) -> Steps[Done]:
-        """With `mode=ro`, the program cannot turn `query_only` off."""
+        """Send a request, adapting VACUUM INTO and `database_list`.
+
+        With `mode=ro`, it first turns `query_only` on again if the program has turned it off.
+        """
         core = self._core
         if self._is_read_only and not core.state.pragmas.get("query_only"):
             return self._run_read_only(request)

@@ -10,7 +10,7 @@ from primacy.sqlwire.protocol import Done, Row
 
 
 class Results:
-    """The defaults are class attributes, because one of these is created for every query."""
+    """One is created for every query, so its defaults are class attributes, which cost nothing."""
 
     columns: list[str] | None = None
     types: list[str | None] | None = None
@@ -20,6 +20,7 @@ class Results:
     cursor = 0
     """The server's number for the remaining rows, or 0 if all have arrived."""
     generation = 0
+    """The number of the network connection on which `cursor` is valid."""
     deferred_error: Error | None = None
     """Why the remaining rows will not arrive. Every further fetch raises it."""
     resumable: tuple[RunRequest, ReceivedRows] | None = None
@@ -42,6 +43,7 @@ class Results:
         self.rows.clear()
 
     def take(self, done: Done, *, generation: int) -> None:
+        """Take a statement's response, which has its columns and its first page of rows."""
         self.columns = done.columns
         self.cursor = done.cursor
         self.generation = generation

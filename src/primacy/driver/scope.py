@@ -1,4 +1,8 @@
-"""Shares read-your-writes tokens between all connections that one web request uses."""
+"""Shares read-your-writes tokens between all connections that one web request uses.
+
+A *token* names a transaction, and a read waits until its connection's token is visible on the
+server. Raising one connection's token to another's therefore lets it see the other's writes.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +13,8 @@ from primacy.sqlwire.tokens import later
 
 
 class Holder(Protocol):
+    """A connection, with the name of its cluster and its token."""
+
     cluster: str
     token: str
 
@@ -20,8 +26,10 @@ class TokenScope:
         self._tokens = dict(tokens)
         self._holders: set[Holder] = set()
         self._lent: dict[Holder, tuple[str, str]] = {}
+        """For each connection whose token was raised: its own token, and the one it was given."""
 
     def join(self, holder: Holder) -> None:
+        """Add a connection, and raise its token to the scope's newest token for its cluster."""
         self._holders.add(holder)
         newest = self.tokens()[holder.cluster]
         if newest != holder.token:
@@ -30,12 +38,16 @@ class TokenScope:
             holder.token = newest
 
     def tokens(self) -> dict[str, str]:
+        """Return the newest token of each cluster, including those that the connections hold."""
         for holder in list(self._holders):
             self._tokens[holder.cluster] = later(holder.token, self._tokens.get(holder.cluster, ""))
         return self._tokens
 
     def close(self) -> None:
-        """A token of a lost transaction must not stay on a pooled connection."""
+        """Give each connection its own token back, unless it has seen a newer one meanwhile.
+
+        A lent token may name a transaction that was lost, and must not stay on a pooled connection.
+        """
         for holder, (own, lent) in list(self._lent.items()):
             if holder.token == lent:
                 holder.token = own

@@ -71,6 +71,7 @@ from primacy.sqlwire.tokens import created_ms_of
 ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 _NO_BEGIN = Access.NONE
 _PARTS = "executemany_in_parts"
+"""The name of the savepoint of `_execute_in_parts`."""
 
 
 class Session:
@@ -454,6 +455,7 @@ class Session:
         if not done.cursor:
             return
         self._open = self._watched(results, done.cursor)
+        # Losing a transaction that has written aborts it, so its queries cannot be continued.
         survives_loss = self.core.is_deferred or not done.is_in_transaction
         if request is not None and request.is_read and survives_loss:
             received = ReceivedRows(done.columns)

@@ -14,6 +14,7 @@ from primacy.sqlwire.protocol import Parameters
 
 class Classified(NamedTuple):
     word: str
+    """The first keyword, in upper case."""
     is_read: bool
     control: tuple[Control, str] | None
     """Its effect on the transaction, and the name of its savepoint."""
@@ -22,12 +23,13 @@ class Classified(NamedTuple):
 
 
 def classify(sql: str) -> Classified:
-    """Raises `ProgrammingError` if `sql` is not one statement of valid text."""
+    """Classify a statement, with a cache. Raises `ProgrammingError` unless it is one valid text."""
     is_short = type(sql) is str and len(sql) <= REMEMBERED_CHARS_MAX
     return _remembered(sql) if is_short else _classify(sql)
 
 
 def text_to_send(sql: str, parameters: Parameters) -> str:
+    """Return `sql`, changed to hide primacy's tables unless a parameter names one of them."""
     schema_query = classify(sql).schema_query
     return schema_query if schema_query and not names_own_table(parameters) else sql
 
@@ -51,6 +53,7 @@ def _control_of(sql: str) -> tuple[Control, str] | None:
 
 
 def sqlite_error(what: str, hint: str) -> StatementRefused:
+    """Return an error with SQLite's general result code, as a file would give it."""
     return StatementRefused(what, hint=hint, code=1, name="SQLITE_ERROR")
 
 

@@ -20,6 +20,7 @@ else:
     except ImportError:  # Python can be built without it.
         IS_PRESENT = False
 
+        # Stands in for the module. Any other attribute is a new class that can serve as a base.
         class _Placeholders:
             def __init__(self) -> None:
                 self.adapters = {}

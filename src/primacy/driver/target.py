@@ -23,6 +23,7 @@ URL_HINT = (
     " special characters in the password."
 )
 _AT_IN_OPTION_NAME = re.compile(r"(?:^|&)[^=&]*@")
+"""An `@` in an option's name, which shows that the `?` before it was part of a password."""
 
 
 class Wanted(Enum):
@@ -79,6 +80,7 @@ class Target:
 def target_of(url: str, **options: object) -> Target:
     """Parse a URL, whose options `options` override. Raises `InterfaceError` if invalid."""
     # `urlsplit` does not support host lists, and newer versions reject [::1] in one.
+    # The groups are the login with the hosts, the path, and the options.
     url_parts = re.fullmatch(
         rf"(?:sqlite\+)?{SCHEME}://([^/?#]+)([^?#@]*)(?:\?([^#]*))?(?:#[^@]*)?", url
     )
@@ -183,6 +185,7 @@ def _milliseconds(value: object) -> int:
 def _address(text: str) -> Address:
     if text.startswith("["):
         host, end, port = text[1:].partition("]")
+        # Without the closing bracket, the invalid port "?" makes the check below fail.
         port = port.removeprefix(":") if end else "?"
     elif text.count(":") > 1:
         host, port = text, ""

@@ -9,12 +9,16 @@ from primacy.sqlwire.keywords import SQLITE
 from primacy.sqlwire.protocol import Parameters, Statement
 
 _TOKENS = re.compile(rf"{SQLITE.not_code} | \w[\w$]* | (\?\d* | [:@$]\w+)", re.S | re.X)
+"""Captures a parameter. Strings, comments and words are matched only to skip them."""
 
 
 def tracer(
     callback: Callable[[str], object], level: Callable[[], str | None]
 ) -> Callable[[Sequence[Statement]], None]:
-    """`level` returns the isolation level, which sqlite3 shows after BEGIN."""
+    """Return a function that passes each execution to `callback`, with its values filled in.
+
+    `level` returns the isolation level, which sqlite3 shows after BEGIN.
+    """
 
     def trace(statements: Sequence[Statement]) -> None:
         for statement in statements:
@@ -27,6 +31,7 @@ def tracer(
 
 
 def _expand(sql: str, parameters: Parameters) -> str:
+    """Replace the parameters with literals. As in SQLite, a new one takes the next number."""
     numbers: dict[str, int] = {}
     highest = 0
 

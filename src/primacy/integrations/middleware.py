@@ -20,12 +20,14 @@ from primacy.driver.scope import token_scope
 COOKIE = "primacy_token"
 HEADER = "Primacy-Token"
 MAX_AGE_S = 60
-"""By then, a replica that still lacks the write is no longer given reads."""
+"""How long a token lasts. By then, a replica that still lacks the write gets no reads."""
 
 _COOKIE = re.compile(rf"(?:^|[;,]\s*){COOKIE}=([^;,]*)")
 
 
 class _Signer:
+    """Encodes the tokens, by cluster, as `PAYLOAD.SIGNATURE`. The payload is JSON in base64."""
+
     def __init__(self, secret: str, clock: Clock | None) -> None:
         if not secret:
             raise ValueError("the middleware needs a secret that all application servers share")
@@ -41,6 +43,7 @@ class _Signer:
         return tokens if self._clock.wall_s() < expires_s else {}
 
     def headers(self, before: dict[str, str], after: dict[str, str]) -> list[tuple[str, str]]:
+        """Return the headers that give the client its new tokens, or none if they are unchanged."""
         if after == before:
             return []
         content = json.dumps([int(self._clock.wall_s()) + MAX_AGE_S, after])

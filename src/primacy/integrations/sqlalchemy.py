@@ -28,7 +28,7 @@ from primacy.driver.retry import TIMEOUT_S, Attempts, claim, claim_async, unless
 
 
 class _Compiler(SQLiteCompiler):
-    """With `sqlite://`, SQLAlchemy replaces `floor` by a function that returns an integer."""
+    """Makes `floor` return an integer, as the function does that `sqlite://` registers."""
 
     def visit_floor_func(self, function: Any, **options: Any) -> str:
         return f"CAST(floor{self.function_argspec(function, **options)} AS INTEGER)"
@@ -81,6 +81,11 @@ class PrimacyDialect(SQLiteDialect):
         return driver.connect(url, **{"factory": ConnectionAsSqlite3, **options})
 
     def on_connect(self) -> Callable[[Any], None]:
+        """Let the pool's connections share their record of writes whose response was lost.
+
+        A read on any of them then waits until the outcome of such a write is certain.
+        """
+
         def join_pool(dbapi_connection: Any) -> None:
             connection = self.get_driver_connection(dbapi_connection)
             connection._sql_session.core.abandoned.join_pool()  # noqa: SLF001 - our driver.
@@ -137,6 +142,7 @@ def _report_lost_flush(session: Session) -> None:
     transaction passes for active instead, so the block tries to commit it, which raises.
     """
     cause = getattr(sys.exception(), "orig", None)
+    # `NOT_APPLIED` is the hint of the errors that a SQLite file would have given too.
     if isinstance(cause, driver.Error) and cause.hint != NOT_APPLIED:
         lost: Any = session.get_nested_transaction() or session.get_transaction()
         lost._transaction_is_active = lambda: not lost._transaction_is_closed()  # noqa: SLF001 - there is no public hook.
@@ -293,6 +299,7 @@ def _check_active(unit: Any) -> None:
 
 
 def _begin(connection: Connection) -> Any:
+    """Begin a transaction unless one is open, and return the driver's connection."""
     if not connection.connection.in_transaction:
         connection.exec_driver_sql("BEGIN")
     return connection.connection.driver_connection

@@ -74,10 +74,12 @@ SELECT name, origin, lineage, baseline,
     (SELECT json_group_array(name) FROM {SETTINGS} WHERE kind = '{OLDER_SITE}'),
     conflicts - cleared
 FROM {SITE}"""
+"""One row with the fields of `SiteState`. Its mappings and sets are in JSON."""
 _CONFLICTS = f"""
 SELECT id, data FROM {CONFLICTS} WHERE id IN (
     SELECT id FROM {CONFLICTS} WHERE part = 0 AND tbl = coalesce(?, tbl) ORDER BY id DESC LIMIT ?)
 ORDER BY id DESC, part"""
+"""The newest conflict records, of one table or of all. A large record has several parts."""
 _WITHHELD_ROWS = f"FROM {WITHHELD} WHERE tbl NOT GLOB '{OWN}*'"
 _WITHHELD_CONFLICTS = f"""
 SELECT id, data FROM {CONFLICTS} WHERE id IN (
@@ -94,6 +96,7 @@ class SiteState(msgspec.Struct, frozen=True):
     """Identifies the contents at the time of the first link. Linked sites must agree on it."""
     positions: Positions
     sites: dict[int, str]
+    """By origin, the name of its site."""
     cursors: dict[str, str]
     """How far each peer's change feed has been read."""
     conflicts: int
@@ -300,12 +303,16 @@ class Site:
                 answers[sha256(data).digest()] = self._callbacks.answer(question)
 
     def _call(self, request: Request) -> Reply:
+        """Send a request to the server's merge code, which is called as a SQL function.
+
+        If the server could not go on, the reply's `stopped` has the reason, the message and a hint.
+        """
         self._lift_time_limit()
         ((reply,),) = self._connection.execute(SITE_CALL, (encode(request),))
         return from_msgpack(reply, Reply)
 
     def _lift_time_limit(self) -> None:
-        """What another site has committed must be merged, however long it takes."""
+        """Raise the time limit once, since another site's commit must be merged however slowly."""
         if self._has_time_limit:
             self._connection.execute(f"PRAGMA {TIME_LIMIT} = {TIME_LIMIT_MAX_S}")
             self._has_time_limit = False

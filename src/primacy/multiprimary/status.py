@@ -1,4 +1,8 @@
-"""The state of a site's links, for `primacy link status`, the dashboard and the metrics."""
+"""The state of a site's links, for `primacy link status`, the dashboard and the metrics.
+
+A *site* is a cluster that accepts writes, and a *link* brings another site's changes to it. The
+configured links come from the `SiteRecord`, and their state from the primary's latest `Report`.
+"""
 
 import msgspec
 
@@ -31,6 +35,10 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def site_status(store: Store, wall_s: float, *, is_serializable: bool = False) -> SiteStatus:
+    """Read the status. Links are "unknown" if the report is missing or too old at `wall_s`.
+
+    With `is_serializable`, the store may answer from its local copy, without asking its leader.
+    """
     site, _ = await read(store, SITE_KEY, SiteRecord, is_serializable=is_serializable)
     if site is None:
         return SiteStatus()

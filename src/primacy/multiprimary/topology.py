@@ -2,6 +2,9 @@
 
 A site's log also holds what it has received from others, so any source will do for any origin, and
 changing sources needs no coordination.
+
+A *site* is a cluster that accepts writes. In a mesh, it reads from all others. In a star, the hub
+reads from all others, and they read from the hub.
 """
 
 from collections.abc import Collection
@@ -23,6 +26,7 @@ def sources(site: SiteRecord, failing: Collection[str]) -> list[str]:
         case "star":
             return [name for name in names if site.hub in (site.name, name)]
         case "ring":
+            # Go backwards around the ring. For the site c, that gives b, a, e, d.
             nearest = sorted(names, key=lambda name: (name < site.name, name), reverse=True)
             working = next((at for at, name in enumerate(nearest) if name not in failing), None)
             return nearest if working is None else nearest[: working + 1]

@@ -1,4 +1,8 @@
-"""Compares sites by checksum, once they have applied the same changes."""
+"""Compares sites by checksum, once they have applied the same changes.
+
+A *site* is a cluster that accepts writes. Its *positions* say which changes it has applied, and its
+`Fingerprint` has those and its tables' checksums from one snapshot.
+"""
 
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -54,6 +58,7 @@ def compare(prints: Mapping[str, Fingerprint]) -> Comparison:
 
 
 def _differences(sites: list[Mapping[str, object]]) -> list[str]:
+    """Return the names whose values are not the same at all sites."""
     names = sorted({name for each in sites for name in each})
     return [name for name in names if any(each.get(name) != sites[0].get(name) for each in sites)]
 
@@ -81,6 +86,8 @@ async def verify(
 
 
 def _at_each(urls: Mapping[str, str], read: Callable[[str], T]) -> dict[str, T]:
+    """Call `read` with each site's URL in parallel, and return the results by site."""
+
     def named(site: str) -> T:
         try:
             return read(urls[site])

@@ -101,5 +101,5 @@ class Gap(msgspec.Struct, frozen=True, array_like=True, tag="gap"):
     """Sent instead of a page if the feed cannot continue from the position."""
 
     is_purged: bool
-    """True if the log no longer goes back that far, and false if it never had the position."""
+    """True if the log no longer goes back that far, and false if it has another history."""
     what: str

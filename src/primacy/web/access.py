@@ -20,11 +20,12 @@ Refusal = tuple[HTTPStatus, str, str]
 @dataclass(frozen=True, slots=True)
 class Access:
     token: str | None = field(repr=False)
+    """The token from `api.token_file`, or None if that is not configured."""
     is_loopback: bool
     """Whether the API listens only on loopback, where a token is optional."""
     reads_need_token: bool = False
     read_tokens: Callable[[], Tokens] = Tokens
-    """Returns the current result of `primacy token`."""
+    """Returns the named and the revoked tokens, which `primacy token` manages in the store."""
 
     def read_refusal(self, authorization: str | None, host: str | None) -> Refusal | None:
         """Like `refusal`, for a request that changes nothing."""
@@ -71,8 +72,9 @@ class Access:
             )
         secret = given[len(BEARER) :].strip()
         try:
+            # Without the list no token is accepted, because any of them may have been revoked.
             tokens = self.read_tokens()
-        except FileNotFoundError:  # Here and below, the token may have been removed.
+        except FileNotFoundError:
             return (
                 HTTPStatus.SERVICE_UNAVAILABLE,
                 "this node has not reached the store yet, so it does not know the valid tokens",

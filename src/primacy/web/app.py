@@ -62,6 +62,7 @@ class Api:
         events: Sink,
         logs: LogReader | None = None,
     ) -> None:
+        # Without a reader, the request for logs answers that this server keeps none.
         self._logs = LOGS if logs is None else served_from(logs)
         self._context = context
         self._collector = collector
@@ -140,6 +141,7 @@ class Api:
         return as_response(verdict, status)
 
     async def _facts_for(self, check: Check) -> Facts:
+        """Collect the node's state, asking the router or the store only if `check` needs it."""
         if check is Check.ROUTER:
             return await self._collector.facts_with_router()
         if check is Check.READINESS or (check is Check.LIVENESS and self._collector.is_witness):
@@ -164,6 +166,7 @@ class Api:
         return Response(self._document, media_type=JSON)
 
     def _of_bug(self, request: Request, error: Exception) -> Response:
+        """Log an unexpected exception, and answer with status 500."""
         self._events(Event("api-failed", {"path": path_of(request), "reason": repr(error)}))
         problem = Problem(
             error=f"this is a bug in primacy: {type(error).__name__}: {error}",

@@ -1,4 +1,8 @@
-"""Collect a node's `Facts` from its agent, deadline page, store member and router."""
+"""Collect a node's `Facts` from its agent, deadline page, store member and router.
+
+The store is read with `is_serializable`, which takes the local member's copy without asking the
+leader. Whatever the member does not return in time is None.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -58,7 +62,10 @@ class FactCollector:
         member: Store,
         clock: Clock,
     ) -> None:
-        """`member` is a store client that connects only to this node's member."""
+        """`member` is a store client that connects only to this node's member.
+
+        `snapshots` holds what the agent last observed, and `count` returns its process's counters.
+        """
         self._node = node
         self._snapshots = snapshots
         self._count = count
@@ -155,6 +162,7 @@ class PageFactsReader:
             except Unavailable:
                 return PageFacts()
         page = self._reader.read()
+        # A page from before the last reboot has a deadline on a clock that no longer runs.
         if page.boot != self._boot:
             return PageFacts(state="closed", epoch=page.epoch)
         # Read the clock after the page, so that a stall in between cannot extend the deadline.

@@ -31,6 +31,7 @@ class LimitedProtocol(H11Protocol):
     _late: asyncio.TimerHandle | None = None
     _stuck: asyncio.TimerHandle | None = None
     quiet_since_s = 0.0
+    """The loop's time when the connection was made or its last response was completed."""
 
     @property
     def is_quiet(self) -> bool:
@@ -69,6 +70,7 @@ class LimitedProtocol(H11Protocol):
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
+        # h11 calls the client idle until the headers of its next request are complete.
         if self.conn.their_state is not h11.IDLE:
             self._disarm()
         elif self._late is None:
@@ -91,6 +93,7 @@ class LimitedProtocol(H11Protocol):
         super().connection_lost(exc)
 
     def _arm(self) -> None:
+        """Start the timer for the request's headers."""
         self._late = self.loop.call_later(HEAD_WITHIN_S, self._close)
 
     def _disarm(self) -> None:
@@ -99,6 +102,7 @@ class LimitedProtocol(H11Protocol):
             self._late = None
 
     def _close(self) -> None:
+        """Close the connection if the headers are still incomplete when their timer expires."""
         self._late = None
         if not self.transport.is_closing() and self.conn.their_state is h11.IDLE:
             self.transport.close()

@@ -23,7 +23,10 @@ class DrainingServer(uvicorn.Server):
     """Serves until `stop`. It leaves signals to its caller, and does not poll while idle."""
 
     def __init__(self, config: uvicorn.Config, has_work: Callable[[], bool] = bool) -> None:
-        """`has_work` tells whether clients depend on this process between their requests."""
+        """`has_work` tells whether clients depend on this process between their requests.
+
+        The default, `bool`, always returns False.
+        """
         super().__init__(config)
         self._loop = asyncio.get_running_loop()
         self._has_work = has_work
@@ -47,7 +50,9 @@ class DrainingServer(uvicorn.Server):
             self._loop.call_soon_threadsafe(begin)
 
     async def main_loop(self) -> None:
-        while not await self.on_tick(0) and not self._stopping.is_set():  # It sets the Date header.
+        """Replace uvicorn's loop: wait for `stop`, close the listeners, and let clients finish."""
+        # `on_tick(0)` refreshes the Date header, and returns whether uvicorn wants to exit.
+        while not await self.on_tick(0) and not self._stopping.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(1.0):
                     await self._stopping.wait()
@@ -60,6 +65,7 @@ class DrainingServer(uvicorn.Server):
             await asyncio.sleep(POLL_S)  # noqa: TID251 - the connections use the loop's time.
 
     def _is_needed(self, began_s: float) -> bool:
+        """Whether a client may still use this server, which began to drain at `began_s`."""
         now_s = self._loop.time()
         if now_s - began_s < min(self._idle_s, HANDSHAKE_S) or self._has_work():
             return True

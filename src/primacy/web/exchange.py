@@ -37,6 +37,8 @@ JSON = "application/json"
 
 
 class Refused(HTTPException):
+    """An HTTP error with a hint for the user."""
+
     def __init__(self, status: HTTPStatus, error: str, hint: str) -> None:
         headers = {"WWW-Authenticate": "Bearer"} if status is HTTPStatus.UNAUTHORIZED else None
         super().__init__(status, detail=error, headers=headers)
@@ -110,6 +112,7 @@ def as_response(answer: msgspec.Struct, status: HTTPStatus = HTTPStatus.OK) -> R
 
 
 def of_error(_request: Request, error: Exception) -> Response:
+    """Starlette's exception handler for `PrimacyError`."""
     if not isinstance(error, PrimacyError):
         raise error
     return as_response(Problem(error=error.what, hint=error.hint), _status_of(error))
@@ -130,6 +133,7 @@ def _status_of(error: PrimacyError) -> HTTPStatus:
 
 
 def of_http_error(_request: Request, error: Exception) -> Response:
+    """Starlette's exception handler for `Refused` and for its own errors, such as 404."""
     if not isinstance(error, HTTPException):
         raise error
     hint = error.hint if isinstance(error, Refused) else "See /openapi.json."
@@ -145,11 +149,13 @@ def path_of(request: Request) -> str:
 
 
 def lag_of(request: Request) -> LagMax | None:
+    """Return a health check's limit on the replica's lag, or None if the request sets none."""
     text = request.query_params.get("lag")
     return None if text is None else lag_max(text)
 
 
 def mode_of(request: Request) -> Mode:
+    """Return whether lag counts what the replica has applied or, for `write`, received."""
     match request.query_params.get("mode", "apply"):
         case "apply":
             return "apply"
@@ -171,6 +177,7 @@ def check_filters(request: Request, check: Check) -> None:
 
 
 def wants_streaming(request: Request) -> bool:
+    """Whether the request requires that the replica is receiving and applying the log."""
     state = request.query_params.get("replication_state")
     if state not in (None, "streaming"):
         raise Rejected("this replication_state is not supported", hint="Use streaming.")

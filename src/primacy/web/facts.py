@@ -26,7 +26,7 @@ class PageFacts:
     """The deadline page, read just now."""
 
     state: str = "absent"
-    """absent, closed, armed or open."""
+    """absent (no page exists), closed, armed (writes are not enabled yet) or open."""
     epoch: int = 0
     left_s: float = 0.0
     """The time until the deadline, or 0 if it has passed or none is set."""
@@ -66,13 +66,16 @@ class Facts:
     position_unit: PositionUnit = "transactions"
     snapshot_age_s: float = 0.0
     placement: Placement = field(default_factory=Placement)
+    """The node's configured place in the cluster, such as its purpose and its delay."""
     objectives: Objectives = field(default_factory=Objectives)
     findings: Sequence[Finding] = ()
+    """The doctor's latest findings, which only the primary computes."""
     vitals: Vitals | None = None
     """The agent's latest measurements of its host and database."""
     data_node_count: int | None = None
     backup: BackupState | None = None
     comparison: Summary | None = None
+    """The latest comparison of the nodes' data."""
     page: PageFacts = field(default_factory=PageFacts)
     store: StoreStatus | None = None
     """The local member's status, or None if it was not requested or not received."""
@@ -123,6 +126,7 @@ class Facts:
 
     @property
     def is_in_sync_set(self) -> bool:
+        """Whether the sync set names this node with its present copy of the data."""
         if self.snapshot is None or self.snapshot.view.store.durability is None:
             return False
         view = self.snapshot.view
@@ -144,7 +148,7 @@ class Facts:
         distance = self.behind(is_received=is_received)
         if distance is None or self.position_unit == "transactions":
             return distance
-        return -(-distance // BYTES_PER_TRANSACTION)
+        return -(-distance // BYTES_PER_TRANSACTION)  # Rounded up.
 
     def behind(self, *, is_received: bool = False) -> int | None:
         """Return the lag in applying (or receiving) the primary's log, in position units.

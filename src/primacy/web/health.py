@@ -153,6 +153,7 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
         case Check.READINESS:
             if facts.is_primary:
                 return _not_voting(facts)
+            # A delayed replica lags on purpose, so it has no default limit.
             usual = None if facts.placement.delay_s else READY_LAG_MAX
             reason = _not_following(facts) or _too_far_behind(facts, lag or usual, mode)
             return reason or _not_voting(facts)
@@ -163,6 +164,7 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
 
 
 def _wrong_tag(facts: Facts, tag: str) -> str:
+    """A replica that is reserved for a purpose, such as backups, passes only with that tag."""
     own = facts.placement.purpose
     if own == tag:
         return ""
@@ -185,6 +187,7 @@ def _not_replica(facts: Facts) -> str:
     if not facts.is_running or facts.snapshot is None:
         return _not_running(facts)
     store = facts.snapshot.view.store
+    # The node's data has been marked as damaged or different from the other copies.
     if store.is_wrong(facts.node):
         return describe(store.suspects[facts.node])
     replication = facts.snapshot.view.engine.replication

@@ -16,6 +16,7 @@ LAG_MAX = 10**15
 """The largest accepted limit in bytes."""
 
 _AMOUNT = re.compile(r"([0-9]{1,15})\s?([a-zA-Z]{0,3})", re.ASCII)
+"""A number and an optional unit, as in `10MB` or `5 s`."""
 _BYTES = {"": 1, "b": 1, "kb": 1 << 10, "mb": 1 << 20, "gb": 1 << 30, "tb": 1 << 40}
 _SECONDS = {"ms": 0.001, "s": 1.0, "min": 60.0}
 _TRANSACTIONS = "tx"

@@ -37,6 +37,7 @@ LogReader = Callable[[LogsQuery], LogsAnswer]
 
 
 async def _without_files(_call: Call, _query: LogsQuery) -> LogsAnswer:
+    """The default implementation of `LOGS`. An agent replaces it through `served_from`."""
     raise NotFound("no logs are kept here", hint="Ask the HTTP API of the node itself.")
 
 

@@ -30,6 +30,7 @@ CHANGE_KINDS = ("bootstrap", "failover", "switchover", "restart")
 PAGE_STATES = ("absent", "closed", "armed", "open")
 
 Sample = tuple[Sequence[str], float]
+"""The values of a metric's own labels, and the measurement."""
 
 
 def exposition(facts: Facts) -> bytes:
@@ -40,6 +41,8 @@ def exposition(facts: Facts) -> bytes:
 
 
 class _Families(Collector):
+    """Presents finished metrics as the collector that the Prometheus client expects."""
+
     def __init__(self, made: Iterable[Metric]) -> None:
         self._made = list(made)
 
@@ -316,6 +319,7 @@ def _of_router(make: _MetricFactory, router: RouterStatus | None) -> Iterator[Me
 
 
 def _of_view(make: _MetricFactory, view: View) -> Iterator[Metric]:
+    """The cluster's state in the store, as this node last read it."""
     store = view.store
     record = store.durability
     yield make.gauge("epoch", "The newest epoch that was claimed.", store.epoch)
@@ -447,6 +451,7 @@ def _of_links(make: _MetricFactory, site: SiteStatus) -> Iterator[Metric]:
 def _of_history(
     make: _MetricFactory, history: Sequence[HistoryRecord], forgotten: HistoryTotals
 ) -> Iterator[Metric]:
+    """Count the changes of primary. `forgotten` sums up the records that were pruned."""
     totals = forgotten.including(history)
     counts = dict.fromkeys(CHANGE_KINDS, 0) | totals.changes
     yield make.counters(
@@ -484,6 +489,7 @@ def _of_comparison(make: _MetricFactory, facts: Facts, view: View) -> Iterator[M
     summary = facts.comparison
     own = summary.nodes.get(facts.node) if summary else None
     if own is not None and view.engine.incarnation not in (None, own.incarnation):
+        # The result concerns an earlier copy of the data, which has been replaced since.
         own = None
     member = summary.members.get(facts.node) if summary else None
     yield make.gauge(

@@ -62,7 +62,9 @@ REFUSALS = {
     "503": "The store has no majority, or a node is unreachable or unhealthy.",
 }
 HEALTH_ANSWERS = {"200": "yes", "503": "no", "400": "unclear"}
+"""The name of the shared response for each status code of a health check."""
 SILENT_ANSWERS = {"200": "silentYes", "503": "silentNo", "400": "silentUnclear"}
+"""The same for HEAD and OPTIONS, whose responses have no body."""
 
 
 def document() -> Tree:

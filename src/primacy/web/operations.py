@@ -73,6 +73,7 @@ class Operations:
         )
 
     def _refuse(self, request: Request, refusal: Refusal | None) -> None:
+        """Log the refusal and raise it as `Refused`. None means that the request is allowed."""
         if refusal is not None:
             status, error, hint = refusal
             self.events(Event("api-refused", {"path": path_of(request), "reason": error}))

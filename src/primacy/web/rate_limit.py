@@ -24,6 +24,7 @@ class RateLimiter:
         self._per_s = per_s
         self._burst = burst
         self._next_s = clock.now_s()
+        """The earliest time of the next request. It lags behind the clock by at most one burst."""
         self._queue = asyncio.Lock()
 
     @property

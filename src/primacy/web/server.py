@@ -79,7 +79,8 @@ class ApiServer:
         """
         while True:
             reason = await self._serve_once(listener)
-            listener = kept_listeners.take("api")  # A copy that would hold the port.
+            # A copy of the socket, kept for `exec`, would block the port, so it is used instead.
+            listener = kept_listeners.take("api")
             self._events(Event("api-stopped", {"listen": str(self._listen), "reason": reason}))
             await self._clock.sleep(RESTART_AFTER_S)
 
@@ -137,13 +138,17 @@ class _ServerInstance:
             on_end(reason)
 
     def stop(self) -> None:
-        """May be called from any thread."""
+        """Ask the server to drain its connections and exit. Any thread may call this."""
         self._is_stopped = True
         if self._server is not None:
             self._server.stop(within_s=DRAIN_WITHIN_S, idle_s=DRAIN_IDLE_S)
 
     def _protocol(self, **arguments: Any) -> asyncio.Protocol:  # Any: uvicorn's own arguments.
-        """Called by uvicorn for each connection, always with the same arguments."""
+        """Create a connection's protocol: HTTP, inside TLS if configured, inside a filter.
+
+        The filter drops the requests that arrived while this process was frozen. uvicorn always
+        passes the same arguments, so the factory is built once.
+        """
         if self._accept is None:
             http = partial(LimitedProtocol, **arguments)
             secured = self._network.secured(http, admit=Admit.CLIENTS, events=self._events)
@@ -151,7 +156,7 @@ class _ServerInstance:
         return self._accept()
 
     async def _serve(self, listener: socket.socket) -> None:
-        freeze_watch()  # A freeze before the first connection must be noticed too.
+        freeze_watch()  # Start to detect freezes of this process before the first connection.
         with listener:
             async with self._build() as app:
                 self._server = DrainingServer(_settings(RateLimited(app, self._clock)))

@@ -42,6 +42,7 @@ from primacy.runtime.features import Level
 FIRST_PAGE_S = 3.0
 """A router that has not begun to answer by then counts as silent."""
 NEXT_PAGE_S = 12.0
+"""The longest wait for a further page, counted from the last one of any router."""
 POLL_S = 0.05
 
 
@@ -94,7 +95,10 @@ async def read_sessions(context: ControlContext) -> SessionsAnswer:
 
 
 async def examine_stored_code(store: Store, clock: Clock) -> None:
-    """Have the primary's router renew its record of the code that blocks moves, if it can."""
+    """Have the primary's router examine the database's stored code again, ignoring errors.
+
+    The router records which of that code prevents it from moving a session to another server.
+    """
     with suppress(PrimacyError):
         await require_level(store, Level.V5, "examining stored code")
         if primary := (await read(store, PRIMARY_KEY, PrimaryRecord))[0]:

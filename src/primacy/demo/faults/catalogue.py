@@ -27,6 +27,7 @@ class Fault:
     name: str
     run: Run
     need: str = ""
+    """`NETWORK` or `DISK` if the fault needs to cut links or fill a disk, and otherwise empty."""
     is_pairable: bool = True
     """Whether it can run together with another fault. One that waits for recovery cannot."""
 

@@ -35,11 +35,13 @@ class FaultContext:
     clock: Clock
     rng: random.Random
     narrate: Narrate
+    """Prints a line of the timeline, given its source (here always "demo") and its text."""
     cut: CuttableNetwork | None = None
     """The cluster's network, if it can be partitioned."""
     disk: SmallDisk | None = None
     """The small disk, if one of the nodes has one."""
     promote_laggard: bool = False
+    """Whether the fault `laggard` loses writes on purpose, to show that the demo notices."""
     is_paired: bool = False
     """Whether another fault runs at the same time."""
     began_wall_s: float = 0.0

@@ -1,4 +1,9 @@
-"""Faults that damage one node's files, or replace them by an older copy."""
+"""Faults that damage one node's files, or replace them by an older copy.
+
+An *incarnation* identifies one copy of a node's data, so it changes when the node is copied again.
+The cluster marks a damaged or differing copy as a *suspect*. The mark either says that the copy is
+wrong, or leaves a *dispute* about which copy is right.
+"""
 
 import asyncio
 import shutil
@@ -112,6 +117,7 @@ async def until_replaced(context: FaultContext, node: NodeId, before: Incarnatio
         observer.store, roster(load(context.cluster.config_path)), context.clock
     )
     for record in observer.view().diverged.values():
+        # Such a record describes the damaged files that were kept aside.
         if record.why_replaced and not record.dismissed_wall_s:
             context.narrate("demo", f"{record.node} was copied again; dismissing {record.ident}")
             await dismiss(control, record.ident)

@@ -12,6 +12,7 @@ async def disk_full(context: FaultContext, primary: NodeId) -> None:
     disk = context.disk
     if disk is None:
         raise Rejected("no node of this cluster has a small disk", hint="Run the demo as root.")
+    # The disk is mounted on a node's state directory, which is named after the node.
     owner = NodeId(disk.place.name)
     if owner != primary:
         await hand_over(context, primary, owner)
@@ -26,6 +27,7 @@ async def disk_full(context: FaultContext, primary: NodeId) -> None:
 
 
 async def _fill(context: FaultContext, disk: SmallDisk, owner: NodeId) -> None:
+    """Fill the disk, wait for a failover if its node is the primary, and free it again."""
     epoch = context.epoch
     was_primary = context.observer.primary == owner
     try:

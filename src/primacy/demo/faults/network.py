@@ -39,6 +39,7 @@ async def log_cut(context: FaultContext, primary: NodeId) -> None:
     """Partition the primary from its replicas, but not from the store."""
     out, back = _links(context, primary)
     node = context.cluster.nodes[primary]
+    # The port from which replicas receive the log depends on the engine.
     port = next(node.ports[name] for name in LOG_PORTS if name in node.ports)
     await _cut(context, [*out, *back], f"{primary} is cut off from its replicas", ports={port})
 
@@ -52,6 +53,7 @@ def _links(context: FaultContext, node: NodeId) -> tuple[list[Link], list[Link]]
 async def _cut(
     context: FaultContext, links: Iterable[Link], what: str, *, ports: Iterable[int] = ()
 ) -> None:
+    """Cut the links until there is a new primary. Without `ports`, all ports are cut."""
     epoch = context.epoch
     network = context.network
     context.narrate("demo", what)

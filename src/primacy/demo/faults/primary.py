@@ -59,6 +59,7 @@ async def hand_over(context: FaultContext, primary: NodeId, target: NodeId) -> N
         refusal = await _request_switchover(context, target, epoch)
         if not refusal:
             return
+        # These words appear only in the refusal of a target that has not caught up in time.
         if " behind after " not in refusal or _lag(context, primary, target) >= lag:
             raise Unavailable(
                 f"the switchover to {target} was refused: {refusal}",
@@ -73,7 +74,7 @@ def _lag(context: FaultContext, primary: NodeId, target: NodeId) -> int:
 
 
 async def _request_switchover(context: FaultContext, target: NodeId, epoch: int) -> str:
-    """Wait for the new primary, or return why the request was refused."""
+    """Request a switchover. Return why it was refused, or "" once there is a new primary."""
     request = SwitchoverRequest(
         request_id=uuid4().hex, target=target, wall_s=context.clock.wall_s()
     )
@@ -98,6 +99,7 @@ async def freeze(context: FaultContext, primary: NodeId) -> None:
     finally:
         context.narrate("demo", f"{primary} resumes")
         for part in ("database", "router", "guard", "agent"):
+            # Skip a process that has ended or been replaced meanwhile.
             if context.cluster.pids(primary).get(part) == pids.get(part, 0):
                 context.cluster.signal_part(primary, part, signal.SIGCONT)
 

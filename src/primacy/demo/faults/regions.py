@@ -19,6 +19,7 @@ def delay_links(network: RelayNetwork) -> str:
     """Delay the traffic between regions, and return a description of the layout."""
     for sender, receiver in itertools.permutations(SITES, 2):
         one, other = sorted((SITES[sender], SITES[receiver]))
+        # Each direction takes half of the round trip, in seconds.
         network.delay(NodeId(sender), NodeId(receiver), ROUND_TRIPS_MS.get((one, other), 0) / 2000)
     nodes = ", ".join(f"{name} in {site}" for name, site in SITES.items())
     trips = ", ".join(f"{one}-{other} {ms} ms" for (one, other), ms in ROUND_TRIPS_MS.items())

@@ -45,7 +45,10 @@ async def laggard(context: FaultContext, primary: NodeId) -> None:
 
 
 async def _promote_on_purpose(context: FaultContext, slow: NodeId, primary: NodeId) -> None:
-    """The negative control: lose the up-to-date replica's disk, and accept the data loss."""
+    """Lose the up-to-date replica's disk, and accept the loss so that `slow` is promoted.
+
+    This loses acknowledged writes, which shows that the demo detects such a loss.
+    """
     other = next(node for node in context.observer.nodes if node not in (slow, primary))
     data = context.database.data_directory(other)
     data.rename(data.with_name("data-lost"))
@@ -148,6 +151,7 @@ async def mid_promotion(context: FaultContext, primary: NodeId) -> None:
             else "before enabling writes"
         )
         context.narrate("demo", f"{winner}'s host dies {opened}")
+        # The killed winner has used up the next epoch, so wait for one after that.
         await context.replaced(epoch + 1)
         await context.pause(HOST_DOWN_S)
     finally:

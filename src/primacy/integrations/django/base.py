@@ -51,6 +51,7 @@ def url_of(settings: Mapping[str, Any]) -> str:
             "In DATABASES, set NAME to the cluster's primacy:// URL, or set HOST to its nodes."
         )
     hosts = [each.strip() for each in settings["HOST"].split(",")]
+    # Put IPv6 addresses in brackets, and give PORT to the hosts that have none.
     hosts = [f"[{each}]" if each.count(":") > 1 and "[" not in each else each for each in hosts]
     if port:
         hosts = [each if ":" in each.rpartition("]")[2] else f"{each}:{port}" for each in hosts]
@@ -81,7 +82,7 @@ class DatabaseFeatures(features.DatabaseFeatures):
 
 class DatabaseOperations(operations.DatabaseOperations):
     def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
-        """Django would ask the server, which doubles the round trips under DEBUG."""
+        """Quote the values locally. Django would ask the server, which under DEBUG is slow."""
         return tuple(literal(value_of(each, str(n))) for n, each in enumerate(params, 1))
 
 
@@ -114,7 +115,7 @@ class DatabaseClient(client.DatabaseClient):
 
     @classmethod
     def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: list[str]) -> Any:
-        """The shell asks for the password, which other users could read on a command line."""
+        """Build the command for `dbshell`, without the password, for which the shell asks."""
         login, _, rest = url_of(settings_dict).partition("://")[2].rpartition("@")
         user = quote(settings_dict["USER"], safe="") or login.partition(":")[0]
         options = settings_dict.get("OPTIONS", {})
@@ -218,6 +219,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: Mapping[str, Any]) -> driver.Connection:
         self._forget_rollback()
         connection = driver.connect(**conn_params)
+        # Share the record of writes with a lost response, so that a read on any connection of this
+        # process waits for their outcome.
         connection._sql_session.core.abandoned.join_pool()  # noqa: SLF001  # Our driver.
         for command in self.init_commands:
             connection.execute(command)
@@ -227,7 +230,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return self.connection.cursor(Cursor)
 
     def is_usable(self) -> bool:
-        """After an error, Django asks this before it keeps a connection for another request."""
+        """Whether Django may keep the connection, which it may unless a temporary table is lost."""
         return not self.connection._sql_session.core.has_lost_temporary  # noqa: SLF001  # Our driver.
 
     def is_in_memory_db(self) -> bool:

@@ -21,11 +21,12 @@ TEST_MARK = "#test"
 """Ends the URL of a test database, to which the configured login and options do not apply."""
 
 _LIMITS = {"transaction_idle_s": 3600, "transaction_total_s": 3600}
-"""A TestCase class runs inside one transaction."""
+"""The server's time limits are raised, because a TestCase class runs in one transaction."""
 
 
 class DatabaseCreation(BaseDatabaseCreation):
     _kept_in: Path | None = None
+    """With `--keepdb`, the directory in which the cluster outlasts the run."""
 
     @cached_property
     def _clusters(self) -> ExitStack:
@@ -61,6 +62,7 @@ class DatabaseCreation(BaseDatabaseCreation):
         return self._url
 
     def _clone_test_db(self, suffix: str, *_: Any, **__: Any) -> None:
+        """For `--parallel`, start another cluster and load a dump of the test database into it."""
         if multiprocessing.get_start_method() != "fork":
             raise NotSupportedError("With primacy, --parallel needs the fork start method.")
         url = self._start(None)

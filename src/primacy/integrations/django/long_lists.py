@@ -13,11 +13,13 @@ from primacy.driver.parameters import value_of
 PARAMETERS_MAX = 32_766
 
 _PART = re.compile(r"%%|%s|\bIN \((?:%s, ){99,}+%s\)")
+"""An escaped percent sign, a placeholder, or an IN list of at least 100 placeholders."""
 
 
 def packed(sql: str, parameters: Sequence[Any]) -> tuple[str, list[Any]]:
     """Pass each long list of integers and text as one JSON parameter."""
     kept: list[Any] = []
+    # The index of the first parameter that no match has used yet.
     start = 0
 
     def replace(match: re.Match[str]) -> str:

@@ -39,11 +39,11 @@ _ARGUMENTS = (
     *("database", "timeout", "detect_types", "isolation_level", "check_same_thread", "factory"),
     *("cached_statements", "uri"),
 )
-"""Those of `sqlite3.connect`, in order."""
+"""The arguments of `sqlite3.connect`, in order."""
 _TRUE = ("1", "yes", "true", "on")
 
 _ACTIVE: dict[str, "Redirection"] = {}
-"""By real path."""
+"""The redirections in force, by real path."""
 _OTHER_FILES = OtherFiles()
 
 
@@ -107,7 +107,10 @@ def _size_of(path: str) -> int:
 
 
 def _report_escape(path: str) -> None:
-    """Until the placeholder is written, a process without the redirection can create the file."""
+    """At exit, warn if a process without the redirection has created a database at the path.
+
+    That is possible until the placeholder has been written.
+    """
     from primacy.integrations.redirection.placeholder import MOVE_AWAY, TEXT
 
     if _size_of(path) not in (0, len(TEXT)):
@@ -135,7 +138,7 @@ def _replace(name: str, original: Any, wrap: Callable[[Any], object]) -> None:
 
 
 def _copying_from_cluster(original: Callable[..., Any]) -> Callable[..., Any]:
-    """`copy`, `copy2` and `copytree` of `shutil` call this function too."""
+    """Wrap `shutil.copyfile`, which `copy`, `copy2` and `copytree` call too."""
 
     @wraps(original)
     def copyfile(src: Any, dst: Any, *, follow_symlinks: bool = True) -> Any:
@@ -171,6 +174,7 @@ def _open(instance: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -
     `instance` is a new instance of a subclass of `sqlite3.Connection` that is to be the connection.
     """
     options = dict(zip(_ARGUMENTS, arguments, strict=False))
+    # The arguments are invalid, which sqlite3 itself will report.
     if len(options) != len(arguments) or not options.keys().isdisjoint(keywords):
         return None
     options |= keywords
@@ -222,6 +226,7 @@ def _audit(event: str, arguments: tuple[object, ...]) -> None:
 
 
 def _check_local_database(database: object) -> None:
+    """Refuse SQLite's own open of a redirected path, and watch any other writable file."""
     path, parameters = _file_of(database, is_uri=True)
     if path in _ACTIVE:
         from primacy.driver.exceptions import NotSupportedError

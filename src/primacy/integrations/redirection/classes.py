@@ -27,9 +27,10 @@ _OPENERS: dict[type, Opener] = {}
 
 
 class _StandIn(ABCMeta):
-    """It derives from `ABCMeta` so that a program's subclass can also have an abstract base."""
+    """The metaclass. It derives from `ABCMeta` so that a subclass can have an abstract base."""
 
     def __getattribute__(cls, name: str) -> Any:
+        """Wrap sqlite3's methods when they are looked up on the class instead of an instance."""
         attribute = super().__getattribute__(name)
         is_method = isinstance(attribute, MethodDescriptorType) or (
             isinstance(attribute, WrapperDescriptorType) and name == "__next__"
@@ -39,7 +40,7 @@ class _StandIn(ABCMeta):
         return attribute
 
     def __call__(cls, *arguments: Any, **options: Any) -> Any:
-        """`sqlite3.Cursor(connection)` makes a cursor too."""
+        """Create the driver's object for a cluster's connection or for a redirected path."""
         if arguments and isinstance(arguments[0], _driver_class("Connection")):
             from primacy.driver import bases
 
@@ -99,5 +100,8 @@ def _dispatching(method: Any) -> Callable[..., Any]:
 
 
 def _driver_class(name: str) -> Any:
-    """Until the driver is loaded, this is an empty tuple, of which nothing is an instance."""
+    """Return the driver's class of this name, without importing the driver.
+
+    Until that is loaded, the result is an empty tuple, of which nothing is an instance.
+    """
     return getattr(sys.modules.get("primacy.driver.connection"), name, ())

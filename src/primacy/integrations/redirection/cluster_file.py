@@ -59,6 +59,7 @@ class ClusterFile:
         factory = options.pop("factory", ConnectionAsSqlite3)
         if instance is None:
             return made_by(factory, ConnectionAsSqlite3, database, options)
+        # Give the instance a class that derives from both its own and the driver's.
         instance.__class__ = on_cluster(type(instance), ConnectionAsSqlite3)
         Connection.__init__(instance, database, **options)
         return instance
@@ -80,6 +81,7 @@ class ClusterFile:
             raise _cannot_open() from error
 
     def is_missing(self) -> bool:
+        """Whether the program should find no database: the path is absent and the cluster empty."""
         return not self._path.exists() and is_empty(self._target)
 
     def check(self, use: Use) -> None:

@@ -48,7 +48,11 @@ def uses_of(event: str, arguments: tuple[Any, ...], paths: Collection[str]) -> d
 
 
 def opened(name: Any, paths: Collection[str]) -> list[str]:
-    """The one of `paths` to which a name leads, if any. Most names need not be resolved."""
+    """Return a list with the one of `paths` to which a file name leads, or an empty list.
+
+    `name` may be a file descriptor. Resolving is slow, so it is done only for a link or a name that
+    ends like one of the paths.
+    """
     if isinstance(name, int):
         return []
     text = os.fsdecode(name)
@@ -60,7 +64,10 @@ def opened(name: Any, paths: Collection[str]) -> list[str]:
 
 
 def _at_or_below(name: Any, directory_fd: int | None, paths: Collection[str]) -> list[str]:
-    """Deleting or renaming a symbolic link does not affect the file to which it leads."""
+    """Return the `paths` that deleting or renaming a file or directory would affect.
+
+    A symbolic link affects none, since the file to which it leads stays.
+    """
     text = os.fsdecode(name)
     if not text:
         return []

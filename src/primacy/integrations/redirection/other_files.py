@@ -19,6 +19,7 @@ _Stamp = list[tuple[int, int]]
 class OtherFiles:
     def __init__(self) -> None:
         self.watched: dict[str, _Stamp] = {}
+        """By path, the sizes and times of the files when the program opened them."""
         self._has_warned = False
         self._due_s = 0.0
 
@@ -41,6 +42,7 @@ class OtherFiles:
             self.check()
 
     def check(self) -> None:
+        """Warn if a watched file has changed. One that is now empty or gone does not count."""
         for path, stamp in list(self.watched.items()):
             if _stamp_of(path) not in (stamp, []) and not self._has_warned:
                 self._warn(path)
@@ -55,7 +57,7 @@ class OtherFiles:
 
 
 def warn(text: str) -> None:
-    """The `warnings` module would let the program's filters hide this, or make it an error."""
+    """Write a warning to stderr. Filters of the `warnings` module could hide or raise it."""
     with suppress(OSError, ValueError, AttributeError):  # The program may have closed stderr.
         sys.stderr.write(f"primacy: warning: {text}\n")
 

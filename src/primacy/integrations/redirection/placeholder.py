@@ -33,12 +33,15 @@ def local_data(path: Path) -> Path | None:
 
 
 def is_present(path: Path) -> bool:
-    """No database has this size, and a process that has changed its user may not read the file."""
+    """Whether the path has the placeholder, judged by its size, which no database has.
+
+    The content is not read, because a process that has changed its user may not be allowed to.
+    """
     return path.is_file() and path.stat().st_size == len(TEXT)
 
 
 def write(path: Path) -> None:
-    """Several processes may do this at once, so the file appears with its whole content."""
+    """Create the placeholder atomically, since several processes may do so at once."""
     if is_present(path):
         return
     draft = path.with_name(f".{path.name}.{os.getpid()}.{threading.get_ident()}")

@@ -55,7 +55,7 @@ class ReplicaRouter:
         self._policy = ReadPolicy(max_lag_s=self.max_lag_s, wait_s=self.wait_s)
         self._catalog = Catalog()
         self._initial_states: dict[str, ConnectionState] = {}
-        """That of a new connection to the primary by its settings, so that a read opens none."""
+        """By the primary's settings, the state of a new connection, so that a read opens none."""
         connection_created.connect(self._on_connection)
 
     def db_for_read(self, model: Any, **hints: Any) -> str | None:
@@ -107,6 +107,7 @@ class ReplicaRouter:
         return tracker
 
     def _has_same_state(self, primary_tracker: Tracker, replica_tracker: Tracker) -> bool:
+        """Whether the replica's connection has the settings and changes of the primary's."""
         primary = primary_tracker.connection
         if primary.connection is not None:
             state = _state_of(primary_tracker)
@@ -120,6 +121,7 @@ class ReplicaRouter:
         reach = self._catalog.reach(tuple(state.called), primary.vendor, partial(_value, primary))
         if reach is None:
             return False
+        # The primary has called the user's own function, which may have changed any setting.
         if reach is Reach.SESSION:
             state.note_unknown_change()
         state.called.clear()
@@ -138,6 +140,7 @@ class ReplicaRouter:
         ):
             return execute(sql, *arguments)
         cursor = primary.cursor()
+        # The queryset will fetch from Django's wrapper, so put the primary's cursor inside it.
         context["cursor"].cursor.close()
         context["cursor"].cursor = cursor.cursor
         return cursor.execute(sql, parameters)
@@ -154,7 +157,7 @@ def _state_of(tracker: Tracker) -> ConnectionState | None:
 
 
 def _is_in_event_loop() -> bool:
-    """Django asks routers there while it builds some queries, but forbids running any."""
+    """Whether this is async code, where Django may ask routers but forbids running queries."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -163,6 +166,7 @@ def _is_in_event_loop() -> bool:
 
 
 def _value(connection: Any, statement: str) -> str | None:
+    """Run a query for one value. Returns None, and closes the connection, if it fails."""
     try:
         with connection.cursor() as cursor, connection.wrap_database_errors:
             cursor.cursor.execute(statement)  # The execute wrappers are for the application's SQL.

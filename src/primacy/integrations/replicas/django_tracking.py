@@ -53,10 +53,11 @@ _states: WeakKeyDictionary[Any, ConnectionState] = WeakKeyDictionary()
 
 
 class Tracker:
-    """An execute wrapper, which therefore sees raw SQL too."""
+    """Follows one connection. It is an execute wrapper, and therefore sees raw SQL too."""
 
     def __init__(self, connection: Any, catalog: Catalog, *, is_primary: bool) -> None:
         self.token = TokenSlot(connection.alias)
+        """The log position that a replica must reach to show this connection's writes."""
         self.connection = connection
         self._catalog = catalog
         self._is_primary = is_primary
@@ -103,6 +104,8 @@ class Tracker:
 
 @cache
 def _watching(cursor_class: Any) -> type:
+    """Return a subclass of a cursor's class that reports each use of `_UNWRAPPED_METHODS`."""
+
     def attribute(cursor: Any, name: str) -> Any:
         if name in _UNWRAPPED_METHODS:
             cursor.primacy_tracker.note(_UNWRAPPED_METHODS[name])
@@ -112,7 +115,7 @@ def _watching(cursor_class: Any) -> type:
 
 
 def text_of(sql: Any, connection: Any) -> str:
-    """psycopg also accepts bytes and composed statements."""
+    """Return a statement as text. psycopg also accepts bytes and composed statements."""
     if hasattr(sql, "as_string"):
         return str(sql.as_string(connection.connection))
     return sql.decode(errors="replace") if isinstance(sql, bytes) else str(sql)
@@ -127,6 +130,7 @@ def is_in_transaction(connection: Any) -> bool:
     elif connection.vendor == "sqlite":
         is_begun = driver.in_transaction
     else:
+        # Bit 0 is MySQL's SERVER_STATUS_IN_TRANS.
         is_begun = getattr(driver, "server_status", 0) & 1
     return bool(is_begun) or not connection.autocommit
 
@@ -134,6 +138,7 @@ def is_in_transaction(connection: Any) -> bool:
 def is_read_by_queryset(sql: str, engine: str) -> bool:
     """Whether the statement that is being executed is of the kind that `db_for_read` routes."""
     for module, function in _callers():
+        # A query that sets up a new connection is not the queryset's own.
         if function == "connect":
             break
         if module == "django.db.models.sql.compiler":

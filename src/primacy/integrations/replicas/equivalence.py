@@ -19,6 +19,7 @@ NAMES_MAX = 10_000
 
 _PLAIN_NAME = re.compile(r"\w{1,64}", re.ASCII)
 _OPTION = re.compile(r"(?:-c|--)?((?:\\.|[^\s=])+)=((?:\\.|\S)*)")
+"""One setting in libpq's `options`, such as `-c app.tenant=7`."""
 
 
 class Reach(IntEnum):
@@ -42,7 +43,7 @@ class SessionQueries:
     reach: str
     """The `Reach` of the functions that are called `{name}`."""
     local_relations: str = ""
-    """Those of the `{names}` whose rows a replica does not share, one on each line."""
+    """Returns the `{names}` whose rows a replica lacks. They are given in hex, one on each line."""
 
 
 _POSTGRESQL = SessionQueries(
@@ -105,7 +106,10 @@ SESSION_QUERIES = {
 
 
 def custom_settings(driver: Any) -> str:
-    """Those with a dot that a connection to PostgreSQL began with. The server cannot list them."""
+    """Describe the settings with a dot, such as `app.tenant`, that a connection began with.
+
+    They are taken from the PostgreSQL driver's options, because the server cannot list them.
+    """
     given = getattr(getattr(driver, "_params", None), "server_settings", None) or {}  # asyncpg
     options = given.get("options") or getattr(getattr(driver, "info", None), "options", "")
     settings = {

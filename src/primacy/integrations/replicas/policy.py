@@ -23,6 +23,7 @@ from primacy.integrations.replicas.positions import Positions
 PENDING = "pending-"
 TOKEN_CHARS_MAX = 16_384
 SAMPLES_PER_BOUND = 4
+"""How often the primary's position is read within one period of `max_lag_s`."""
 
 Query = Callable[[str], str | None]
 """Runs a query that has a single value. Returns None if the server cannot be reached."""

@@ -23,17 +23,21 @@ class Positions:
 
 
 def _covers_lsn(have: str, wanted: str) -> bool:
-    """A standby takes on an epoch only after its WAL has been found to be part of that history."""
+    """Compare two positions of the form `EPOCH:LSN`, in which both parts must have been reached.
+
+    A standby takes on an epoch only after its WAL has been found to be part of that history.
+    """
     pairs = zip(have.split(":"), wanted.split(":"), strict=True)
     return all(int(one) >= int(other) for one, other in pairs)
 
 
 def _covers_domains(have: str, wanted: str) -> bool:
+    """Compare two of MariaDB's GTID positions, which have a sequence number for each domain."""
     return set_of_mariadb(parse_mariadb(wanted)) <= set_of_mariadb(parse_mariadb(have))
 
 
 SQLITE_POSITION = "SELECT 1"
-"""Its value is to be replaced by the token that primacy's driver receives with the answer."""
+"""A dummy query. The caller uses the token that comes with its answer as the position."""
 
 _LSN = "SELECT concat(current_setting('primacy.role')::json->>'epoch', ':', {} - '0/0'::pg_lsn)"
 _GTIDS = "SELECT REPLACE(@@global.gtid_executed, CHAR(10 USING ascii), '')"
@@ -64,6 +68,7 @@ _ENGINES = {
         written=SQLITE_POSITION,
         visible=SQLITE_POSITION,
         pause=SQLITE_POSITION,
+        # A token's first two fields are its epoch and its index in the log.
         covers=lambda have, wanted: token_in(have)[:2] >= token_in(wanted)[:2],
     ),
 }

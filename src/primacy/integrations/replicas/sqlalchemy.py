@@ -36,6 +36,8 @@ STATEMENTS_MAX = 1000
 """How many statements are remembered, so that they need not be compiled twice."""
 
 _PRIMARY_OPTIONS = ("primary", "schema_translate_map", "isolation_level")
+"""The execution options with which a statement always goes to the primary."""
+# Keys in the `info` of a pooled connection.
 _SETTINGS, _MARK = "primacy_settings", "primacy_mark"
 _ANY_CODE = "*"
 """Stands for a statement that may change its connection's state. Its reach is `SESSION`."""
@@ -99,6 +101,7 @@ class Replicas:
         own_map = self.engine.get_execution_options().get("schema_translate_map")
         if options.get("primary") or options.get("schema_translate_map") != own_map:
             return False
+        # A `begin` hook that only the primary has may set something on which the read depends.
         if any(hook not in list(self.engine.dispatch.begin) for hook in primary.dispatch.begin):
             return False
         if _wants_primary(statement.get_execution_options()) or not self._settings_of(primary):
@@ -164,7 +167,7 @@ class Replicas:
         return by_level[level]
 
     def _effects_of(self, statement: Any, dialect: Dialect) -> Effects:
-        """Only the compiled text shows what mappings and loader options add."""
+        """Return a statement's effects, from its compiled text, which has all that mappings add."""
         key = statement._generate_cache_key()  # noqa: SLF001  # SQLAlchemy has no public accessor.
         if key is not None and (cached := self._effects.get(key.key)) is not None:
             return cached
@@ -214,7 +217,7 @@ class ReplicaSession(Session):
         return self._replica or primary
 
     def _execute_internal(self, *args: Any, **options: Any) -> Any:
-        """`get_bind` is not told the execution options of the call or of the session."""
+        """Pass the call's and the session's execution options on, which `get_bind` is not told."""
         sources = options.get("execution_options"), getattr(self, "execution_options", None)
         if any(_wants_primary(each or {}) for each in sources):
             options["bind_arguments"] = {**(options.get("bind_arguments") or {}), "primary": True}
@@ -259,7 +262,10 @@ def _ask(engine: Engine, statement: str) -> str | None:
 
 
 def _value(connection: Connection, statement: str) -> str | None:
-    """Use a transaction of its own, so that the caller's snapshot is taken afterwards."""
+    """Run a query for one value, or return None if it fails.
+
+    It has a transaction of its own, so that the caller's snapshot is taken afterwards.
+    """
     try:
         value = connection.exec_driver_sql(statement).scalar()
         driver: Any = connection.connection.driver_connection

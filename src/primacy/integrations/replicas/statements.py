@@ -22,17 +22,22 @@ _LEAVE_NO_STATE = ROW_CHANGES | {
     *("COPY", "NOTIFY", "LISTEN", "UNLISTEN", "SHOW", "DESCRIBE", "EXPLAIN", "ANALYZE", "VACUUM"),
     *("REINDEX", "OPTIMIZE", "SET", "PRAGMA", "USE", "XA"),
 }
+"""The first words of statements that run no arbitrary code. `_sets_state` judges them."""
 _FOR_ONE_TRANSACTION = {"TRANSACTION", "CONSTRAINTS"}
+"""After SET, these words change nothing beyond the transaction."""
 _NOT_ONLY_READING = {
     *(("FOR", each) for each in ("UPDATE", "SHARE", "NO", "KEY")),
     *(("SHARE", "MODE"), ("VALUE", "FOR"), ("SELECT", "SQL_CALC_FOUND_ROWS")),
 }
+"""Pairs of words with which a query locks rows, uses a sequence or leaves a row count."""
 _NAME_THE_SERVER = {"READ_ONLY", "HOSTNAME", "PORT", "SERVER_ID"}
 """The variables of MariaDB and MySQL with which a query asks where it runs."""
 _MAY_HIDE_STATE = re.compile(r";|@|set_config|pg_settings", re.IGNORECASE)
 _NAME = r"""(?:"[^"]*+")++|(?:`[^`]*+`)++|(?<![\w$])(?![0-9$])[\w$]++"""
+"""A name in double quotes, in backquotes or without quotes."""
 _NAME_OR_CALL = re.compile(rf"({_NAME})\s*+(\()?")
 _INSERT_TARGET = re.compile(rf"\A[\w\s]*?\bINTO\s+(?:(?:{_NAME})\.?)++", re.IGNORECASE)
+"""An INSERT up to its table, whose list of columns would otherwise look like a call."""
 
 
 class Effects(NamedTuple):
@@ -80,7 +85,7 @@ _remembered = lru_cache(maxsize=500)(_of_text)
 
 
 def _as_stored(name: str) -> str:
-    """PostgreSQL folds only ASCII letters, and only outside quotes."""
+    """Return a name as PostgreSQL stores it, folding only ASCII letters outside quotes."""
     return name[1:-1].replace('""', '"') if name[0] == '"' else name.encode().lower().decode()
 
 
@@ -89,7 +94,7 @@ def _verb_of(words: list[str]) -> str:
 
 
 def _evaluates_expressions(words: list[str]) -> bool:
-    """A definition names functions without calling them."""
+    """Whether the statement calls its functions, unlike a definition, which only names them."""
     return _verb_of(words) in {*_QUERIES, *ROW_CHANGES, "EXPLAIN"} or "SELECT" in words
 
 

@@ -23,5 +23,6 @@ class ShardsDialect(Dialect):
 
 
 def _module(url: URL) -> Any:
+    """Import the module of the URL's engine. Each has the dialects `Blocking` and `Async`."""
     engine = ShardedUrl.parse(url.render_as_string(hide_password=False)).engine
     return import_module(DIALECTS[engine].sqlalchemy)

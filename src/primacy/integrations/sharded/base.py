@@ -28,18 +28,20 @@ class ShardedContext(DefaultExecutionContext):
 
 
 class Sharded(DefaultDialect):
-    """List it before the engine's dialect among the base classes."""
+    """A mixin that must precede the engine's own dialect among the base classes."""
 
     driver = "shards"
     supports_server_side_cursors = True
 
     def create_connect_args(self, url: URL, *_: Any, **__: Any) -> Any:
+        """Pass the whole URL on. SQLAlchemy needs `rowcount` to count matched rows on MySQL."""
         return [url.render_as_string(hide_password=False)], {"found_rows": True}
 
     def connect(self, *args: Any, **options: Any) -> Any:
         return ShardedConnection(*args, **options)
 
     def on_connect(self) -> Any:
+        """Skip the engine's setup of a connection, which expects its own driver's."""
         return None
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
@@ -56,6 +58,7 @@ class Sharded(DefaultDialect):
         return getattr(connection, "sqlalchemy_level", "READ COMMITTED")
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
+        """Remember the level on the connection. `do_begin` applies it to each transaction."""
         connection: Any = self.get_driver_connection(dbapi_connection)
         connection.autocommit = level == "AUTOCOMMIT"
         connection.sqlalchemy_level = level
@@ -64,7 +67,7 @@ class Sharded(DefaultDialect):
         return bool(dbapi_conn.autocommit)
 
     def do_begin(self, dbapi_connection: Any) -> None:
-        """The stricter levels also cover the reads before the first write."""
+        """Send BEGIN at the stricter levels, so that they cover reads before the first write."""
         level = self.get_isolation_level(dbapi_connection)
         if level in ("REPEATABLE READ", "SERIALIZABLE"):
             dbapi_connection.execute(f"BEGIN ISOLATION LEVEL {level}")

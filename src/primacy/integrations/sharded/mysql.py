@@ -1,4 +1,8 @@
-"""The SQLAlchemy dialects for shards that run MariaDB or MySQL."""
+"""The SQLAlchemy dialects for shards that run MariaDB or MySQL.
+
+`base.py` has what all engines share. SQLAlchemy requires each dialect class to set
+`supports_statement_cache` itself.
+"""
 
 from typing import Any
 
@@ -22,9 +26,11 @@ class Blocking(Sharded, MySQLDialect_pymysql):
         return with_our_errors(pymysql)
 
     def _detect_charset(self, connection: Any) -> str:
+        """SQLAlchemy would ask PyMySQL's connection. The shards' sessions use its default."""
         return "utf8mb4"
 
     def _extract_error_code(self, exception: BaseException) -> Any:
+        """Return the server's error number, from the PyMySQL error that ours wraps."""
         return (exception.__cause__ or exception).args[0]
 
 

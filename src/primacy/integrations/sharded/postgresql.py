@@ -1,4 +1,8 @@
-"""The SQLAlchemy dialects for shards that run PostgreSQL."""
+"""The SQLAlchemy dialects for shards that run PostgreSQL.
+
+`base.py` has what all engines share. SQLAlchemy requires each dialect class to set
+`supports_statement_cache` itself.
+"""
 
 from typing import Any
 
@@ -21,7 +25,11 @@ class Blocking(Sharded, PGDialect_psycopg):
         return with_our_errors(psycopg)
 
     def do_begin(self, dbapi_connection: Any) -> None:
-        """After BEGIN, schema changes and settings are part of the transaction too."""
+        """Always send BEGIN, so that schema changes and settings are part of the transaction.
+
+        BEGIN DEFERRED is primacy's own form, under which plain queries before the first write stay
+        outside the transaction. The base class sends BEGIN for the stricter levels.
+        """
         level = self.get_isolation_level(dbapi_connection)
         if level == "READ COMMITTED":
             dbapi_connection.execute("BEGIN DEFERRED")
@@ -37,7 +45,7 @@ class Blocking(Sharded, PGDialect_psycopg):
         return getattr(self.get_driver_connection(connection), "sqlalchemy_readonly", False)
 
     def _type_info_fetch(self, connection: Any, name: str) -> None:
-        """An extension type has a different OID on each shard, so hstore is handled as text."""
+        """Find no extension types, whose OIDs differ between shards. hstore is read as text."""
 
 
 class Async(AsyncSharded, Blocking):

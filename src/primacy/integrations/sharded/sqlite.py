@@ -1,4 +1,8 @@
-"""The SQLAlchemy dialects for shards that run SQLite."""
+"""The SQLAlchemy dialects for shards that run SQLite.
+
+`base.py` has what all engines share. SQLAlchemy requires each dialect class to set
+`supports_statement_cache` itself.
+"""
 
 from typing import Any
 

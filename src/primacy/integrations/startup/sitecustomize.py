@@ -1,6 +1,8 @@
 """Applies the redirections of `primacy exec` when a Python process starts.
 
-It also runs in interpreters that lack primacy, which then cannot open the placeholder files.
+A *redirection* makes `sqlite3.connect` for a path open a cluster, and leaves a text file, the
+*placeholder*, at that path. This module also runs in interpreters that lack primacy. There it only
+replaces SQLite's error about that file with one that names the cause.
 """
 
 import os
@@ -24,6 +26,8 @@ def _redirect() -> None:
 
 
 def _explain_placeholder(event: str, arguments: "tuple[object, ...]") -> None:
+    """An audit hook that refuses any use of a redirected path, with an explanation."""
+    # The second argument of that event is the directory's descriptor, or -1 for none.
     is_relative_to_fd = event == "os.remove" and arguments[1] != -1
     if event in _EVENTS and isinstance(arguments[0], (str, os.PathLike)) and not is_relative_to_fd:
         path = os.path.realpath(arguments[0])

@@ -102,6 +102,7 @@ def _blockers(action: Action, status: ClusterAnswer) -> list[str]:
     node = next((each for each in status.nodes if each.node == action.node), None)
     if node is None or node.role != "replica":
         return [f"Node {action.node} is not a replica."]
+    # Each message maps to whether it applies.
     checks = {"There is no primary.": status.primary is None}
     if action.kind == "reinit":
         checks["The cluster is paused."] = status.is_paused
@@ -120,6 +121,7 @@ class ActionRunner:
     def __init__(self, group: asyncio.TaskGroup) -> None:
         self._group = group
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        """The running actions by title, so that the same action cannot run twice at once."""
         self.operations: deque[Operation] = deque()
 
     def start(self, context: ControlContext, action: Action, status: ClusterAnswer) -> Operation:

@@ -16,7 +16,7 @@ TONES: dict[Severity, Tone] = {
     "unknown": "neutral",
     "ok": "ok",
 }
-"""In the order in which findings are listed."""
+"""The color of each severity. Findings are listed in this order."""
 
 
 async def tables(context: ControlContext) -> list[Table]:
@@ -63,6 +63,7 @@ async def _findings(context: ControlContext, snapshot: ClusterStatus) -> Table:
     if context.examine is not None:
         current = await context.examine(snapshot)
         failed = {each.name for each in current}
+        # In the stored report, a check without a remedy is one that passed.
         shown = [*current, *(each for each in shown if not each.remedy and each.name not in failed)]
     return Table(
         title="Findings",

@@ -37,6 +37,7 @@ class LargestTables:
                 tables = reader.tables()
         except PrimacyError as error:
             return _table([], f"The sizes could not be read: {error.what}.")
+        # An entry without a table name stands for something else, such as a whole database.
         of_users = (
             each
             for each in tables

@@ -23,16 +23,17 @@ class NodeInfo:
 
     site: str
     address: str
-    """Of its HTTP API."""
+    """The address of its HTTP API."""
     can_promote: bool
     read_write: str = ""
     read_only: str = ""
-    """The addresses of its router, to which applications connect."""
+    """This and `read_write` are the addresses of its router, to which applications connect."""
 
 
 async def node_tables(
     context: ControlContext, status: ClusterAnswer, name: str, info: NodeInfo
 ) -> list[Table]:
+    """Return the page's tables. The last one always lists the node's recent events."""
     vitals, _ = await read(context.store, VITALS_PREFIX + name, Vitals)
     decisions = await read_decisions(context.store, context.roster, last=EVENTS_SHOWN, node=name)
     node = next(each for each in status.nodes if each.node == name)

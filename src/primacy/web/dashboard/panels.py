@@ -92,13 +92,18 @@ async def locks(context: ControlContext) -> list[Table]:
 
 
 async def _contenders(store: Store, kind: str, first_column: str, empty: str) -> Table:
+    """List the locks or the elections, each with its holder and the number of waiters.
+
+    Each contender has a key under `primacy/KIND/NAME/`. The key that was created first holds the
+    lock, and the store's revision at its creation (`create`) is the fencing token.
+    """
     prefix = f"primacy/{kind}/"
     found = await store.range(prefix, is_prefix=True)
     queues: dict[str, list[KeyValue]] = {}
     for item in found.items:
         queues.setdefault(item.key.removeprefix(prefix).partition("/")[0], []).append(item)
     if found.is_cut:
-        queues.popitem()  # The holder of the last one may be on the next page.
+        queues.popitem()  # The answer is incomplete, and may lack the last queue's holder.
     rows: list[list[Cell]] = []
     for name, queue in list(queues.items())[:ROWS_MAX]:
         first = min(queue, key=lambda item: item.create)
@@ -186,6 +191,7 @@ async def backups(context: ControlContext) -> list[Table]:
         is_late = lag_s > ARCHIVE_LATE_S
         health = Badge("behind", "warn") if is_late else Badge("archiving", "ok")
         health = health if state.backups else Badge("no base backup yet", "warn")
+        # Each node records whether it can reach the archive.
         proofs = [each for each in await read_access(context.store) if each.url == state.url]
         errors = [
             f"{p.node}: {p.error}"
@@ -256,6 +262,7 @@ async def _has_links(context: ControlContext) -> bool:
 
 
 async def copies(context: ControlContext) -> list[Table]:
+    """Show the latest comparison of the nodes' data, which `primacy verify` also makes."""
     summary = await read_summary(context.store)
     if summary is None:
         empty = "The copies have not been compared yet. Run `primacy verify`."

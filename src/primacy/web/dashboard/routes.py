@@ -95,6 +95,7 @@ class Dashboard:
         """Return whether a page must ask for the token. This reveals nothing about the cluster."""
         access = self._api.access
         host = request.headers.get("host")
+        # A refusal consists of an HTTP status, a message and a hint.
         refusal = None if access.token else access.refusal(None, host)
         return _json(
             {
@@ -129,6 +130,7 @@ class Dashboard:
         )
 
     async def _used_panels(self) -> list[str]:
+        """Return the names of the optional tabs that apply to this cluster."""
         return [
             each.name for each in self._panels if each.is_used and await each.is_used(self._context)
         ]
@@ -162,6 +164,7 @@ class Dashboard:
     async def _start(self, request: Request) -> Response:
         _require_same_origin(request)
         action = await self._api.body(request, Action)
+        # The action outlives this request, so it uses the store connection that does too.
         context = replace(self._context, store=self._state.store)
         with as_client(request, f"dashboard {msgspec.json.encode(action).decode()}"):
             return _json(self._state.runner.start(context, action, await self._read_status()))

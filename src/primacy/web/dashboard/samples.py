@@ -29,8 +29,10 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     write_rate: float | None
     """Growth of the primary's log per second, in the engine's position unit."""
     lag_s: dict[str, float]
+    """The lag of each replica."""
     epoch: int | None
     term: int
+    """The store's election term, which grows with each election of its leader."""
 
 
 class Sampler:
@@ -52,6 +54,7 @@ class Sampler:
     def add(
         self, primary: PrimaryRecord | None, nodes: Sequence[NodeStatus], *, term: int, at_s: float
     ) -> None:
+        # Without a primary nothing is written. With one, the rate needs two of its reports.
         rate = 0.0 if primary is None else None
         lag_s: dict[str, float] = {}
         for node in nodes:

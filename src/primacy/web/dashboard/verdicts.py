@@ -97,12 +97,14 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
 
 
 def _replicated(status: ClusterAnswer, acks: int) -> Verdict:
+    """The verdict for a cluster whose writes are all acknowledged by `acks` replicas."""
     reason = f"Every acknowledged write was stored on at least {acks + 1} nodes."
     if "disputed" in _comparison_results(status):
         reason = "The copies of the data differ, and no vote can decide."
         return Verdict("warn", "Review needed", reason, "Run `primacy verify`.")
     if unhealthy := [node.node for node in status.nodes if not node.is_healthy]:
         if status.primary is None or status.primary in unhealthy:
+            # A replica that only lacks a primary to receive from needs no repair.
             detached = {
                 each.node for each in status.findings if each.code == FindingCode.NOT_RECEIVING
             }
@@ -144,6 +146,7 @@ def _missing_backups(status: ClusterAnswer) -> Finding | None:
 
 
 def _is_risk_to_data(finding: Finding) -> bool:
+    """Whether backups fail, or a failover would lose some writes (the check `writers`)."""
     return finding.name == "writers" or (finding.name, finding.status) == ("backup", "critical")
 
 

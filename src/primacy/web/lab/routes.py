@@ -31,6 +31,7 @@ REQUESTS_MAX = 4
 RUN_TIMEOUT_S = 60.0
 NICE_INCREMENT = 5
 EXIT_INVALID = 2
+"""The worker's exit code for an invalid script. Its output then gives the reason."""
 
 
 def lab_routes(authorize: Callable[[Request], None] = lambda _: None) -> list[Route]:
@@ -69,7 +70,7 @@ def serve(listener: socket.socket) -> None:
 
 @contextmanager
 def _worker() -> Iterator[subprocess.Popen[bytes]]:
-    """The worker is killed on leaving the block, so that a stopping agent does not wait for it."""
+    """Start the child process, and kill it on leaving the block so that no one waits for it."""
     command = [sys.executable, "-P", "-m", "primacy.sim.lab"]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe) as worker:
