@@ -30,7 +30,7 @@ class Durability(Section):
     reports the lost transactions."""
     absent_failover: Literal["refuse", "lossy"] = "lossy"
     """With `acks = 0`, `refuse` promotes only a replica that was following the primary when that
-    failed; `lossy` also promotes one that was away. New clusters have `refuse`."""
+    failed; `lossy` also promotes one that was away. `primacy init` writes `refuse`."""
     wait_s: Annotated[float, Field(ge=0, le=3600)] = 3.0
     """With `acks = 0`, seconds to wait for a failed primary before promoting a replica."""
     rpo_s: Annotated[float, Field(ge=0, le=604_800)] | None = None

@@ -21,7 +21,8 @@ class Sqlite(Section):
     extensions: Annotated[list[str], Field(max_length=32)] = []
     """Paths of SQLite extensions to load. Only their functions and collations can be used."""
     users_file: str = ""
-    """File of SQL users, readable only by its owner. Without it, clients need no password."""
+    """File of SQL users, readable only by its owner. Without it, the server also accepts anonymous
+    clients, unless `tls.mode` is `require`."""
     user: str = ""
     """The Unix user of the server when the agent runs as root. `auto`, which `primacy init`
     writes, means `primacy` if that user exists and `nobody` otherwise."""
