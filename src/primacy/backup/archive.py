@@ -68,7 +68,9 @@ class Label(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     engine: str
     owner: str
+    """A random id that the cluster keeps in its store, since its name need not be unique."""
     key_check: str
+    """A value derived from the encryption key, or an empty string without encryption."""
 
 
 class EmptyArchive(NotFound):
@@ -76,6 +78,7 @@ class EmptyArchive(NotFound):
 
 
 def read_label(storage: Storage, name: str = LABEL) -> Label | None:
+    """Return the label, or None if there is none yet. Raises `Corrupt` if it is damaged."""
     try:
         with storage.get(name) as file:
             if not (text := file.read(1 << 16)):
@@ -90,6 +93,7 @@ def read_label(storage: Storage, name: str = LABEL) -> Label | None:
 
 
 def check_owner(label: Label | None, owner: str, url: str) -> None:
+    """Raise `Rejected` if the archive exists and belongs to another cluster than `owner`."""
     if label is not None and label.owner != owner:
         raise Rejected(
             f"the archive {url} belongs to another cluster, named {label.cluster}"
@@ -144,6 +148,7 @@ class Archive:
         self.label = label
         self.envelope = Envelope(label.id, passphrase)
         self._manifests: dict[tuple[str, Stored], Base] = {}
+        """The manifests of the last listing, by their name, size and modification time."""
         if passphrase and not label.key_check:
             raise Rejected(
                 f"a key was given, but the archive {storage.url} is not encrypted",
@@ -159,6 +164,7 @@ class Archive:
     # ---- Objects
 
     def write(self, name: str, pieces: Iterable[bytes]) -> None:
+        """Encode and store an object of any size, replacing one of the same name."""
         with spool() as file:
             file.writelines(self.envelope.encode(name, pieces))
             self.put_encoded(name, file)
@@ -170,12 +176,17 @@ class Archive:
         return len(encoded)
 
     def put_encoded(self, name: str, file: IO[bytes]) -> None:
+        """Store an object that is already encoded, after checking that the archive is in place."""
         self.storage.check_mounted(LABEL)
         self._check_not_replaced()
         self.storage.put(name, file)
 
     def _check_not_replaced(self) -> None:
-        """A mount can put another archive at the same path, which these objects would not fit."""
+        """Raise `Unavailable` if the directory now has another archive's label.
+
+        A mount can put another archive at the same path, in which these objects would be
+        unreadable.
+        """
         label = None
         with suppress(Corrupt):
             label = read_label(self.storage) if self.storage.is_directory else None
@@ -186,28 +197,33 @@ class Archive:
             )
 
     def read(self, name: str, size_bytes: int = 0) -> Iterator[bytes]:
+        """Yield the decoded data of an object. `size_bytes` is an estimate, for the timeout."""
         with self.storage.get(name, size_bytes) as file:
             yield from self.envelope.decode(name, file)
 
     def damage_in(self, name: str) -> Corrupt | NotFound | None:
-        """Download an object and check its checksums."""
+        """Download an object and check its checksums. Returns the error, or None if intact."""
         try:
             with self.storage.get(name, PART_BYTES) as file:
-                deque(self.envelope.frames(name, file), maxlen=0)
+                deque(self.envelope.frames(name, file), maxlen=0)  # Reads and discards them.
         except (Corrupt, NotFound) as error:
             return error
         return None
 
     def mark(self, names: Iterable[str]) -> None:
-        """Record damage, so that the cluster reports it until it is repaired or pruned."""
+        """Record damage, so that the cluster reports it until it is repaired or pruned.
+
+        The *mark* of an object is an empty object of the same name under `damaged/`.
+        """
         for name in names:
             self.write(DAMAGED + name, [])
 
     def mark_some(self, names: Iterable[str]) -> None:
-        """Mark the first of many objects, which is enough for the damage to be reported."""
+        """Mark at most `MARKS_MAX` of the objects, which is enough to have the damage reported."""
         self.mark(islice(names, MARKS_MAX))
 
     def save(self, record: Head | Base, suffix: str = "") -> None:
+        """Write a head or a manifest. With the suffix `SPARE`, write the head's spare copy."""
         self.write(record.name + suffix, [msgspec.json.encode(record)])
 
     def save_label(self, name: str) -> None:
@@ -251,10 +267,15 @@ class Archive:
             yield catalog
 
     def tail(self) -> Catalog:
-        """The head and the log after its end, at a cost that does not depend on the archive."""
+        """Return a catalog with only the head and the log after its end, which is cheap to list.
+
+        The whole archive is listed instead if the head is unreadable, or if a later primary has
+        written objects.
+        """
         head, unreadable = self._newest_head(self.storage.list(HEADS), math.inf)
         if head is None or unreadable:
             return self.catalog()
+        # Log objects sort by the epoch of their writer, and then by their first position.
         after = f"{LOGS}{head.epoch:012d}_"
         if head.end.epoch == head.epoch:
             after += f"{head.epoch}-{head.end.sequence:016d}"
@@ -265,7 +286,7 @@ class Archive:
         return Catalog(head, objects, ())
 
     def parts_of(self, base_id: str, base_format: int | None = None) -> dict[str, Stored]:
-        """List the parts of a backup. If its format is not given, try the places of 2 and of 1."""
+        """List the parts of a backup of format 1 or 2. Without `base_format`, both are tried."""
         listed = {} if base_format == 1 else self.storage.list(f"{PARTS}{base_id}/")
         if base_format in (1, None) and not listed:
             stem = f"{BASES}{base_id}."
@@ -276,13 +297,14 @@ class Archive:
         return {k: v for k, v in listed.items() if is_part(k) and base_id_of(k) == base_id}
 
     def blocks_of(self, base_id: str) -> dict[str, Stored]:
-        """The objects that a backup of format 3 has written, and that are still there."""
+        """List the objects that a backup of format 3 has written, and that are still there."""
         found = self.storage.list(f"{BLOCKS}{base_id}/")
         return {name: each for name, each in found.items() if is_part(name)}
 
     def with_parts(self, catalog: Catalog, bases: Iterable[Base]) -> Catalog:
-        """Return the catalog with the knowledge of which parts of `bases` are missing."""
+        """Return the catalog with the missing parts of `bases` added to its `lost_parts`."""
         bases = list(bases)
+        # For each backup that wrote shared objects, a bit mask of the numbers that are in use.
         needed: dict[str, int] = {}
         for needs in (each.needs for each in bases if each.format >= SHARING_FORMAT):
             for owner, each in needs.items():
@@ -325,6 +347,7 @@ class Archive:
             return None, {name: error.what}
 
     def _catalog(self, before: float) -> Catalog:
+        """List the archive once, with the requests running in parallel."""
         self._check_not_replaced()
         storage = self.storage
         bases = spawn(self._list_bases)
@@ -354,9 +377,10 @@ class Archive:
         return Catalog(head, objects, manifests, errors, before, frozenset(uploads))
 
     def _list_base_folder(self) -> dict[str, Stored]:
-        """Format 1 keeps the parts beside the manifests, so the listing jumps over them.
+        """List the manifests in `base/`, and as few other objects as possible.
 
-        A part's name ends in digits, and ":" sorts after those but before "manifest".
+        Format 1 keeps the parts beside the manifests, so the listing jumps over them. A part's name
+        ends in digits, and ":" sorts after those but before "manifest".
         """
         return self.storage.list(
             BASES, skip=lambda name: f"{BASES}{base_id_of(name)}.:" if is_part(name) else ""

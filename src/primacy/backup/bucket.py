@@ -28,6 +28,9 @@ from primacy.runtime.environment import without_variables
 SINGLE_UPLOAD_BYTES_MAX = 32 << 20
 """Larger objects need a multipart upload, which a crash can leave behind unseen."""
 
+# These classify the name of a setting or an environment variable, in lower case. For example,
+# `aws_secret_access_key` has a vendor's prefix and is a credential. The settings for server-side
+# encryption look like credentials, but are not.
 _VENDOR = re.compile(r"^(aws|azure_storage|azure|google)_")
 _CREDENTIAL = re.compile(
     r".*(key|secret|token|service_account|credentials|identity).*|(client|tenant)_id|role_.*"
@@ -35,14 +38,16 @@ _CREDENTIAL = re.compile(
 )
 _ENCRYPTION = re.compile(r"sse_.*|encryption_key")
 _ALIASES = {"endpoint_url": "endpoint", "endpoint_url_s3": "endpoint", "base_url": "endpoint"}
+# These are searched for in the text of the library's errors.
 _URL = re.compile(r"https?://\S+")
 _STATUS = re.compile(r"status code: (\d{3})")
 _TRANSIENT_CODES = re.compile(r"<Code>(RequestTimeout|OperationAborted|IncompleteBody)</Code>")
 _WANTS_CHECKSUM = re.compile(r"status code: 400.*(Content-?MD5|x-amz-checksum)", re.I | re.S)
 _CHECKSUM = "checksum_algorithm"
 _MESSAGE = re.compile(r'<Message>([^<\n]+)|"(?:message|error_description)": *"([^"\n]+)')
-"""Azure continues on further lines with the id and the time of the request."""
+"""The first line of the message in an XML or JSON response. Azure adds the request's id below."""
 _SECRET = re.compile(r"(?i:\b(?:credential|signature|sig|token)=)\S+|\bA[KS]IA\w{16}\b")
+"""A parameter such as `Signature=...`, or the id of an AWS access key."""
 _RETRIES = {"max_retries": 2, "retry_timeout": timedelta(seconds=2)}
 """The library repeats only quick failures, which saves a long listing from starting again."""
 
@@ -60,14 +65,17 @@ class Bucket:
         self._lock = threading.Lock()
 
     def is_transient(self, error: Exception) -> bool:
+        """Whether a retry may succeed, as after a network error or when the service is busy."""
         text = _without_urls(error)
         if status := _STATUS.search(text):
+            # 408 is Request Timeout, 429 Too Many Requests, and 501 Not Implemented.
             is_busy = int(status[1]) in (408, 429) or (int(status[1]) >= 500 and status[1] != "501")
             return is_busy or bool(_TRANSIENT_CODES.search(text))
         is_permanent = re.search("redirect|certificate", text, re.IGNORECASE)
         return isinstance(error, GenericError) and not is_permanent
 
     def pages(self, prefix: str, after: str, timeout_s: float) -> Iterator[dict[str, Stored]]:
+        """Yield, page by page, the objects below `prefix` whose names sort after `after`."""
         store = self.store(timeout_s)
         for page in obstore.list(
             store, prefix or None, offset=after or None, chunk_size=PAGE_OBJECTS
@@ -90,6 +98,7 @@ class Bucket:
             file.write(piece)
 
     def head_of(self, name: str, count: int, timeout_s: float) -> bytes:
+        """Return the first `count` bytes of an object."""
         return bytes(obstore.get_range(self.store(timeout_s), name, start=0, length=count))
 
     def put(self, name: str, file: IO[bytes], timeout_s: float, *, replace: bool) -> None:
@@ -113,6 +122,7 @@ class Bucket:
         file.seek(0)
         data = iter(lambda: file.read(1 << 20), b"") if is_large else file.read()
         options: dict[str, Any] = {"use_multipart": is_large, "max_concurrency": 2}
+        # Without `replace`, an existing object stays as it is, and that is no error.
         with suppress(*() if replace else (AlreadyExistsError,)):
             mode: Any = None if replace else "create"
             obstore.put(self.store(timeout_s), name, data, mode=mode, **options)
@@ -130,7 +140,11 @@ class Bucket:
         return None
 
     def store(self, timeout_s: float) -> ObjectStore:
-        """The library fixes the timeout when it creates a client, so each value has its own."""
+        """Return the library's client for this timeout.
+
+        The library fixes the timeout when it creates a client, so each value has a client of its
+        own.
+        """
         with self._lock:
             if timeout_s not in self._stores:
                 with without_variables(self._is_overridden):
@@ -138,6 +152,7 @@ class Bucket:
             return self._stores[timeout_s]
 
     def _is_in_url(self, key: str) -> bool:
+        """Whether a parameter of the archive's URL gives this setting."""
         return _setting(key) in self._location.options
 
     def _is_overridden(self, variable: str) -> bool:
@@ -192,6 +207,7 @@ def has_timed_out(error: BaseException) -> bool:
 
 
 def has_answered(error: Exception) -> bool:
+    """Whether the error has an HTTP status, which shows that the server can be reached."""
     return bool(_STATUS.search(str(error)))
 
 
@@ -208,8 +224,14 @@ def is_refusal(error: BaseException | None) -> bool:
 
 
 def summary(error: BaseException) -> str:
-    """Quote only the message of a response, since the rest can contain signatures and key ids."""
+    """Describe an error in one line.
+
+    Only the code and the message of a response are quoted, since the rest can contain signatures
+    and key ids.
+    """
     code = re.search(r"<Code>(\w+)</Code>", str(error))
+    # Take the text before the response's body. Remove a URL's query, the elapsed time and the count
+    # of retries from it, and then the library's standard phrases.
     line = re.split(r"[\n<{]", str(error))[0]
     line = re.sub(r"\?\S*| in [\d.]+.?s\b|, after \d+ retries.*?(?= - )", "", line)
     line = re.sub(

@@ -54,12 +54,15 @@ IDLE_UPLOAD_S = 60.0
 """How long log without writes may wait for its upload; see `Head.write_within_s`."""
 
 _LOG_NAME = re.compile(LOGS + r"(\d+)_(\d+)-(\d+)_(\d+)-(\d+)_(\d+)")
+"""`log/WRITER_EPOCH-SEQUENCE_EPOCH-SEQUENCE_MICROSECONDS`, as `log_name` builds it."""
 _WRITER = re.compile(rf"(?:{LOGS}|{KEYS})(\d{{12}})_")
 _OF_BASE = re.compile(
     rf"(?:{BASES}|{PARTS}|{BLOCKS}|{PINS}|{VERIFIED})(\d{{8}}T\d{{6}}Z-\w+)(?:/part)?(\.\w+)?"
 )
+"""The name of a backup's object, such as `parts/20260301T120000Z-3f2a/part.000007`."""
 _UNREPLAYABLE_NAME = re.compile(UNREPLAYABLE + r"(\d+)-(\d+)_(\d+)-(\d+)")
 _KEYS_NAME = re.compile(KEYS + r"\d+_(\d+)")
+"""`keys/WRITER_MICROSECONDS`, a copy of the keys in the coordination store."""
 _HEAD_NAME = re.compile(rf"{HEADS}(\d+)(?:{re.escape(SPARE)})?")
 
 
@@ -76,13 +79,14 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     epoch: Epoch
     claim: str
-    """Identifies the election; see `primacy.backup.claims`."""
+    """A random token that identifies the election (`claims.py`). It is empty in a rebuilt head."""
     epoch_ends: dict[Epoch, int]
     """The last sequence of each earlier epoch in the history."""
     limits: dict[Epoch, Position]
     """How far the log objects of each earlier primary count."""
     end: Position
     end_s: float
+    """The commit time at `end`, or 0 if it is not known."""
     restarts: tuple[int, ...] = ()
     """Sequences at which archiving began without the log before them."""
     newest_keys: str = ""
@@ -103,6 +107,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"{HEADS}{self.epoch:012d}"
 
     def contains(self, position: Position) -> bool:
+        """Whether a position is in this history, and was not discarded by a failover or restore."""
         if position.epoch < self.first_epoch:
             return False
         is_current = position.epoch == self.epoch
@@ -118,6 +123,7 @@ class Shared(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, sizes: Mapping[int, int]) -> Self:
+        """Build it from the stored size of each object, by the object's number."""
         bitmap = bytearray(max(sizes, default=0) // 8 + 1)
         for number in sizes:
             bitmap[number // 8] |= 1 << number % 8
@@ -132,6 +138,7 @@ class Shared(msgspec.Struct, frozen=True):
 
     @staticmethod
     def numbers_in(bits: int) -> Iterator[int]:
+        """Yield the numbers of the bits that are set, so that 0b1010 gives 1 and 3."""
         return (each.start() for each in re.finditer("1", f"{bits:b}"[::-1]))
 
 
@@ -161,6 +168,7 @@ class Base(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def log_start(self) -> int:
+        """The sequence after which a restore from this backup needs the log."""
         return self.info.log_needed_after
 
     @property
@@ -178,6 +186,7 @@ class Base(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def needs(self) -> dict[str, Shared]:
+        """The objects that this backup uses, including its own, by the backup that wrote them."""
         return self.shared | {self.id: Shared.of(dict.fromkeys(range(self.parts), 0))}
 
     def uses(self, name: str) -> bool:
@@ -266,6 +275,8 @@ class Range:
 
 @dataclass(frozen=True)
 class Catalog:
+    """One history of an archive, as a listing has shown it."""
+
     head: Head
     objects: Mapping[str, Stored]
     """The objects of all histories, without the parts of base backups."""
@@ -282,10 +293,12 @@ class Catalog:
     """A later time than `end_s`, up to which a write would have been archived by now."""
 
     def has_epoch(self, epoch: int) -> bool:
+        """Whether an epoch belongs to this history, and not to an earlier or a later one."""
         return self.head.first_epoch <= epoch < self.before
 
     @property
     def is_head_rebuilt(self) -> bool:
+        """Whether the head was lost, and `rebuilt_head` has inferred it from the other objects."""
         return not self.head.claim
 
     @cached_property
@@ -299,7 +312,11 @@ class Catalog:
 
     @property
     def stored_bytes(self) -> int:
-        """Of a pruned backup's objects, the oldest remaining user has all that later ones have."""
+        """The size of the archive, computed without listing the parts.
+
+        The remaining objects of a pruned backup are counted through the backup that uses most of
+        them. That is their oldest user, which has all that the later ones have.
+        """
         sizes = {each.id: each.stored_bytes or each.size_bytes for each in self.all_manifests}
         for base in self.all_manifests:
             for owner, each in base.shared.items():
@@ -313,7 +330,7 @@ class Catalog:
         return [each for each in self.all_manifests if each.id == base_id_of(name)]
 
     def effect_of(self, name: str) -> str:
-        """Names the backups that an object's damage affects, if several can share it."""
+        """Return a phrase that names the backups which need a shared object, or an empty string."""
         users = [each.id for each in self.users_of(name)] if name.startswith(BLOCKS) else []
         noun = "backups" if len(users) > 1 else "backup"
         return f" (needed by {noun} {abridged(users)})" if users else ""
@@ -340,6 +357,8 @@ class Catalog:
             limit = each.last if is_current else self.head.limits.get(each.writer, each.after)
             if each.after.sequence < limit.sequence:
                 is_cut = limit.sequence < each.last.sequence
+                # The time in the name belongs to the object's end. After a cut it is 0, for
+                # unknown.
                 counted.append(replace(each, last=limit, time_s=0) if is_cut else each)
         chain: list[LogObject] = []
         for each in sorted(counted, key=lambda log: (log.after.sequence, -log.last.sequence)):
@@ -349,7 +368,7 @@ class Catalog:
 
     @property
     def end(self) -> Position:
-        """The head is written after each log object, so it can be one object behind."""
+        """The end of the archived log. The head can be behind, as it is written after the log."""
         return max([self.head.end, *(each.last for each in self.logs[-1:])])
 
     @property
@@ -409,6 +428,7 @@ class Catalog:
         return failed
 
     def has_log_of(self, base: Base) -> bool:
+        """Whether the archive has the log that makes a base backup consistent."""
         logs = self.logs_after(base.log_start, base.sequence)
         return (logs[-1].last.sequence if logs else base.log_start) >= base.sequence
 
@@ -435,6 +455,7 @@ class Catalog:
         return [*self.missing_keys, unsure] if name in self.unreadable else self.missing_keys
 
     def verified_s(self, base: Base) -> float | None:
+        """When a base backup last passed a verification, or None if it never has."""
         mark = self.objects.get(VERIFIED + base.id)
         return mark.modified_s if mark else None
 
@@ -450,6 +471,7 @@ class Catalog:
         return found
 
     def range_from(self, base: Base) -> Range:
+        """Return how far a restore from `base` can go before a gap or unreplayable log stops it."""
         logs = self.logs_after(base.sequence)
         last = logs[-1].last if logs else base.info.position
         for span in self.unreplayable:
@@ -457,11 +479,13 @@ class Catalog:
                 last = max(span.after, base.info.position)
                 logs = [each for each in logs if each.last <= last]
         last_s = next((each.time_s for each in reversed(logs) if each.time_s), base.time_s)
+        # A backup that is slightly newer than the last commit also restores its own time.
         is_fresh = 0 < base.time_s - last_s < BASE_AHEAD_MAX_S
         return Range(base, last, base.time_s if is_fresh else last_s)
 
     @cached_property
     def ranges(self) -> list[Range]:
+        """The separate stretches of the history that can be restored, oldest first."""
         found: list[Range] = []
         for base in self.whole_bases:
             if not found or base.sequence > found[-1].last.sequence:
@@ -532,6 +556,7 @@ def successor(catalog: Catalog, new: Head) -> Head:
         return new
     new = msgspec.structs.replace(new, first_epoch=old.first_epoch)
     kept = [each for each in catalog.logs if new.contains(each.last)]
+    # Normally the new history contains all archived log. If not, only `kept` goes on counting.
     if new.contains(old.end):
         end, end_s = max([(old.end, old.end_s), *((each.last, each.time_s) for each in kept)])
         limits = old.limits | {old.epoch: end}

@@ -57,10 +57,12 @@ class Claims:
         )
 
     def _is_outdated(self, catalog: Catalog) -> bool:
+        """Whether the archive ends well after the last commit that the store knows to be in it."""
         return 0 < self.archived_s < catalog.end_s - UNRECORDED_MAX_S
 
 
 def _cluster_id(head: Head) -> str:
+    """Return the first half of a head's claim, which has the form `CLUSTER_ID:RANDOM`."""
     return head.claim.rpartition(":")[0]
 
 
@@ -72,10 +74,11 @@ async def claim_epoch(store: Store, cluster_id: str, epoch: Epoch) -> dict[Epoch
 
 
 async def forget_claims(store: Store, claims: Claims, *, head_epoch: Epoch, kept: int) -> None:
-    """Delete all but `kept` of the claims before `head_epoch`, whose head must be in the archive.
+    """Delete the claims before `head_epoch`, except the newest `kept`.
 
-    Only the claim of the newest head is ever compared. The others serve an archive that has lost
-    its newest objects, or to which the cluster returns after using another.
+    The head of that epoch must be in the archive. Only the claim of the newest head is ever
+    compared. The others serve an archive that has lost its newest objects, or to which the cluster
+    returns after using another.
     """
     expired = sorted(epoch for epoch in claims.by_epoch if epoch < head_epoch)[:-kept]
     for start in range(0, len(expired), TXN_PARTS_MAX):

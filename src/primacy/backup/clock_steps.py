@@ -60,6 +60,8 @@ class ClockWatch:
 
         The *offset* is a commit's time less the monotonic time. Lag in archiving only lowers it, so
         a rise above the highest offset so far means that the clock was set.
+
+        `previous_s` is 0 if there is no earlier commit.
         """
         if time_s < previous_s - DISORDER_MAX_S:
             self._offset_s -= previous_s - time_s
@@ -70,7 +72,7 @@ class ClockWatch:
 
 
 def steps_in(catalog: Catalog) -> list[ClockStep]:
-    """The steps in both directions, in the order of the log."""
+    """Return the clock's steps in both directions, in the order of the log."""
     timed = [each for each in catalog.logs if each.time_s]
     steps = [
         ClockStep(later.after, earlier.time_s, later.time_s)

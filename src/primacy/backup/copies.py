@@ -36,7 +36,7 @@ COPIES_MAX = 10_000
 DATED = re.compile(r"\d{8}T\d{6}Z")
 NAMED = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,63}")
 _DAY, _MONTH = 8, 6
-"""The lengths of these parts of a dated name."""
+"""How many leading characters of a dated name give its day (`20260301`) and its month."""
 
 
 class Copy(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,11 +49,12 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     backups: dict[str, str]
     """The id of the base backup, by the folder of each shard, or under an empty name."""
     made_s: float
-    """When it was begun, by the copying machine's clock."""
+    """When the copy was begun, by the copying machine's clock."""
     from_s: float
     to_s: float
+    """The copy can restore any time from `from_s` to `to_s`."""
     is_kept: bool = False
-    """The source has ceased to continue it, so it never expires."""
+    """Set once the source no longer continues the copy's history. Such a copy never expires."""
 
     @property
     def span(self) -> str:
@@ -91,6 +92,8 @@ def copy_for(copies: Mapping[str, Copy], time_s: float | None) -> str:
 
 
 class Destination:
+    """The directory or bucket prefix that holds the copies."""
+
     def __init__(
         self, url: str, credentials: Mapping[str, str], on_retry: Callable[[str], None]
     ) -> None:
@@ -109,6 +112,7 @@ class Destination:
         return storage
 
     def is_archive(self) -> bool:
+        """Whether the URL is that of an archive itself, and not of a folder of copies."""
         return self.root.exists(LABEL)
 
     def read(self, warn: Callable[[str], None] = lambda _: None) -> dict[str, Copy | None]:
@@ -139,6 +143,7 @@ class Destination:
         return readable
 
     def _record(self, name: str) -> Copy | Unavailable | None:
+        """Return a copy's record, None if it has none, or the error if the store refuses it."""
         try:
             with self.root.get(f"{name}/{RECORD}") as file:
                 record = from_json(file.read(RECORD_BYTES_MAX), Copy)
@@ -154,7 +159,10 @@ class Destination:
         return record
 
     def is_locked(self, name: str, folder: str) -> bool:
-        """Whether the store refuses to replace a copy's objects. It is tried with a label."""
+        """Whether the store refuses to replace a copy's objects, as it does under Object Lock.
+
+        The test rewrites the spare label of the archive in `folder`, with the same contents.
+        """
         storage = self.storage(name, folder)
         try:
             with suppress(NotFound), storage.get(LABEL + SPARE) as label:
@@ -169,7 +177,7 @@ class Destination:
         self.storage(name).put(RECORD, io.BytesIO(msgspec.json.encode(record)))
 
     def remove(self, name: str) -> None:
-        """The record goes first, so that a half-deleted copy does not count."""
+        """Delete a copy. The record goes first, so that a half-deleted copy does not count."""
         storage = self.storage(name)
         with suppress(NotFound):  # Another run has removed it.
             storage.delete(RECORD)

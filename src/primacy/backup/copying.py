@@ -45,7 +45,7 @@ from primacy.engines.seed import Report
 from primacy.model import Position
 
 COPY_OF = "copy of "
-"""It begins the owner of a copy, so that no cluster archives into one."""
+"""A prefix for the owner in a copy's label, so that no cluster archives into a copy."""
 
 
 def label_of_copy(source: Archive) -> Label:
@@ -53,6 +53,8 @@ def label_of_copy(source: Archive) -> Label:
 
 
 class Copier:
+    """Copies from the archive `source`, whose listing is `catalog`, into the storage `target`."""
+
     def __init__(
         self, source: Archive, catalog: Catalog, target: Storage, passphrase: str, report: Report
     ) -> None:
@@ -71,6 +73,7 @@ class Copier:
         for name in (LABEL + SPARE, LABEL):
             target.put(name, io.BytesIO(msgspec.json.encode(label)))
         copy = Archive(target, self._passphrase)
+        # A backup may have been begun if it uses every part that is already in the copy.
         begun = [it for it in bases if all(map(it.uses, filter(is_part, copied_names)))]
         base = (begun or bases)[-1]
         count = base.parts + sum(each.bits.bit_count() for each in base.shared.values())
@@ -83,7 +86,7 @@ class Copier:
         logs = self._catalog.logs_after(base.log_start, span.last.sequence)
         self._add_log(copy, [each for each in logs if each.name not in copied_names], None)
         head = replace(self._catalog.head, end=span.last, end_s=span.last_s, newest_keys="")
-        self._save_head(copy, self._with_keys(copy, head, 0.0))
+        self._save_head(copy, self._with_keys(copy, head, 0.0))  # Keys of any age will do.
         copy.save(base)
         return copy.catalog()
 
@@ -126,20 +129,25 @@ class Copier:
         return Archive(self._target, self._passphrase).with_parts(held, held.bases)
 
     def _add_log(self, copy: Archive, logs: Sequence[LogObject], end: Position | None) -> None:
-        """Copy the log after `end`, in order, so that an interruption leaves no gap."""
+        """Copy the log after `end`, or all of it for None. The order ensures that no gap arises."""
         for log, file in fetched(self._source, logs):
             self._report(f"copying the log at {log.after} of {logs[-1].last}")
             whole = parse_log_name(log.name) or log
             if end is None or log.after.sequence >= end.sequence:
                 self._put(copy, log.name, file)
-            else:  # The source has merged it with log that the copy has, which it must not hide.
+            else:
+                # The source has merged this log with some that the copy already has. Only the new
+                # chunks are stored, so that the copy's earlier objects stay in use.
                 chunks = file_of(self._source.envelope.decode(log.name, file))
                 name = log_name(log.writer, end, whole.last, whole.time_s)
                 copy.write(name, _chunks_after(end.sequence, chunks))
             self.added_bytes += log.size_bytes
 
     def _with_keys(self, copy: Archive, head: Head, since_s: float) -> Head:
-        """Add the newest copy of the store's keys."""
+        """Add the source's newest copy of the store's keys, and return the head that names it.
+
+        Nothing is added if that copy is older than `since_s`, or than the one that `head` names.
+        """
         for name, at_s in self._catalog.key_copies[-1:]:
             if at_s >= since_s and name > head.newest_keys and writer_of(name) <= head.epoch:
                 self.added_bytes += self._transfer(copy, name)
@@ -147,21 +155,28 @@ class Copier:
         return head
 
     def add_objects(self, names: Sequence[str]) -> None:
+        """Copy further objects of the source, by name."""
         copy = Archive(self._target, self._passphrase)
         self.added_bytes += sum(in_order(lambda name: self._transfer(copy, name), names))
 
     def _save_head(self, copy: Archive, head: Head) -> None:
+        """Write the head and its spare, without the promise that new writes are uploaded soon."""
         for suffix in ("", SPARE):
             copy.save(replace(head, write_within_s=0.0), suffix)
 
     def _transfer(self, copy: Archive, name: str) -> int:
+        """Copy one object, and return its stored size."""
         with self._source.storage.get(name, PART_BYTES) as file:
             self._put(copy, name, file)
             return file.seek(0, io.SEEK_END)
 
     def _put(self, copy: Archive, name: str, file: IO[bytes]) -> None:
-        """Check an object and store it unchanged. It stays valid, as the archive's id is kept."""
-        deque(self._source.envelope.frames(name, file), maxlen=0)
+        """Check an object and store it unchanged.
+
+        Its checksums cover the archive's id. They stay valid because a copy has the id of its
+        source.
+        """
+        deque(self._source.envelope.frames(name, file), maxlen=0)  # Reads and discards them.
         copy.put_encoded(name, file)
 
 
@@ -185,7 +200,11 @@ def _parts(base: Base) -> Iterator[str]:
 
 
 def _continued(held: Catalog, new: Head) -> Head:
-    """Return the source's head `new`, but with the copy's (`held`) facts up to the copy's end."""
+    """Return the head for extending the copy whose catalog is `held`.
+
+    This is the source's head `new`, but with the copy's end, and with the settings and clock steps
+    that the copy has recorded up to there.
+    """
     old, end = held.head, held.end
     settings = (
         dataclasses.replace(each, after=max(each.after, end.sequence))
@@ -204,6 +223,7 @@ def _continued(held: Catalog, new: Head) -> Head:
 
 
 def _chunks_after(sequence: int, file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the chunks of a decoded log object that end after `sequence`, with their headers."""
     while header := file.read(CHUNK_HEADER.size):
         if len(header) < CHUNK_HEADER.size:
             raise damaged("an object of the log", "it ends within a header")

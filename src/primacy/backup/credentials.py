@@ -8,12 +8,15 @@ from primacy.errors import Rejected
 from primacy.textfile import read_text
 
 _KEY_FILE = re.compile(r"(google_)?(service_account(_path)?|application_credentials)")
+"""The names of the settings that give the path of a Google key file."""
 _ASSIGNMENT = re.compile(
     r"""(?:export\s+)?([A-Za-z_][A-Za-z0-9_]*)\s*=\s*(["']?)(.*?)\2(?:\s+#.*)?"""
 )
+"""A line such as `export NAME="value"  # comment`. The groups are name, quote and value."""
 
 
 def read_credentials(path: Path) -> dict[str, str]:
+    """Read a file of NAME=VALUE lines. Names are put in lower case, and empty values left out."""
     credentials: dict[str, str] = {}
     for number, line in enumerate(map(str.strip, read_text(path).splitlines()), 1):
         if found := _ASSIGNMENT.fullmatch(line):

@@ -26,12 +26,14 @@ _TRANSIENT = frozenset(
 
 
 class Stored(NamedTuple):
+    """What a listing tells about an object."""
+
     size_bytes: int
     modified_s: float
 
 
 class Directory:
-    """A backend of `Storage`. Its calls raise `OSError`, and cannot be timed out."""
+    """A backend of `Storage`. Its calls raise `OSError`, and ignore their timeouts."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -44,6 +46,7 @@ class Directory:
         _sync(self.root.parent)
 
     def pages(self, prefix: str, after: str, _timeout_s: float) -> Iterator[dict[str, Stored]]:
+        """Yield, page by page, the objects below `prefix` whose names sort after `after`."""
         names = sorted(name for name in self._walk(prefix) if name > after)
         for start in range(0, len(names), PAGE_OBJECTS):
             page = {}
@@ -64,10 +67,12 @@ class Directory:
             shutil.copyfileobj(source, file, 1 << 20)
 
     def head_of(self, name: str, count: int, _timeout_s: float) -> bytes:
+        """Return the first `count` bytes of an object."""
         with (self.root / name).open("rb") as source:
             return source.read(count)
 
     def put(self, name: str, file: IO[bytes], _timeout_s: float, *, replace: bool) -> None:
+        """Store an object atomically. Without `replace`, an existing one is left as it is."""
         path = self.root / name
         staged = self.root / STAGING / secrets.token_hex(8)
         if not replace and path.exists() and path.stat().st_size:
@@ -88,12 +93,13 @@ class Directory:
     def delete(self, names: Sequence[str], _timeout_s: float) -> None:
         for name in names:
             (self.root / name).unlink(missing_ok=True)
+        # Remove emptied folders such as `parts/ID`, but not those directly below the root.
         for folder in {Path(name).parent for name in names if name.count("/") > 1}:
             with suppress(OSError):  # It is not empty yet.
                 (self.root / folder).rmdir()
 
     def _make_folders(self, name: str) -> None:
-        """Never create the root, which may be a volume that is not mounted."""
+        """Create the folders above an object, but never the root, whose volume may be unmounted."""
         for parent in reversed(Path(name).parents[:-1]):
             if not (folder := self.root / parent).is_dir():
                 folder.mkdir(exist_ok=True)
@@ -104,7 +110,7 @@ class Directory:
             with os.scandir(self.root / prefix) as entries:
                 return list(entries)
         except FileNotFoundError:
-            self.root.stat()
+            self.root.stat()  # A missing folder counts as empty, but a missing root raises.
             return []
 
     def _walk(self, prefix: str) -> Iterator[str]:
@@ -116,7 +122,10 @@ class Directory:
 
 
 def _claim(path: Path, now_s: float) -> bool:
-    """Reserve a name with an empty file, and return whether this process got it."""
+    """Reserve a name with an empty file, and return whether this process got it.
+
+    An old reservation is taken over. `now_s` must come from the file system's clock.
+    """
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE))
     except FileExistsError:

@@ -16,12 +16,14 @@ from primacy.sqlwire.lexer import Token, tokens
 ENTRIES_MAX = 300
 """The limit for entries that change rows, and again for all others."""
 WIDTH = 120
+"""The most characters in an entry."""
 
 _CHANGES_ROWS = ("INSERT", "REPLACE", "UPDATE", "DELETE")
 _AFTER_TABLE = ("SET", "VALUES", "VALUE", "SELECT", "WHERE", "ORDER", "LIMIT", "RETURNING")
 _DEFINES = ("CREATE", "ALTER", "DROP", "PRAGMA")
 _ROW_COUNT = re.compile(r" \(\d+ rows?\)$")
 _DATABASE = re.compile(r"(INSERT INTO|UPDATE|DELETE FROM) [^'\"(]+ \(database [^'\"]+\)")
+"""A summary of changed rows, such as `UPDATE orders (database shop)`."""
 _BINARY = re.compile(r"0[xXbB][0-9a-fA-F]+")
 
 
@@ -34,9 +36,13 @@ class Discards:
         self._sizes: Counter[bool] = Counter()
         """The number of entries that change rows (under True), and of all others."""
         self.has_more = False
+        """Whether entries were left out because of the limit."""
 
     def add(self, statements: Iterable[str]) -> None:
-        """Count one transaction. Many changes of rows cannot crowd out a DROP TABLE."""
+        """Count one transaction towards the entry of each of its statements.
+
+        Entries that change rows have a limit of their own, so they cannot crowd out a DROP TABLE.
+        """
         texts = (_ROW_COUNT.sub("", each)[: 10 * WIDTH] for each in statements)
         for text in dict.fromkeys(entry_of(each, self._engine) for each in texts):
             if text not in self._counts:
@@ -54,7 +60,11 @@ class Discards:
 
 @lru_cache(maxsize=1000)
 def entry_of(statement: str, engine: str) -> str:
-    """A change of rows ends with its table, and any other statement before its first string."""
+    """Return the entry for a statement, which is its beginning without any values.
+
+    The entry for a change of rows ends with the table. Any other ends before its first string.
+    Numbers become `?`, except in statements that define something.
+    """
     if engine == "postgresql" or _DATABASE.fullmatch(statement):  # A summary, and not SQL.
         return statement[:WIDTH]
     text, verb, end = "", "", 0
@@ -73,9 +83,10 @@ def entry_of(statement: str, engine: str) -> str:
 
 
 def _ends_entry(token: Token, verb: str, before: str) -> bool:
+    """Whether the entry stops before `token`. `before` is its text so far."""
     if token.kind in ("string", "unclosed") or _BINARY.fullmatch(token.text):
         return True
     if verb in _CHANGES_ROWS:
         has_table = before.upper().split()[-1:] not in ([], [verb], ["INTO"], ["FROM"])
         return has_table and (token.text == "(" or token.keyword in _AFTER_TABLE)
-    return token.keyword == "IDENTIFIED"
+    return token.keyword == "IDENTIFIED"  # A password follows.

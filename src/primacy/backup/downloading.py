@@ -32,6 +32,7 @@ from primacy.runtime.files import PRIVATE
 LOG_TRANSFERS = 12
 
 Fetch = Callable[[Sequence[LogObject]], Iterator[tuple[LogObject, IO[bytes]]]]
+"""Downloads log objects, and yields each with a file that has its stored form."""
 
 
 class LostPart(Corrupt):
@@ -48,6 +49,7 @@ def parts(
     """
 
     with _as_lost_part():
+        # From format 3, the data is in segments, which an index lists as (key, segment).
         index = read_index(archive, base) if base.format >= SHARING_FORMAT else None
     count = base.parts if index is None else len(index)
 
@@ -79,7 +81,7 @@ def fetched(archive: Archive, logs: Sequence[LogObject]) -> Iterator[tuple[LogOb
         with ExitStack() as stack:
             file = stack.enter_context(spool())
             archive.storage.download(log.name, file, log.size_bytes)
-            stack.pop_all()
+            stack.pop_all()  # The file is closed here only if the download fails.
         return file
 
     for log, file in zip(logs, in_order(download, logs, LOG_TRANSFERS, _close), strict=True):
@@ -94,7 +96,7 @@ def _close(file: IO[bytes]) -> None:
 def _following_merges(
     archive: Archive, logs: Sequence[LogObject], fetch: Fetch
 ) -> Iterator[tuple[LogObject, IO[bytes]]]:
-    """Replace an object that was merged into a larger one after it was listed."""
+    """Yield what `fetch` does, but replace any object that has been merged into a larger one."""
     waiting = deque(logs)
     end = logs[-1].last if logs else None
     while waiting and end is not None:
@@ -137,6 +139,7 @@ class LogCopy:
             self._copied.append(log)
 
     def chunks(self, after: int, report: Report) -> Iterator[Chunk]:
+        """Like `read_chunks`, but for the objects that `download` has copied."""
         return _chunks(self._archive, self._opened(self._copied), self._wanted, after, report)
 
     def _fetch(self, logs: Sequence[LogObject]) -> Iterator[tuple[LogObject, IO[bytes]]]:
@@ -154,7 +157,7 @@ class LogCopy:
         path.touch(mode=PRIVATE)
         with path.open("r+b") as file:
             with suppress(Corrupt):
-                deque(envelope.frames(log.name, file), maxlen=0)
+                deque(envelope.frames(log.name, file), maxlen=0)  # Checks and discards them.
                 return log
             self._archive.storage.download(log.name, file, log.size_bytes)
             try:
@@ -175,10 +178,13 @@ def _chunks(
     after: int,
     report: Report,
 ) -> Iterator[Chunk]:
+    """Yield the chunks in `files`. Raises `Corrupt` at a gap, or if they end before `logs` do."""
     is_first = True
     for log, file in files:
         report(f"reading the log at {log.after} of {logs[-1].last}")
         for chunk in _chunks_in(file_of(archive.envelope.decode(log.name, file))):
+            # An object can extend beyond `log.last` after a failover, and beyond the wanted log
+            # after a merge.
             if after < chunk.last.sequence <= min(log.last, logs[-1].last).sequence:
                 if chunk.after.sequence != after and not is_first:
                     raise damaged(log.name, f"it does not continue from sequence {after}")
@@ -189,6 +195,7 @@ def _chunks(
 
 
 def _chunks_in(file: IO[bytes]) -> Iterator[Chunk]:
+    """Yield the chunks of one decoded log object."""
     while header := file.read(CHUNK_HEADER.size):
         after_epoch, after, last_epoch, last, length = CHUNK_HEADER.unpack(header)
         pieces = pieces_of(file, length)

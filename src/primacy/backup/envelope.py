@@ -1,7 +1,11 @@
 """Compresses, checksums and optionally encrypts an object.
 
+A stored object begins with a *head* of `MAGIC` and a random salt. Its data follows in *frames* of
+up to 1 MiB, each compressed by itself and stored after its length in four bytes. An empty last
+frame marks the end.
+
 Each frame is checked before its data is returned. The check covers the object's name and the
-frame's number, so frames and objects cannot be swapped, and an empty last frame marks the end. See
+frame's number, which is the 12-byte nonce, so frames and objects cannot be swapped. See
 docs/contributors/formats/archive.md.
 """
 
@@ -57,12 +61,13 @@ class Envelope:
 
     @property
     def key_check(self) -> str:
-        """Distinguishes a wrong key from damage. Empty without encryption."""
+        """A value for the label that tells a wrong key from damage. Empty without a key."""
         return hmac.digest(self._key, b"check", "sha256").hex() if self._key else ""
 
     def encode(
         self, name: str, pieces: Iterable[bytes | bytearray | memoryview]
     ) -> Iterator[bytes]:
+        """Yield the stored form of an object. Each of `pieces` begins a new frame."""
         head = MAGIC + secrets.token_bytes(SALT_BYTES)
         cipher = self._cipher(head)
         context = head + self._id + name.encode()
@@ -79,6 +84,7 @@ class Envelope:
             yield body
 
     def decode(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
+        """Yield the data of a stored object, frame by frame. Raises `Corrupt` if it is damaged."""
         decompressor = zstandard.ZstdDecompressor()
         for frame in self.frames(name, file):
             try:
@@ -94,7 +100,7 @@ class Envelope:
         for number in itertools.count():
             offset = file.tell()
             length = int.from_bytes(file.read(4))
-            body = file.read(min(length, 2 * FRAME_BYTES))
+            body = file.read(min(length, 2 * FRAME_BYTES))  # The length may be damaged.
             try:
                 frame = cipher.decrypt(number.to_bytes(12), body, context)
             except InvalidTag as error:
@@ -106,6 +112,7 @@ class Envelope:
             yield frame
 
     def _cipher(self, head: bytes) -> AESGCM | _Checksum:
+        """Return the cipher for one object, whose key is derived from the salt in its `head`."""
         return AESGCM(hmac.digest(self._key, head, "sha256")) if self._key else _Checksum()
 
 

@@ -43,13 +43,18 @@ class Verdict:
 
 
 def judge(checked: Checked, look_up: LookUp) -> Verdict:
-    """Raise `Corrupt` if only the backup has a fault, and `Unavailable` if that is not known."""
+    """Return the verdict on a restored backup, given the result of the engine's checks.
+
+    Raises `Corrupt` if only the backup has a fault, and `Unavailable` if that is not known.
+    *Advice* is a fault that an application can cause in an undamaged database. If there is only
+    advice, the backup passes even though the live database cannot be asked.
+    """
     if not (faults := sorted(checked.faults, key=lambda each: each.is_advice)):
         return Verdict(checked.summary)
     try:
         presences = look_up(faults)
     except Unavailable as error:
-        if faults[0].is_advice:
+        if faults[0].is_advice:  # Advice sorts last, so there is nothing else.
             return Verdict(checked.summary, _findings(faults), is_confirmed=False)
         raise Unavailable(
             f"in the restored data, {faults[0].message}. Whether the live database has this fault"
@@ -71,11 +76,11 @@ def judge(checked: Checked, look_up: LookUp) -> Verdict:
 def _findings(faults: Sequence[Fault]) -> tuple[Finding, ...]:
     return tuple(
         Finding(
-            "",
+            "",  # It belongs to no named check.
             "warning" if each.is_advice else "critical",
             each.message[:MESSAGE_MAX],
             each.repair,
-            not each.is_advice,
+            not each.is_advice,  # Whether it makes `primacy status` fail.
         )
         for each in faults[:FINDINGS_MAX]
     )
@@ -94,7 +99,7 @@ def record(archive: Archive, base_id: str, verdict: Verdict, level: int) -> None
 
 
 def recorded_findings(archive: Archive) -> tuple[Finding, ...]:
-    """The next verification replaces a record that is damaged."""
+    """Return the findings of the last verification, or none if their record is damaged."""
     with suppress(Corrupt, NotFound):
         return archive.load(FAULTS, tuple[Finding, ...])
     return ()

@@ -45,9 +45,12 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
 
         A position is placed by its epoch, and a backup by its id. A time belongs to the history
         that the cluster had at that time. Raises `Rejected` if it falls between two histories.
+
+        `current` is the catalog of the newest history.
         """
 
         def newest(is_wanted: Callable[[Catalog], bool]) -> Catalog:
+            """Return the newest history that passes the test, or else the current one."""
             return next(filter(is_wanted, chain([current], archive.discarded(current))), current)
 
         epoch, time_s = self.epoch, self.time_s
@@ -60,6 +63,7 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
         if time_s is None:
             return current
         chosen = newest(lambda each: any(base.time_s <= time_s for base in each.bases))
+        # Commit times are exact to the microsecond, so the rest is an error of floating point.
         if chosen is not current and round(time_s - chosen.end_s, 6) > 0:
             raise Rejected(
                 "the target is between a restore in place or upgrade and the next base backup",

@@ -38,15 +38,19 @@ from primacy.engines.seed import Report
 from primacy.errors import Corrupt, NotFound, PrimacyError, Unavailable
 
 SPOT_CHECKS = 64
+"""About this many of the backups' own parts are sampled, and as many shared ones."""
 _VERB_AND_NAME = re.compile(
     r"(drop (?:materialized )?\w+|alter table|insert into|delete from|update|truncate)"
     r"(?: table| concurrently| only)* (?:[\w$]+\.)?([\w$]+)"
 )
+"""Finds `drop table` and `orders` in `drop table shop.orders`."""
 _SUMMARY_END = re.compile(r"( \((\d+ rows?|database .*)\))?")
+"""What may follow the name in a summary: ` (3 rows)`, ` (database shop)` or nothing."""
 PROBLEMS_SHOWN = 20
 
 
 def _no_live_database(_faults: Sequence[Fault]) -> NoReturn:
+    """Take the place of `look_up` on a host that cannot look for faults in the live database."""
     raise Unavailable("this host has no data node of the cluster", hint="")
 
 
@@ -109,8 +113,9 @@ def recording_failure(archive: Archive, base: Base) -> Iterator[None]:
 
 
 def _damage(archive: Archive, catalog: Catalog, report: Report) -> dict[str, str]:
+    """Read every object of one history, and describe the damaged ones by name."""
     names = [each.name for each in catalog.logs] + [name for name, _ in catalog.key_copies]
-    names += [catalog.head.name + SPARE]
+    names += [catalog.head.name + SPARE]  # The first copy was read for the catalog.
     names += dict.fromkeys(name for base in catalog.bases for name in base.part_names)
     found = {}
     for number, error in enumerate(in_order(archive.damage_in, names)):
@@ -134,8 +139,9 @@ def spot_check(
 ) -> bool:
     """Look for some of the parts, read marked objects again, and return whether a mark changed.
 
-    Each backup's first part is among the candidates, since a lifecycle rule deletes it first.
-    `known` remembers the marked objects that have been read, until they are written again.
+    The first parts of the oldest and the newest backup are always among the candidates, since a
+    bucket's lifecycle rule deletes a backup's first part first. `known` remembers the marked
+    objects that have been read, until they are written again.
     """
     bases = catalog.whole_bases
     names = [each.part_name(0) for each in (*bases[:1], *bases[-1:])]
@@ -143,7 +149,7 @@ def spot_check(
         count = min(base.parts, max(1, SPOT_CHECKS // len(bases)))
         names += map(base.part_name, rng.sample(range(base.parts), count))
     for base in bases[:1]:  # It uses all that remains of the backups before it.
-        shared = base.part_names[base.parts :]
+        shared = base.part_names[base.parts :]  # Its own parts are listed first.
         names += shared[:1] + rng.sample(shared, min(len(shared), SPOT_CHECKS))
     names = list(dict.fromkeys(names))
     present = in_order(archive.storage.exists, names, SMALL_REQUESTS)
@@ -158,6 +164,7 @@ def spot_check(
 
 
 def _is_repaired(archive: Archive, known: dict[str, Stored], name: str) -> bool:
+    """Whether a marked object is intact now. It is read only if it differs from `known`."""
     with suppress(NotFound):
         stored = archive.storage.stat(name)
         if known.get(name) != stored:
@@ -173,6 +180,7 @@ def find(
     """Yield the recoverable transactions that contain `text`, with only the matching statements."""
     for span in catalog.ranges:
         base = span.base
+        # Begin at the last backup before `since_s`, so that older log is not read.
         for each in catalog.bases:
             if base.sequence < each.sequence <= span.last.sequence and each.time_s < since_s:
                 base = each
@@ -205,4 +213,5 @@ def is_match(text: str, statement: str) -> bool:
 
 
 def _normalized(sql: str) -> str:
+    """Put SQL in lower case with single spaces, without name quotes, `;` and IF [NOT] EXISTS."""
     return " ".join(re.sub(r"[\"`;\[\]]|\bif (not )?exists\b", "", sql.casefold()).split())

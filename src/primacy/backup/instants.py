@@ -1,7 +1,8 @@
 """Finds the place in the log that a time of day means, although times need not rise.
 
-The log passes a time wherever a commit at or before it is followed by one after it. If the clock
-was set, that can happen more than once, or only because the clock jumped over that time.
+The log passes a time wherever a commit at or before it is followed by one after it. Such a place is
+a *passage*. If the clock was set, that can happen more than once, or only because the clock jumped
+over that time.
 
 The passages at which the clock jumped are ignored. If exactly one remains, the restore stops there.
 Otherwise it is refused, and the error offers the positions. For a skipped time, the second position
@@ -36,7 +37,10 @@ class _Passage:
 
 @dataclass(frozen=True, slots=True)
 class Locator:
-    """Reads only the log objects in which the time is passed or the clock goes back. Blocks."""
+    """Finds a target's time in the log. Its calls block.
+
+    It reads only the log objects in which the time is passed or the clock goes back.
+    """
 
     archive: Archive
     catalog: Catalog
@@ -44,7 +48,10 @@ class Locator:
     report: Report
 
     def located(self, target: Target) -> Target:
-        """Return the target with its place in the log. Raises `Rejected` if that is in doubt."""
+        """Return the target with its place in the log. Raises `Rejected` if that is in doubt.
+
+        The place is `Target.timed_after`, the sequence up to which a replay ignores commit times.
+        """
         if (time_s := target.time_s) is None or not self.catalog.logs:
             return target
         passages = list(self._passages(time_s))
@@ -91,6 +98,7 @@ class Locator:
                     setback = ClockStep(previous.position, previous.time_s or latest_s, commit_s)
                     latest_s = None
             elif latest_s is None:
+                # A step is recorded for a whole object, so it explains only a leap between commits.
                 is_far = commit_s - (previous.time_s or 0.0) > FORWARD_MIN_S
                 position = _last_before(commit.position, previous.position)
                 yield _Passage(position, jumps.get(log.after) if is_far else None, setback)
@@ -131,7 +139,7 @@ def _last_before(excluded: Position, previous: Position) -> Position:
 
 
 def step_warnings(catalog: Catalog, target: Target, after: int, until: int) -> list[str]:
-    """Name the last step in the log that a restore to a time has replayed."""
+    """Warn of the clock's last step between two sequences, if the restore's target is a time."""
     steps = [each for each in steps_in(catalog) if after <= each.after.sequence < until]
     if target.time_s is None or not steps:
         return []

@@ -21,6 +21,8 @@ INTERNAL_PREFIXES = (CLUSTER_PREFIX, "etcd-api/", "primacy/owner")
 
 
 class StoreCopy(msgspec.Struct, frozen=True, kw_only=True):
+    """The keys of the coordination store at one time, in the archive or in a companion file."""
+
     format: int = FORMAT
     engine: str
     epoch: int
@@ -42,6 +44,7 @@ class StoreCopy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def is_application_key(key: str) -> bool:
+    """Whether a key belongs to the users. Access grants do, although their prefix is internal."""
     return key.startswith(GRANTS_PREFIX) or not key.startswith(INTERNAL_PREFIXES)
 
 
@@ -55,7 +58,7 @@ def companion(data: Path) -> Path:
 
 
 def read_companion(data: Path) -> StoreCopy | None:
-    """Return None for data that does not come from `primacy restore`."""
+    """Read the companion file of `data`, or return None if the data is not from a restore."""
     path = companion(data)
     if not path.is_file():
         return None

@@ -24,10 +24,11 @@ class Stretch:
 def discarded_stretches(
     histories: Sequence[Catalog], origins: Mapping[int, Position], target: Catalog, sequence: int
 ) -> list[Stretch]:
-    """Return what the present data has and the target's lacks, oldest first.
+    """Return the log that the present data has and the restored data will lack, oldest first.
 
-    `histories` begins with the current one. `origins` is keyed by a history's first epoch. One that
-    is not listed there continues from the end of the one before, as after an upgrade.
+    The restore goes to `sequence` in the history `target`. `histories` is ordered from the current
+    one back. A history is identified by its first epoch, which is the key of `origins`. One that is
+    not listed there continues from the end of the one before, as after an upgrade.
     """
     firsts = [each.head.first_epoch for each in histories]
     present = _ancestry(firsts, origins, firsts[0], math.inf)
@@ -42,9 +43,14 @@ def discarded_stretches(
 def _ancestry(
     firsts: Sequence[int], origins: Mapping[int, Position], first: int, sequence: float
 ) -> dict[int, float]:
-    """How much of each history the data at a point contains."""
+    """Return how much of each history the data at `sequence` in the history `first` contains.
+
+    The result maps a history's first epoch to a sequence, or to infinity for all of it. `firsts`
+    has the first epochs of all histories, newest first.
+    """
     contained = {first: sequence}
     origin = origins.get(first)
+    # The parent is the history that contains the origin's epoch, or else the previous one.
     latest = first - 1 if origin is None else min(origin.epoch, first - 1)
     if (parent := next((each for each in firsts if each <= latest), None)) is not None:
         until = math.inf if origin is None else origin.sequence

@@ -10,6 +10,7 @@ from primacy.errors import Rejected
 
 URL_LENGTH_MAX = 1024
 UNCONDITIONAL = "without_conditional_writes"
+"""The parameter for a store that cannot create an object only if it does not exist."""
 OPTIONS = {
     "s3": ("endpoint", "region", "virtual_hosted_style_request", UNCONDITIONAL),
     "gs": (),
@@ -19,6 +20,7 @@ OPTIONS = {
 ALIASES = {"gcs": "gs", "azure": "az"}
 
 _ENDPOINT = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./~-]*)?", re.ASCII)
+"""A host name or an IPv6 address in brackets, with an optional port and path."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +36,13 @@ class Location:
 
 
 def parse_location(url: str, directory: Path = Path()) -> Location:
-    """A relative path starts at `directory`. Errors never repeat the URL, which may be secret."""
+    """Parse a path or a URL. A relative path starts at `directory`.
+
+    Errors never repeat the URL, which may contain a secret.
+    """
     if not url.strip() or len(url) > URL_LENGTH_MAX or not url.isprintable():
         raise _invalid(f"must have 1 to {URL_LENGTH_MAX} printable characters")
+    # This is a plain path. A mistyped URL such as `s3:/bucket` is not taken for one, but `s3` is.
     if "://" not in url and url.partition(":/")[0] not in {*OPTIONS, *ALIASES, "file"} - {url}:
         path = str(Path(url).expanduser()) if url.startswith("~/") else url
         return Location(os.path.normpath(directory.absolute() / path))
@@ -80,7 +86,7 @@ def below(url: str, name: str) -> str:
 
 
 def beside(url: str, name: str) -> str:
-    """The URL with its last directory replaced."""
+    """The URL with its last directory replaced by `name`, or added if it names only a bucket."""
     path, mark, query = url.partition("?") if "://" in url else (url, "", "")
     parent, slash, _ = path.rstrip("/").rpartition("/")
     return below(url, name) if parent.endswith(":/") else f"{parent}{slash}{name}{mark}{query}"

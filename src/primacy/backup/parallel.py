@@ -13,9 +13,11 @@ R = TypeVar("R")
 TRANSFERS = 6
 """The requests for large objects that one backup or restore has in progress."""
 SMALL_REQUESTS = 16
+"""The same for small requests, such as those that read a manifest or test for an object."""
 
 
 def spawn(work: Callable[[], R]) -> Future[R]:
+    """Start `work` in a new daemon thread, and return the future of its result."""
     result: Future[R] = Future()
 
     def run() -> None:

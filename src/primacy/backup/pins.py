@@ -80,14 +80,17 @@ class Pin:
         self._shown_s = _CLOCK.now_s()
 
     def take(self, parent: Base | None) -> bool:
-        """Return whether the parent's objects may be used."""
+        """Take an uploader's steps 1 to 3, and return whether the parent's objects may be used."""
         storage = self._archive.storage
         self._archive.write(self._name, [msgspec.json.encode(parent.needs if parent else {})])
         storage.delete(TOKEN)
         return parent is not None and storage.exists(parent.name)
 
     def show_progress(self) -> None:
-        """The pin itself is never written again, since that would undo its removal."""
+        """Rewrite `pins/ID.alive` if that is due, so that the pin does not expire.
+
+        The pin itself is never written again, since that would undo its removal by a pruner.
+        """
         if _CLOCK.now_s() - self._shown_s > ALIVE_EVERY_S:
             self._shown_s = _CLOCK.now_s()
             self._archive.write(self._name + ALIVE, [])
@@ -101,7 +104,7 @@ def publish(archive: Archive, base: Base) -> None:
         return
     if storage.exists(pin):
         archive.save(base)
-        if storage.exists(pin):
+        if storage.exists(pin):  # A pruner may have removed it while the manifest was written.
             archive.write(VERIFIED + base.id + SHAREABLE, [])
             storage.delete_all([pin, pin + ALIVE])
             return
@@ -128,6 +131,7 @@ def collect(archive: Archive, report: Report = lambda _: None) -> dict[str, Stor
             storage.delete_all(
                 unused, lambda done: report(f"deleted {done} of {len(unused)} objects")
             )
+            # A pin may have held blocks back, so a later collection stays due.
             storage.delete_all([TOKEN] if pinned else [TOKEN, DUE])
             return unused
     return {}  # A backup or another collection has begun. `DUE` has this tried again.
@@ -149,6 +153,7 @@ def garbage(
     keeps all its objects. Of any other owner, only those are kept that another backup shares.
     """
     holders = {**pinned, **{each.id: each.shared for each in manifests}}
+    # For each owner, a bit mask of the numbers of its objects that are in use.
     needed: dict[str, int] = {}
     for needs in (*pinned.values(), *holders.values()):
         for owner, shared in needs.items():
@@ -162,6 +167,7 @@ def garbage(
 
 
 def _pins(archive: Archive) -> dict[str, Needs]:
+    """Read what each pin protects, by the id of its backup."""
     found = {}
     for name in archive.storage.list(PINS):
         if (owner := base_id_of(name)) and name == PINS + owner:
@@ -171,7 +177,10 @@ def _pins(archive: Archive) -> dict[str, Needs]:
 
 
 def _manifests(archive: Archive, gone: Iterable[str] = ()) -> list[Base]:
-    """An unreadable manifest raises, because nobody knows which blocks it needs."""
+    """Read the manifests of all histories, except those named in `gone`.
+
+    Raises `Corrupt` if one is damaged, because nobody knows which blocks that backup needs.
+    """
 
     def load(name: str) -> Base | None:
         try:

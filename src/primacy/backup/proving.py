@@ -34,6 +34,8 @@ MISMATCHES_SHOWN = 3
 
 
 class ArchivedSample(msgspec.Struct, frozen=True, kw_only=True):
+    """A sample with the node and the position at which it was taken."""
+
     format: int = 1
     node: str
     position: Position
@@ -43,18 +45,23 @@ class ArchivedSample(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Prover:
+    """Takes steps 2 and 3 with a sample that the caller has taken."""
+
     archive: Archive
     engine: ComparableRestorer
     reader: Callable[[Any], Reader]
     """Makes a reader from what `ComparableRestorer.opened` yields."""
     look_up: LookUp
+    """Tells whether the live database has a fault too, in which case the backup is faithful."""
     feature_level: int
     report: Report
 
     def prove(self, base: Base, taken: ArchivedSample, parent: Path) -> str:
-        """Return the summary of the engine's checks. The result is recorded in the archive.
+        """Prove `base` against the sample `taken`, and return the summary of the engine's checks.
 
-        Raises `Corrupt` if the backup is at fault, and another error if nothing has been proven.
+        The data is restored below the directory `parent`, and the result is recorded in the
+        archive. Raises `Corrupt` if the backup is at fault, and another error if nothing has been
+        proven.
         """
         archive, engine = self.archive, self.engine
         catalog = archive.catalog()
@@ -63,7 +70,7 @@ class Prover:
         archive.write(VERIFIED + base.id + SAMPLE, [msgspec.json.encode(taken)])
         with recording_failure(archive, base), scratch_directory(parent) as scratch:
             plan = plan_restore(catalog, Target(taken.position.sequence), base.id)
-            engine.prepare_for_proof()
+            engine.prepare_for_proof()  # Keeps primacy's own tables, as the node has them.
             replay(archive, plan, engine, scratch / "data", self.report)
             withheld = self._compare(base, taken, scratch / "data")
             verdict = judge(engine.check(scratch / "data", self.report), self.look_up)
@@ -74,7 +81,11 @@ class Prover:
         return verdict.summary
 
     def _compare(self, base: Base, taken: ArchivedSample, data: Path) -> list[str]:
-        """Return the tables that could not be read with their owners' rights."""
+        """Compare the restored data with the sample, and raise `Corrupt` if they differ.
+
+        Returns the tables that were left out because they could not be read with their owners'
+        rights.
+        """
         if taken.sample is None:
             return []
         self.report("comparing the restored data")
@@ -82,6 +93,7 @@ class Prover:
             mismatches = check_sample(self.reader(access), taken.sample)
         withheld = sorted({each.table for each in mismatches if each.is_withheld})
         mismatches = [each for each in mismatches if not each.is_withheld]
+        # A host that lacks disk space, memory or a library says nothing about the backup.
         if lack := next((each for each in mismatches if is_lack_of_host(each.reason)), None):
             raise Unavailable(f"the comparison failed at {lack}", hint="It is tried again.")
         if mismatches:

@@ -80,6 +80,8 @@ _NO_KEYS = (
 
 @dataclass(frozen=True, slots=True)
 class Plan:
+    """The base backup and the log objects with which a restore reaches its target."""
+
     catalog: Catalog
     target: Target
     base: Base
@@ -94,6 +96,8 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
+    """The result of a restore: the point that it reached, the store's keys and the backup used."""
+
     point: LogPoint
     keys: StoreCopy
     base: Base
@@ -128,6 +132,8 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
         what = f"the log that base backup {base.id} needs is missing"
         raise Corrupt(what, hint=_ranges_hint(catalog))
     reach = (catalog.without_unreplayable() if base_id else catalog).range_from(base)
+    # A target time beyond the log is accepted in two cases: it is the last restorable time, to the
+    # microsecond, or the cluster has been idle since.
     is_at_end = target.time_s is not None and not round(reach.last_s - target.time_s, 6)
     is_quiet = reach.last == catalog.end and _is_in_quiet_end(catalog, target)
     if reach.last.sequence < stop and not is_at_end and not is_quiet:
@@ -139,10 +145,12 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
 
 
 def _is_in_quiet_end(catalog: Catalog, target: Target) -> bool:
+    """Whether the target's time is after the log's end, but a write would be archived by now."""
     return target.time_s is not None and catalog.end_s < target.time_s <= catalog.quiet_until_s
 
 
 def _by_preference(catalog: Catalog, bases: list[Base]) -> list[Base]:
+    """Order backups newest first, but put last those in doubt, as after a failed verification."""
     return sorted(bases, key=lambda each: each.id not in catalog.doubts)[::-1]
 
 
@@ -155,7 +163,11 @@ def _stop(catalog: Catalog, target: Target) -> float:
 
 
 def _is_before(base: Base, target: Target, stop: float) -> bool:
-    """The backup's own time counts only where the log does not contradict it."""
+    """Whether a base backup is early enough for a restore to the target.
+
+    Its own time counts only where the log does not contradict it. A backup before
+    `target.timed_after`, the target's place in the log, is early enough whatever its time.
+    """
     is_early = target.time_s is None or round(base.time_s - target.time_s, 6) <= 0
     return base.sequence < target.timed_after or (is_early and base.sequence <= stop)
 
@@ -180,6 +192,10 @@ def check_position(catalog: Catalog, position: Position) -> None:
 
 
 def check_output(output: Path) -> None:
+    """Raise `Rejected` if the output or a file that belongs to it exists.
+
+    A companion file that an interrupted attempt has left is allowed.
+    """
     for path in (output, companion(output), Path(f"{output}-wal"), Path(f"{output}-journal")):
         if os.path.lexists(path) and not (path == companion(output) and _is_half_published(output)):
             raise Rejected(f"{path} exists and is never overwritten", hint="Choose a new --output.")
@@ -219,7 +235,10 @@ def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its
 
 
 def _alternatives(plan: Plan, output: Path) -> Iterator[Plan]:
-    """The plan of an interrupted attempt comes first, even if there is a newer backup by now."""
+    """Yield a plan for each base backup that can reach the target, best first.
+
+    The backup of an interrupted attempt comes first, even if there is a newer one by now.
+    """
     started = read_progress(partial_directory(output))
     ids = [each.id for each in _by_preference(plan.catalog, plan.catalog.bases)]
     if _has_progress(started):
@@ -245,7 +264,7 @@ def restore(
         try:
             reached, keys = _build(archive, plan, engine, workspace, report)
             replace_file(companion(workspace.data), [msgspec.json.encode(keys)])
-            check_output(output)
+            check_output(output)  # It may have been created during the restore.
         except BaseException as error:
             has_work = _has_progress(workspace.progress) or any(workspace.log.glob("*"))
             if isinstance(error, Corrupt | NotFound) or not has_work:
@@ -256,6 +275,7 @@ def restore(
                 raise Unavailable(error.what, hint=f"{error.hint} {note}") from error
             error.add_note(note)
             raise
+        # A copy of the companion file is moved, since `_is_half_published` needs the original.
         replace_file(directory / "published", [companion(workspace.data).read_bytes()])
         (directory / "published").rename(companion(output))
         workspace.data.rename(output)
@@ -266,13 +286,17 @@ def restore(
 
 
 def _has_progress(progress: Progress) -> bool:
+    """Whether an attempt has unpacked some of the base backup or begun the replay."""
     return progress.mark != Mark() or progress.replay is not None
 
 
 def _build(
     archive: Archive, plan: Plan, engine: Restorer, workspace: Workspace, report: Report
 ) -> tuple[LogPoint, StoreCopy]:
-    # A running cluster thins out the listed copies of the keys during a long replay.
+    """Build the database in the workspace, and fetch the store's keys that go with it."""
+    # A running cluster thins out the listed copies of the keys during a long replay. They are
+    # therefore read at once if the time is known. For a position, only the replay tells the time,
+    # so the archive is listed again afterwards.
     if plan.target.sequence is None:
         early = spawn(partial(keys_at, archive, plan.catalog, plan.target.time_s))
         reached = _replay(archive, plan, engine, workspace, report)
@@ -300,8 +324,7 @@ def _build(
 def _doubtful_settings(
     archive: Archive, plan: Plan, engine: Restorer, end: int, report: Report
 ) -> Iterator[str]:
-    """Name the changes of a running server that came so close to a write that their order is
-    unknown."""
+    """Warn of each change of settings that came so close to a write that the order is unknown."""
     for earlier, later in pairwise(plan.info.settings):
         changed = [name for name, text in later.values.items() if earlier.values.get(name) != text]
         until = min(later.seen_at, end)
@@ -328,6 +351,7 @@ def replay(archive: Archive, plan: Plan, engine: Restorer, into: Path, report: R
 def _replay(
     archive: Archive, plan: Plan, engine: Restorer, workspace: Workspace, report: Report
 ) -> LogPoint:
+    """Copy the log, unpack the base backup and replay, skipping what has been done before."""
     base = plan.base
     log = LogCopy(archive, workspace.log)
     end = plan.logs[-1].last if plan.logs else base.info.position
@@ -337,6 +361,8 @@ def _replay(
     log.download(plan.logs, report)
     if workspace.progress.replay is None:
         progress = workspace.progress
+        # Parts that are already unpacked may be missing. From format 3, the progress counts
+        # segments and not objects, so all objects must exist.
         skipped = 0 if base.format >= SHARING_FORMAT else progress.mark.done.number
         if lost := set(base.part_names[skipped:]) & listing.result().lost_parts:
             error = damaged(min(lost), "it is missing")
@@ -369,6 +395,7 @@ def _can_continue(
         return False
     if started is None or not workspace.data.exists():
         return progress.mark != Mark() and workspace.data.exists()
+    # None means that the target sets no such limit.
     is_later = all(
         new is None or (old is not None and old <= new)
         for old, new in (
@@ -385,9 +412,10 @@ def _can_continue(
 def keys_at(
     archive: Archive, catalog: Catalog, time_s: float | None
 ) -> tuple[StoreCopy, list[str]]:
-    """The store's keys as of a time, and a warning for each copy that should have been used.
+    """Return the store's keys as of a time, or the latest for None, and any warnings.
 
-    The counters are the newest ones known, so that no fencing token is issued twice.
+    There is a warning for each copy that should have been used but is unreadable. The epoch and the
+    revision are the newest ones known, so that no fencing token is issued twice.
     """
     names = [name for name, _ in catalog.key_copies]
     limit_s = catalog.end_s + BASE_AHEAD_MAX_S if time_s is None else time_s
@@ -405,11 +433,13 @@ def keys_at(
         return None
 
     def first_of_highest_revision(*orders: list[str]) -> StoreCopy | None:
-        """The names are in the order of their times, some of which a wrong clock may have given."""
+        """Take the first readable copy of each list, and return the one of highest revision."""
         copies = filter(None, map(first_readable, orders))
         return max(copies, key=lambda each: each.revision, default=None)
 
     recorded = [name for name in names if name == catalog.head.newest_keys]
+    # Names sort by time, which a wrong clock may have given. There are thus three candidates for
+    # the latest copy: the last by name, the last up to `limit_s`, and the one that the head names.
     latest = (names[::-1], earlier, recorded)
     chosen = first_of_highest_revision(*(latest if time_s is None else [earlier + names]))
     warnings = [f"{e}; another copy was used" for e in loaded.values() if isinstance(e, str)]

@@ -53,12 +53,15 @@ from primacy.model import Position
 DAY_S = 86_400
 HOUR_S = 3600
 WINDOW_S = 600
+"""Log objects are merged, and copies of the keys thinned out, within *windows* of this length."""
 MERGED_BYTES_MAX = 4 << 20
 SETTLED_S = 60
 """How long replaced objects are kept, so that a listing in progress sees them or the new one."""
 STAGED_S = 6 * HOUR_S
+"""The age at which a temporary object under `staging/` counts as abandoned."""
 
 _STAGED = re.compile(rf"{STAGING}[0-9a-f]{{16}}(-[\w-]+)?")
+"""The name of a temporary object: 16 random hexadecimal digits and an optional suffix."""
 
 
 def period(catalog: Catalog, retention_days: float, wall_s: float) -> tuple[float, float]:
@@ -81,7 +84,10 @@ def oldest_needed(catalog: Catalog, cutoff_s: float) -> Base | None:
 def expired(
     catalog: Catalog, cutoff_s: float, now_s: float, discarded: Sequence[Catalog] = ()
 ) -> list[str]:
-    """The objects, other than parts, that no restore to `cutoff_s` or later needs."""
+    """Name the objects, other than parts, that no restore to `cutoff_s` or later needs.
+
+    `discarded` has the histories that restores in place have ended, newest first.
+    """
     names = [
         name
         for name, stored in catalog.objects.items()
@@ -91,6 +97,7 @@ def expired(
     if catalog.is_head_rebuilt:  # It is a guess, which must not decide what is deleted.
         return names
     oldest = oldest_needed(catalog, cutoff_s)
+    # Leftovers, such as backups outside the history and old heads, are kept for at least a day.
     stale_s = min(cutoff_s, now_s - DAY_S)
     names += [b.name for b in catalog.manifests if b not in catalog.bases and b.time_s < stale_s]
     # If the backup for `cutoff_s` is incomplete, keep what depends on it: it may be repaired.
@@ -114,6 +121,7 @@ def expired(
 
 
 def _older_than(catalog: Catalog, oldest: Base) -> list[str]:
+    """Name the backups before `oldest`, and the log that neither it nor a later one needs."""
     index = catalog.bases.index(oldest)
     names = [each.name for each in catalog.bases[:index]]
     names += [name for name in catalog.unreadable if name < oldest.name and base_id_of(name)]
@@ -137,6 +145,8 @@ def _discarded_histories(
     catalog: Catalog, discarded: Sequence[Catalog], cutoff_s: float
 ) -> list[str]:
     """All objects of the histories that a restore in place ended before `cutoff_s`."""
+    # The histories below the epoch `before` expire, so 0 stands for none. Each ended at the running
+    # time at which the next began.
     before = 0.0
     ended_s = RunningTime(catalog).start_s
     for history in discarded:
@@ -166,6 +176,7 @@ def _orphaned_notes(catalog: Catalog, removed: set[str]) -> list[str]:
 
 
 def _merged_away(catalog: Catalog, now_s: float) -> Iterator[str]:
+    """Name the log objects that a larger one of the same writer has covered for `SETTLED_S`."""
     widest = None
     for each in sorted(catalog.all_logs, key=lambda e: (e.writer, e.after, -e.last.sequence)):
         if widest is None or widest.writer != each.writer or each.last > widest.last:
@@ -175,7 +186,11 @@ def _merged_away(catalog: Catalog, now_s: float) -> Iterator[str]:
 
 
 def _key_copies(catalog: Catalog, oldest_s: float, now_s: float) -> Iterator[str]:
-    """Keep every copy for an hour, and after that the last one of each window."""
+    """Name the copies of the store's keys that can be deleted.
+
+    Every copy is kept for an hour, and after that the last one of each window. Of the copies up to
+    `oldest_s`, only the last is kept.
+    """
     copies = catalog.key_copies
     for (name, time_s), (_, next_s) in pairwise(copies):
         is_thinned = next_s < now_s - HOUR_S and time_s // WINDOW_S == next_s // WINDOW_S
@@ -193,6 +208,7 @@ def unneeded(
 
 
 def _frees_blocks(catalog: Catalog, deleted: Container[str]) -> bool:
+    """Whether shared blocks may be left unused once the objects in `deleted` are gone."""
     holders = [each.name for each in catalog.all_manifests if each.format >= SHARING_FORMAT]
     holders += [*catalog.unreadable, *(each for each in catalog.objects if each.startswith(PINS))]
     return pins.DUE in catalog.objects or any(each in deleted for each in holders)
@@ -240,13 +256,15 @@ def prune(
             report(f"checking base backup {oldest.id}")
             if damage is not None:
                 archive.mark([name])
+                # Prune again without this backup. `name` may be a log object, so its first part is
+                # declared lost too.
                 lost = catalog.lost_parts | {name, oldest.part_name(0)}
                 prune(archive, replace(catalog, lost_parts=lost), cutoff_s, now_s, report)
                 raise damage
     if not _frees_blocks(catalog, found):
         _delete(archive, list(found), report)
         return found
-    archive.write(pins.DUE, [])
+    archive.write(pins.DUE, [])  # If this run is interrupted, the next one collects the blocks.
     _delete(archive, list(found), report)
     return found | pins.collect(archive, report)
 
@@ -268,7 +286,8 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
     """
     groups: list[list[LogObject]] = []
     total = 0
-    steps = {each.after for each in steps_in(catalog)}  # The names must go on showing them.
+    # The times in the names show where the clock was set, so those objects are not merged.
+    steps = {each.after for each in steps_in(catalog)}
     for each in catalog.logs:
         is_settled = 0 < _window(each) < (now_s - SETTLED_S) // WINDOW_S
         if not is_settled or each.last > catalog.head.end or each.name in catalog.marked:
@@ -303,10 +322,12 @@ def _merge(archive: Archive, group: list[LogObject]) -> None:
 
 
 def _window(log: LogObject) -> float:
+    """The number of the window in which an object ends, or 0 if its time is unknown."""
     return log.time_s // WINDOW_S
 
 
 def _adjoins(one: LogObject, other: LogObject, steps: set[Position]) -> bool:
+    """Whether `other` continues `one` within a window, and neither begins at a clock step."""
     if steps & {one.after, other.after}:
         return False
     return (one.writer, one.last, _window(one)) == (other.writer, other.after, _window(other))

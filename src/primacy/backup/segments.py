@@ -1,7 +1,9 @@
 """Stores a segment as the blocks that earlier objects lack, and puts it together again. No I/O.
 
-A segment consists of a few layers. Each is an object that begins with the map of the segment as it
-was then, and continues with the blocks that were new. See docs/contributors/formats/archive.md.
+A *segment* is a piece of a base backup's stream, of about 8 MiB, and a *block* is up to 8 KiB of
+it. A segment is stored as a few *layers*. Each is an object that begins with the map of the segment
+as it was then, and continues with the blocks that were new. See
+docs/contributors/formats/archive.md.
 
 The *map* lists the segment's blocks in order, each with its hash, its length and the layer that has
 it. Layer 0 is always the map's own object. Suppose that a segment had the blocks A B C, and now has
@@ -30,6 +32,8 @@ READ_FACTOR_MAX = 1.5
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A reference to the object that holds a layer."""
+
     owner: str
     """The id of the backup that wrote the object."""
     number: int
@@ -43,15 +47,19 @@ class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A segment's entry in the index of a backup."""
+
     digest: bytes
     """The hash of its blocks' hashes."""
     map_bytes: int
+    """The size of the encoded map, so that the map can be read without the blocks."""
     layers: tuple[Layer, ...]
     """The first has the map of this version."""
 
 
 class BlockMap(msgspec.Struct, frozen=True, array_like=True):
     hashes: bytes
+    """The hashes of all blocks, concatenated."""
     lengths: list[int]
     sources: bytes
     """For each block, the index of its layer."""
@@ -78,8 +86,9 @@ class Blocks:
     def kept_layers(self, held: Mapping[bytes, Layer]) -> list[Layer]:
         """Choose the layers that are worth reading. The blocks of the others are stored again.
 
-        `held` gives the layer of each of the parent's blocks, by hash. The layers with the most
-        bytes in use are taken, and the most wasteful are dropped until `READ_FACTOR_MAX` holds.
+        `held` gives the layer of each block that the earlier backup has, by hash. The layers with
+        the most bytes in use are taken, and the most wasteful are dropped until `READ_FACTOR_MAX`
+        holds.
         """
         used: Counter[Layer] = Counter()
         for each in self._distinct.keys() & held.keys():
@@ -115,6 +124,7 @@ def in_frames(blocks: Iterable[memoryview]) -> Iterator[bytes]:
 
 
 def _groups(blocks: Iterable[memoryview]) -> Iterator[list[memoryview]]:
+    """Divide blocks into consecutive groups that each fit into a frame."""
     group: list[memoryview] = []
     size_bytes = 0
     for block in blocks:
@@ -162,6 +172,7 @@ def assembled(segment: Segment, layers: Sequence[Sequence[bytes]]) -> Sequence[b
 
 
 def _own_map(segment: Segment, frame: bytes) -> BlockMap:
+    """Decode the map in a segment's first layer, and check that it belongs to this segment."""
     name = segment.layers[0].name
     block_map = decode_map(name, frame)
     is_own = hash_of(block_map.hashes) == segment.digest
@@ -178,6 +189,7 @@ def _blocks_in(layer: Layer, frames: Sequence[bytes]) -> dict[bytes, memoryview]
     for digest, length, source in zip(
         layer_map.each_hash(), layer_map.lengths, layer_map.sources, strict=True
     ):
+        # The layer stores the blocks of source 0, each once, in the order of the map.
         if not source and digest not in blocks:
             rest = rest or memoryview(next(later, b""))
             blocks[digest], rest = rest[:length], rest[length:]

@@ -1,4 +1,9 @@
-"""The history of the server's settings, which the head keeps as a list of changes. No I/O."""
+"""The history of the server's settings, which a replay of the log needs. No I/O.
+
+The archive's head keeps it as a list of *changes*. Each has only the values that differ from those
+before it, and applies to the log after its sequence `after`. A *period* is the same with all values
+filled in.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -31,11 +36,14 @@ def periods_from(base: BaseInfo, changes: Sequence[Settings]) -> tuple[Settings,
     complete = list(accumulate(changes, _followed_by))
     start = base.log_needed_after
     earlier = [each for each in complete if each.after < start]
+    # The first period is the backup's own settings, overridden by the last change before it.
+    # Without either, the earliest known settings are used.
     if not (first := [*base.settings[:1], *earlier[-1:]] or complete[:1]):
         return ()
     periods = [replace(reduce(_followed_by, first), after=0, seen_at=0)]
     for each in complete[len(earlier) :]:
         following = _followed_by(periods[-1], each)
+        # Compare the contents only, without the sequences.
         if replace(following, after=0, seen_at=0) != replace(periods[-1], after=0, seen_at=0):
             periods.append(following)
     return tuple(periods)
@@ -48,4 +56,5 @@ def configured_at(periods: Sequence[Settings], sequence: int) -> dict[str, str]:
 
 
 def _followed_by(earlier: Settings, later: Settings) -> Settings:
+    """Return `later`, with the values of `earlier` that it does not change."""
     return replace(later, values=earlier.values | later.values)

@@ -61,6 +61,7 @@ from primacy.runtime.decoding import from_msgpack
 COMPARED_MAX = 3
 """How many of the parent's segments with one key are searched for a changed segment's blocks."""
 FRAME_OVERHEAD_BYTES = 1024
+"""An allowance for what the encoding adds to a layer's map, when only the map is downloaded."""
 
 Index = list[tuple[bytes, msgspec.Raw]]
 """The key of each segment and the segment, which stays encoded to save memory."""
@@ -78,6 +79,7 @@ def choose_parent(catalog: Catalog, node: str, now_s: float, full_every_s: float
     ]
     if not usable or abs(now_s - usable[-1].full_s) >= full_every_s:
         return None
+    # These descend from the same full backup, which `full_s` identifies by its time.
     related = [each for each in usable if each.full_s == usable[-1].full_s]
     if any(each.uses(name) for each in related for name in catalog.marked):
         return None  # Where one object is damaged, others may be.
@@ -102,7 +104,10 @@ def read_index(archive: Archive, base: Base) -> Index:
 
 
 def read_segment(archive: Archive, encoded: msgspec.Raw) -> Sequence[bytes]:
-    """A damaged object is marked if the archive is writable, so that no later backup shares it."""
+    """Download the layers of a segment, and return its data.
+
+    A damaged object is marked if the archive is writable, so that no later backup shares it.
+    """
 
     def frames_of(layer: Layer) -> list[bytes]:
         try:
@@ -161,6 +166,7 @@ class SharingWriter:
         self._id = base_id
         self._pin = pins.Pin(archive, base_id)
         self._earlier: dict[bytes, list[msgspec.Raw]] = {}
+        """The parent's segments by key. It is empty if nothing can be shared."""
         if self._pin.take(parent) and parent is not None:
             for key, encoded in _intact_index(archive, parent):
                 self._earlier.setdefault(key, []).append(encoded)
@@ -170,12 +176,14 @@ class SharingWriter:
         self._used: dict[str, dict[int, int]] = {}
         """The stored size of each object, by its owner and number."""
         self.parts = 1
+        """The number of this backup's own objects. Number 0 is reserved for the index."""
         self.stored_bytes = 0
 
     def write(self, data: bytes) -> None:
         self._splitter.write(data)
 
     def finish(self) -> None:
+        """Wait for the remaining segments to be uploaded, and write the index."""
         self._splitter.finish()
         self._transfers.finish()
         name = part_name(self._id, 0, SHARING_FORMAT)
@@ -184,15 +192,18 @@ class SharingWriter:
 
     @property
     def shared(self) -> dict[str, Shared]:
+        """The objects of other backups that this one uses, for its manifest."""
         others = sorted(self._used.keys() - {self._id})
         return {each: Shared.of(self._used[each]) for each in others}
 
     def _submit(self, cut: Cut) -> None:
+        """Reserve a segment's place in the index, and have a thread fill it in."""
         self._index.append((cut.key, msgspec.Raw()))
         send = partial(self._send, len(self._index) - 1, cut.key, cut.starts)
         self._transfers.submit(send, cut.data)
 
     def _send(self, at: int, key: bytes, starts: list[tuple[int, int]], data: bytearray) -> None:
+        """Store a segment unless the parent has it unchanged, and enter it in the index at `at`."""
         self._pin.show_progress()
         blocks = Blocks(Cut(key, data, starts))
         earlier = list(map(_decoded, self._earlier.get(key, ())))
@@ -204,13 +215,14 @@ class SharingWriter:
                 self._used.setdefault(each.owner, {})[each.number] = each.stored_bytes
 
     def _changed(self, blocks: Blocks, earlier: Sequence[Segment]) -> Segment:
+        """Upload a layer with the blocks that the parent's segments `earlier` do not supply."""
         held: dict[bytes, Layer] = {}
         for each in earlier:
             held |= self._layers_by_hash(each)
         kept = blocks.kept_layers(held)
         block_map, new = blocks.new_layer(held, kept)
         with self._lock:
-            layer = Layer(self._id, self.parts, sum(map(len, new)), 0)
+            layer = Layer(self._id, self.parts, sum(map(len, new)), 0)  # Its stored size follows.
             self.parts += 1
         frames = itertools.chain([block_map], blocks.frames(new))
         stored_bytes = self._archive.write_small(layer.name, frames)
@@ -218,7 +230,10 @@ class SharingWriter:
         return Segment(blocks.digest, len(block_map), (layer, *kept))
 
     def _layers_by_hash(self, segment: Segment) -> dict[bytes, Layer]:
-        """After an error the object is marked, so that the next attempt shares nothing."""
+        """Read the map of a parent's segment, and return the layer of each block by its hash.
+
+        If the object is damaged or missing, it is marked, so that the next attempt shares nothing.
+        """
         name, archive = segment.layers[0].name, self._archive
         try:
             head = archive.storage.head_of(name, segment.map_bytes + FRAME_OVERHEAD_BYTES)

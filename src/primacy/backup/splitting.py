@@ -30,6 +30,7 @@ SPANS_MAX = 4096
 _ROOM_BYTES = SEGMENT_BYTES + (1 << 16)
 """Allocated at once, since a buffer that grows in small steps is copied many times."""
 _ENDLESS = 1 << 62
+"""The size of a span that lasts until the stream ends."""
 _TAR_BYTES = 512
 _MBSTREAM = b"XBSTCK01"
 _SQLITE = b"SQLite format 3\0"
@@ -103,6 +104,7 @@ class Splitter:
         A stretch is a header, or the part of a span that lies within one segment.
         """
         while self._taken == self._span.size_bytes:
+            # The span is used up. The parser needs a header's bytes to find the next one.
             is_header = self._span.name is None and self._taken
             start = self._size - self._taken
             header = bytes(self._cut.data[start : self._size]) if is_header else b""
@@ -115,7 +117,7 @@ class Splitter:
             key, is_due = cut.key, False
         else:
             key = hashlib.sha256(b"%d %b" % (offset // SEGMENT_BYTES, name)).digest()[:8]
-            is_inside = offset >= SEGMENT_BYTES
+            is_inside = offset >= SEGMENT_BYTES  # A later segment of a large file.
             is_due = key != self._last_key and (is_inside or self._begins_group(key, count))
             self._last_key = key
             count = min(count, SEGMENT_BYTES - offset % SEGMENT_BYTES)
@@ -131,9 +133,11 @@ class Splitter:
         go without moving this cut. The larger the file, the more likely the cut.
         """
         chance = max(2 * count / SEGMENT_BYTES, 1 / FILES_PER_SEGMENT)
+        # The key has 64 bits.
         return int.from_bytes(key) < chance * (1 << 64) or self._size >= SEGMENT_BYTES
 
     def _end_segment(self, next_key: bytes) -> None:
+        """Emit the current segment unless it is empty, and begin one with the key `next_key`."""
         cut, self._cut = self._cut, Cut(next_key, bytearray(_ROOM_BYTES))
         del cut.data[self._size :]
         self._size = 0
@@ -142,36 +146,41 @@ class Splitter:
 
 
 def _stream() -> Spans:
-    """Reads tar members and mbstream chunks. Anything else is taken to be a single file."""
+    """Parse tar members and mbstream chunks. Anything else is taken to be a single file."""
     while True:
         header = yield Span(len(_MBSTREAM))
         if header == _MBSTREAM:
             yield from _mbstream_chunk()
             continue
         header += yield Span(_TAR_BYTES - len(header))
+        # A tar header has this magic at offset 257, where a SQLite file could have it by chance.
         if header[257:262] == b"ustar" and not header.startswith(_SQLITE):
             yield from _tar_member(header)
-        elif any(header):
+        elif any(header):  # Blocks of zeros are the padding at the end of a tar archive.
             yield Span(_ENDLESS, b"", len(header))
 
 
 def _mbstream_chunk() -> Spans:
+    """Parse the rest of a chunk, whose magic is followed by flags, a type and a file's name."""
     kind, length = struct.unpack("<xcI", (yield Span(6)))
     name = yield Span(min(length, _NAME_BYTES_MAX))
-    if kind == b"P":
+    if kind == b"P":  # Payload: its length, its offset in the file, a checksum and the data.
         count, offset = struct.unpack("<QQ4x", (yield Span(20)))
         yield Span(count, name, offset)
-    elif kind == b"S":
+    elif kind == b"S":  # Seek: an offset.
         yield Span(8)
-    elif kind == b"R":
+    elif kind == b"R":  # Rename: the length of the new name, and that name.
         length = int.from_bytes((yield Span(4)), "little")
         yield Span(min(length, _NAME_BYTES_MAX))
 
 
 def _tar_member(header: bytes) -> Spans:
+    """Parse one file of a tar archive. The slices are the fields of GNU tar's header."""
     name, size = header[:100].rstrip(b"\0"), _tar_number(header[124:136])
     extents = [(0, size)]
-    if header[156:157] == b"S":  # GNU tar lists the extents of a sparse file in its headers.
+    # The type S is a sparse file, whose header lists its extents as pairs of an offset and a
+    # length, 12 bytes each. A flag after the list says whether another header continues it.
+    if header[156:157] == b"S":
         listed, has_more = bytearray(header[386:482]), header[482]
         while has_more:
             more = yield Span(_TAR_BYTES)
@@ -182,10 +191,11 @@ def _tar_member(header: bytes) -> Spans:
             extents = list(zip(numbers[::2], numbers[1::2], strict=True))
     for offset, count in extents:
         yield Span(count, name, offset)
-    yield Span(-size % _TAR_BYTES)
+    yield Span(-size % _TAR_BYTES)  # The padding up to a whole tar block.
 
 
 def _tar_number(text: bytes | bytearray) -> int:
+    """Read a numeric field, which is in octal, or in binary after a first byte of 0x80."""
     if text.startswith(b"\x80"):
         return int.from_bytes(text[1:])
     found = _OCTAL.match(text)

@@ -15,6 +15,7 @@ from primacy.replication.records import decoded
 PREFIX = "cluster/backup/"
 STATE_KEY = PREFIX + "state"
 OWNER_KEY = PREFIX + "owner"
+"""The random id by which an archive's label names this cluster as its owner."""
 CREATED_KEY = PREFIX + "created"
 """The URL at which this cluster has created its archive."""
 CHANGED_KEY = PREFIX + "changed"
@@ -26,6 +27,7 @@ AWAITED_KEY = PREFIX + "awaited"
 PROVING_KEY = PREFIX + "proving"
 """The name of the replica that is proving a backup, under a lease."""
 ACCESS_PREFIX = PREFIX + "access/"
+"""Each data node's `NodeAccess`, under the node's name."""
 
 LAG_MAX_S = 120
 
@@ -34,7 +36,10 @@ HOLD_MARKER = "backup-enabled"
 
 
 class BackupState(msgspec.Struct, frozen=True, kw_only=True):
-    """Times are Unix times, and None if the event has not happened yet."""
+    """What the primary's archiver reports about the archive.
+
+    Times are Unix times, and None if the event has not happened yet.
+    """
 
     url: str = ""
     archived: Position | None = None
@@ -56,7 +61,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     """Why archiving, the last base backup or pruning failed."""
     failing: str = ""
-    """The task to which `error` belongs."""
+    """The task to which `error` belongs, such as "log" for archiving."""
     failing_since_s: float | None = None
     enabled_s: float | None = None
     """When archiving to this URL began."""
@@ -64,10 +69,11 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     """The name of a recent log object, by which a node tells the archive from a copy of it."""
     newest_backup: str = ""
     newest_backup_node: str = ""
-    """The newest base backup, unless it does not count, and the node from which it was taken."""
+    """The newest base backup, unless it is damaged or in doubt, and the node that it came from."""
     failed_verification: str = ""
-    """Describes the last one, until a later backup has passed."""
+    """Describes the last verification that failed, until a later backup has passed one."""
     proofs: Proofs = Proofs()
+    """The results of *proofs*, in which a replica restores a backup and compares the data."""
     faults: tuple[Finding, ...] = ()
     """What the last verification found wrong with the live database as well as with its backup."""
 
@@ -118,12 +124,13 @@ async def read_access(store: Store) -> list[NodeAccess]:
 
 
 async def read_state(store: Store, *, is_serializable: bool = False) -> BackupState | None:
-    """Return None if no archiver has run yet."""
+    """Return the published state, or None if no archiver has run yet."""
     found = await store.range(STATE_KEY, is_serializable=is_serializable)
     return decoded(BackupState, found.items[0].value) if found.items else None
 
 
 async def read_proofs(store: Store, url: str, *, is_serializable: bool = False) -> Proofs:
+    """Return the results of proofs for the archive at `url`, ignoring those for another."""
     items = (await store.range(PROOF_KEY, is_serializable=is_serializable)).items
     proofs = decoded(Proofs, items[0].value) if items else Proofs()
     return proofs if proofs.url == url else Proofs(url=url)

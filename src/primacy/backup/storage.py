@@ -50,11 +50,15 @@ _CLOCK = SystemClock()
 
 
 def spool() -> IO[bytes]:
+    """Return a temporary file that stays in memory while it is small."""
     return tempfile.SpooledTemporaryFile(MEMORY_BYTES, dir=str(large_files_directory()))
 
 
 class Storage:
-    """Raises `NotFound` for a missing object, and `Unavailable` for any other failure."""
+    """The objects of one archive.
+
+    Its methods raise `NotFound` for a missing object, and `Unavailable` for any other failure.
+    """
 
     def __init__(self, location: Location, credentials: Mapping[str, str]) -> None:
         self.url = location.url
@@ -69,7 +73,7 @@ class Storage:
         self._is_unconditional = UNCONDITIONAL in location.options
         self._has_answered = self.is_directory
         self._took_s = {False: 0.0, True: 0.0}
-        """The duration of the last small and the last large transfer."""
+        """The duration of the last small transfer (under False) and the last large one."""
         self._is_closed = threading.Event()
 
     @property
@@ -85,7 +89,7 @@ class Storage:
             self._request("", lambda _: directory.create())
 
     def check_mounted(self, name: str) -> None:
-        """Raise unless a directory still has `name`. An unmounted volume leaves an empty one."""
+        """Raise `NotFound` if the archive is a directory that lacks `name`, as when unmounted."""
         if self.is_directory:
             self.stat(name)
 
@@ -142,7 +146,7 @@ class Storage:
 
     @contextmanager
     def get(self, name: str, size_bytes: int = 0) -> Iterator[IO[bytes]]:
-        """Download an object first, so that a slow reader does not time the request out."""
+        """Yield a local copy of an object, so that a slow reader does not time the request out."""
         with spool() as file:
             self.download(name, file, size_bytes)
             yield file
@@ -150,7 +154,7 @@ class Storage:
     def put(self, name: str, file: IO[bytes], *, replace: bool = True) -> None:
         """Store all of `file`. Without `replace`, an existing object is left as it is.
 
-        The caller then reads the object, which may be a rival's.
+        The caller must then read the object, since another process may have created it first.
         """
         if not replace and self._is_unconditional:
             if not self.exists(name):
@@ -165,6 +169,7 @@ class Storage:
         try:
             self._request("", transfer, file.seek(0, io.SEEK_END))
         except Unavailable as error:
+            # If an ordinary write succeeds, it is the condition that the store has refused.
             if replace or not may_be_unsupported(error.__cause__) or not self._is_writable():
                 raise
             raise Unavailable(
@@ -189,6 +194,7 @@ class Storage:
         """Delete in batches and in no particular order. `progress` receives the count so far."""
 
         def delete_batch(batch: tuple[str, ...]) -> int:
+            # A nominal size, which gives a batch the timeout of a large transfer.
             size = SMALL_BYTES * len(batch)
             self._request("", lambda timeout_s: self._backend.delete(batch, timeout_s), size)
             return len(batch)
@@ -201,8 +207,9 @@ class Storage:
     def _request(self, name: str, call: Callable[[float], T], size_bytes: int = 0) -> T:
         """Run `call(timeout_s)`, and repeat it after transient failures.
 
-        `name` is the object to mention if it is missing. The first timeout is at least twice what
-        the last transfer of this size class took, up to `TIMEOUT_MAX_S`.
+        `name` is the object to mention if it is missing, or "" for the directory or bucket itself.
+        The first timeout is at least twice what the last transfer of this size class took, up to
+        `TIMEOUT_MAX_S`.
         """
         is_large = size_bytes > SMALL_BYTES
         began_s = _CLOCK.now_s()
@@ -238,6 +245,7 @@ class Storage:
 
     @contextmanager
     def _fatal_errors(self, name: str) -> Iterator[None]:
+        """Convert the errors that no retry can cure: a missing object, and a panic in obstore."""
         try:
             yield
         except FileNotFoundError as error:

@@ -8,13 +8,14 @@ PIECE_BYTES = 1 << 20
 
 
 def pieces_of(file: IO[bytes], limit: int = 1 << 62) -> Iterator[bytes]:
+    """Read a file in pieces, up to `limit` bytes. The default is in effect no limit."""
     while limit and (piece := file.read(min(limit, PIECE_BYTES))):
         limit -= len(piece)
         yield piece
 
 
 def file_of(pieces: Iterator[bytes]) -> IO[bytes]:
-    """A readable file. None of the pieces may be empty."""
+    """Return a file that reads the pieces in order. An empty piece would be taken for the end."""
     return io.BufferedReader(_Reader(pieces))
 
 

@@ -21,6 +21,7 @@ _UNITS = {
     for name in names.split()
 }
 _AMOUNT = re.compile(r"(\d+(?:\.\d+)?|an? ) ?([a-z]+)(?:,? (?:and )?)?")
+"""One term of a duration such as `an hour and 10 minutes`, as an amount and a unit."""
 _CLOCK = re.compile(
     r"(?:^|[ T_])(?:at )?(?P<hour>\d\d?)(?=:| ?[ap]m\b)"
     r"(?::(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?"
@@ -28,17 +29,19 @@ _CLOCK = re.compile(
     r"(?: ?(?!today|yesterday)(?P<zone>[+-][\d:]+|[a-z][\w/+:-]*))?",
     re.IGNORECASE,
 )
+"""A time of day with an optional zone, such as `14:30:05.25Z` or `at 2pm Europe/Berlin`."""
 _OFFSET = re.compile(r"(?:UTC|GMT)?([+-])(\d\d?)(?::?([0-5]\d))?")
+"""An offset such as `+01:00`, `-0500` or `UTC+2`."""
 _WEEKDAY = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]* ")
 _DATES = ("%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y")
 _LOG_FORMS = (
     (r"^\[(.*)\]$", r"\1"),  # Django, nginx and Apache.
-    (r"^(\d\d?)/([a-z]{3})/(\d{4})(?::|\b)", r"\1 \2 \3 "),
+    (r"^(\d\d?)/([a-z]{3})/(\d{4})(?::|\b)", r"\1 \2 \3 "),  # 01/Mar/2026:14:30:05
     (r" m=[+-][\d.]+$", ""),  # Go adds the monotonic clock, and the zone's name after the offset.
     (r"( [+-]\d{4}) (?:[a-z]{2,5}|[+-]\d{2,4})$", r"\1"),
-    (r"(?<=\d)(?:st|nd|rd|th)\b", ""),
+    (r"(?<=\d)(?:st|nd|rd|th)\b", ""),  # March 1st
     (r"\b([ap])\.m\.", r"\1m"),  # Django's templates.
-    (r"\b(?:(sep)t\.?|([a-z]{3})\.)(?= \d)", r"\1\2"),
+    (r"\b(?:(sep)t\.?|([a-z]{3})\.)(?= \d)", r"\1\2"),  # Sept. 1 and Oct. 1
     (r"\bnoon\b", "12pm"),
     (r"\bmidnight\b", "12am"),
 )
@@ -47,6 +50,7 @@ _POSITION = re.compile(
     r"(?:(?P<epoch>[1-9]\d*)/|[\w-]+@(?P<gtid_epoch>\d+):|0-\d+-)?(?P<sequence>\d+)"
     r"|(?:lsn:)?(?P<high>[0-9a-f]{1,8})/(?P<low>[0-9a-f]{1,8})"
 )
+"""`3/1042`, SQLite's `n1@3:1042`, MariaDB's `0-1-1042`, a bare `1042`, or an LSN in hexadecimal."""
 
 
 def parse_time(text: str, now_s: float) -> datetime:
@@ -69,7 +73,7 @@ def _parse_time(text: str, now: datetime) -> datetime:
     lower = text.lower()
     if lower == "now":
         return now.astimezone()
-    if re.fullmatch(r"@?\d{9,10}(\.\d+)?", text):
+    if re.fullmatch(r"@?\d{9,10}(\.\d+)?", text):  # Unix time in seconds.
         return datetime.fromtimestamp(float(text.lstrip("@")), UTC)
     if found := re.fullmatch(r"@?(\d{10})((?:\d{3}){1,3})", text):  # Milliseconds to nanoseconds.
         return datetime.fromtimestamp(int(found[1]), UTC).replace(
@@ -89,6 +93,7 @@ def _parse_time(text: str, now: datetime) -> datetime:
         zone = _zone(found["zone"] or "", now)
         day = f"{text[: found.start()]} {text[found.end() :]}".strip() or "today"
     naive = datetime.combine(_date(day, now.astimezone(zone).date()), clock, zone)
+    # The two differ for a time that a change of daylight saving time repeats or skips.
     if naive.timestamp() != naive.replace(fold=1).timestamp():
         raise ValueError("the clocks changed at that time, so it needs an offset from UTC")
     return naive.astimezone(zone)
@@ -98,6 +103,7 @@ def _duration(text: str) -> timedelta:
     amounts = _AMOUNT.findall(text)
     if not amounts or _AMOUNT.sub("", text) or any(unit not in _UNITS for _, unit in amounts):
         raise ValueError("the units are seconds, minutes, hours, days and weeks")
+    # The amounts "a" and "an" mean 1.
     return timedelta(seconds=sum((1 if "a" in n else float(n)) * _UNITS[u] for n, u in amounts))
 
 
@@ -111,6 +117,7 @@ def _clock(found: re.Match[str]) -> time:
 
 
 def _zone(text: str, now: datetime) -> tzinfo | None:
+    """Return the zone that `text` names, or None for local time if it is empty."""
     if not text:
         return None
     if text.upper() in ("Z", "UTC", "GMT"):
@@ -127,6 +134,7 @@ def _zone(text: str, now: datetime) -> tzinfo | None:
 
 
 def _date(text: str, today: date) -> date:
+    """Parse a date. One without a year is in the current year."""
     text = _WEEKDAY.sub("", " ".join(text.lower().replace(",", " ").split()))
     if text in ("today", "yesterday"):
         return today - timedelta(days=text == "yesterday")

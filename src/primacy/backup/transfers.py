@@ -18,6 +18,7 @@ from primacy.backup.parallel import TRANSFERS, spawn
 
 POLL_S = 1.0
 SPILL_AFTER_S = 1.0
+"""How long to wait for a free thread before spilling begins."""
 SPILL_FRACTION = 0.5
 """The share of the free disk space that pieces may occupy while the archive does not take them."""
 
@@ -25,7 +26,7 @@ Send = Callable[[bytearray], None]
 
 
 class Transfers:
-    """With a `scratch` directory, the source need not pause while the archive is slow.
+    """The pieces of one backup that are being sent. They are spilled only if `scratch` is given.
 
     `on_wait` is called regularly, and may raise to stop the backup.
     """
@@ -44,7 +45,7 @@ class Transfers:
     def submit(self, send: Send, data: bytearray) -> None:
         """Have `send(data)` called in a thread. Blocks if it can neither start nor be spilled."""
         self._count += 1
-        self._collect(0)
+        self._collect(0)  # Without waiting.
         if len(self._running) >= TRANSFERS and not self._spilled:
             self._collect(SPILL_AFTER_S)
         while len(self._running) >= TRANSFERS and self._spill_bytes_left < len(data):
@@ -54,14 +55,17 @@ class Transfers:
             return
         path = self._scratch / f"part.{self._count}"
         path.touch(mode=0o600)
+        # The piece is not an object of the archive yet, so it is encoded under an empty name.
         self._spill_bytes_left -= path.write_bytes(b"".join(self._envelope.encode("", [data])))
         self._spilled.append((send, path))
 
     def finish(self) -> None:
+        """Wait until every piece has been sent, and raise the first error."""
         while self._running:
             self._collect(POLL_S)
 
     def abandon(self) -> None:
+        """Wait for the running transfers, ignoring their errors. Spilled pieces are not sent."""
         wait(self._running)
 
     def _collect(self, timeout_s: float) -> None:

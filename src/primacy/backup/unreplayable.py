@@ -1,7 +1,9 @@
 """Decides whether a record that a replica could not apply is the fault of the log. No I/O.
 
-It is, unless another node has applied it. The record's author does not count, and neither does a
-node that has failed in the same stretch and has been cloned since.
+A replica reports such a failure as a *stretch* of the log that contains the record (`Unapplied`).
+The log is at fault, and a restore would fail there too, unless another node has applied that
+stretch. The primary that wrote it does not count, and neither does a node that has failed in the
+same stretch and has been cloned since.
 """
 
 from collections.abc import Collection, Mapping
@@ -19,7 +21,8 @@ def new_unreplayable(
 ) -> list[Unapplied]:
     """Return the stretches that a restore would run into, and that the archive does not list yet.
 
-    The nodes in `working` are up and applying the log, so their result is awaited.
+    `primaries` names the primary of each epoch. The nodes in `working` are up and applying the log,
+    so a stretch is not returned while one of them may still get through it.
     """
     found = []
     for span in {each.unapplied for each in statuses.values() if each.unapplied is not None}:

@@ -44,9 +44,12 @@ def started_s(base_id: str) -> float | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upload:
+    """The parameters of one base backup."""
+
     id: str
     node: str
     scratch: Path
+    """An empty directory for temporary files."""
     archived: int | None = None
     """A sequence that the node has reached, and after which all log is being archived."""
     format: int = BASE_FORMAT
@@ -61,6 +64,7 @@ def upload_base(archive: Archive, source: BackupSource, upload: Upload, clock: C
 
     No part is being written any more when this returns or raises.
     """
+    # If the engine cannot wait for a slow archive, pieces are kept on disk meanwhile.
     scratch = None if source.can_pause else upload.scratch
     transfers = Transfers(archive.envelope, scratch, lambda: upload.progress(out.size_bytes))
     writer = (
@@ -69,13 +73,14 @@ def upload_base(archive: Archive, source: BackupSource, upload: Upload, clock: C
         else _PartWriter(archive, transfers, upload)
     )
     out = _Output(writer.write)
+    # Given this, an engine may rely on the archived log, which format 1 does not allow.
     archived = upload.archived if upload.format > 1 else None
     try:
         info = source.write_base(cast("IO[bytes]", out), upload.scratch, archived)
         time_s = round(clock.wall_s(), 3)
         writer.finish()
     except BaseException:
-        archive.storage.close()
+        archive.storage.close()  # The transfers then stop retrying.
         transfers.abandon()
         raise
     base = Base(
@@ -103,7 +108,7 @@ def remove_unfinished(archive: Archive, base_id: str) -> None:
     storage.delete_all(archive.parts_of(base_id))
     if storage.exists(pin) or archive.blocks_of(base_id):
         # It may have had a manifest that is now pruned, and later backups may use its blocks.
-        archive.write(pins.DUE, [])
+        archive.write(pins.DUE, [])  # If this is interrupted, the next pruning finishes it.
         storage.delete_all([pin, pin + pins.ALIVE])
         pins.collect(archive)
 

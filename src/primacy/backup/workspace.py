@@ -31,7 +31,7 @@ SAVE_EVERY_S = 5.0
 """A crash loses this much unpacking. Each save syncs the files, which the end does again."""
 _SCRATCH = ".backup-"
 _MODE = 0o711
-"""Under root, an engine's programs run as another user."""
+"""Lets others enter a directory, since under root an engine's programs run as another user."""
 
 
 class Replay(msgspec.Struct, frozen=True):
@@ -44,6 +44,8 @@ class Replay(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a restore from one base backup has come. The default means that nothing is done."""
+
     format: int = FORMAT
     archive_id: str = ""
     base_id: str = ""
@@ -52,6 +54,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def boot_id() -> str:
+    """Return an id that changes when the host restarts, or an empty string if there is none."""
     with suppress(OSError):
         return Path("/proc/sys/kernel/random/boot_id").read_text()
     return ""
@@ -63,6 +66,7 @@ def partial_directory(output: Path) -> Path:
 
 
 def read_progress(directory: Path) -> Progress:
+    """Return the stored progress, or none if it is missing, damaged or of another format."""
     with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
         found = from_json((directory / "progress").read_bytes(), Progress)
         return found if found.format == FORMAT else Progress()
@@ -89,6 +93,7 @@ def scratch_directory(parent: Path | None) -> Iterator[Path]:
     parent = parent or large_files_directory()
     for old in parent.glob(f"{_SCRATCH}*"):
         with suppress(Conflict, OSError):
+            # "in-use" is created only under the lock. If the lock is free now, its holder is gone.
             if _is_own(old) and (old / "in-use").exists():
                 os.close(lock_directory(old))
                 shutil.rmtree(old)
@@ -107,7 +112,7 @@ def _is_own(directory: Path) -> bool:
 
 
 class Workspace:
-    """The directory of one restore. It implements `Journal`."""
+    """The directory of one restore. It is also the `Journal` to which the engine reports."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -115,8 +120,11 @@ class Workspace:
         self.log = directory / "log"
         self.progress = read_progress(directory)
         self._changed: set[Path] = set()
+        """The files that have changed since the last mark was reached."""
         self._pending: Mark | None = None
+        """The last mark that was reached, until it is stored."""
         self._unsynced: set[Path] = set()
+        """The files that must be synced before that mark is stored."""
         self._pending_lock = threading.Lock()
         self._saving_lock = threading.Lock()
 
@@ -129,7 +137,7 @@ class Workspace:
 
     def start_over(self, archive_id: str, base_id: str) -> None:
         """Discard the data. The copied log stays, because it is checked before it is used."""
-        self.save(Progress())
+        self.save(Progress())  # First, so that a crash leaves no claim to half-deleted data.
         for path in self.directory.iterdir():
             if path.name not in ("lock", "in-use", "progress", self.log.name):
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -167,11 +175,13 @@ class Workspace:
             self._changed = set()
 
     def forget(self) -> None:
+        """Durably discard the marks so far, because the engine's next change cannot be repeated."""
         with self._saving_lock:
             self._pending = None
             self.save(replace(self.progress, mark=Mark()))
 
     def _save_mark(self) -> None:
+        """Sync the files before the pending mark, if there is one, and then store it."""
         with self._saving_lock:
             with self._pending_lock:
                 if (mark := self._pending) is None:

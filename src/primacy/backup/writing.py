@@ -54,7 +54,11 @@ class LogArchiver:
         claims: Claims,
         first_epoch: int = 0,
     ) -> None:
-        """`end` is an acknowledged position of the epoch. A new archive starts there."""
+        """Take the archive over, and write this primary's head.
+
+        `end` is an acknowledged position of the epoch, at which a new archive starts. `first_epoch`
+        is the epoch with which the history began after a restore in place, or 0.
+        """
         if end.epoch < first_epoch:  # The store may now have the claim of another history's head.
             raise Conflict(f"the history of epoch {end.epoch} has ended", hint="Archiving resumes.")
         self._archive = archive
@@ -73,19 +77,29 @@ class LogArchiver:
         self.head = self._resumed(claims)
         self.newest_keys = self.head.newest_keys
         self.revision = self.head.revision
+        """The caller sets these two after copying the store's keys, and `save_head` stores them."""
         self.newest_log = ""
         self.is_head_lost = False
+        """Set by the caller if the stored head is unreadable, and must be written again."""
         self.watch: ClockWatch | None = None
-        """Set once the head may record steps of the clock."""
+        """Detects steps of the clock. The caller sets it once the head may record them."""
         self.busy_count = 0
         """The number of uploads that may have had a write."""
         self._held = b""
+        """The chunks with only heartbeats that are held back. They end at `_held_until`."""
         self._held_until: LogPoint | None = None
         self._looked_at: int | None = None
+        """The sequence at which `note_settings` last read the server's settings."""
         self._saved: Head | None = None
+        """The head as it was last written."""
         self.save_both_heads()
 
     def _resumed(self, claims: Claims) -> Head:
+        """Return the head with which to continue the archive, or raise `Conflict`.
+
+        An earlier primary's head is succeeded by a new one. If this epoch has already written to
+        the archive, its own head is continued, or completed if it was lost and has been inferred.
+        """
         try:
             catalog = self._archive.tail()
         except EmptyArchive:
@@ -102,6 +116,10 @@ class LogArchiver:
         return replace(catalog.head, end=catalog.end, end_s=catalog.end_s)
 
     def check_newest(self, newest: Head) -> None:
+        """Raise `Conflict` unless the archive's newest head is this primary's.
+
+        A head that was lost and has been inferred from other objects has an empty claim.
+        """
         if newest.epoch != self._epoch or newest.claim not in (self.head.claim, ""):
             raise Conflict(
                 f"another primary, of epoch {newest.epoch}, {TAKEN_OVER}",
@@ -127,7 +145,11 @@ class LogArchiver:
         self._looked_at = until.sequence
 
     def note_idling(self, write_within_s: float) -> None:
-        """Tell readers that `step` may hold log back from now on."""
+        """Record in the head that `step` may hold back log that has only heartbeats.
+
+        `write_within_s` is the time in which a write is still uploaded. With 0, nothing is held
+        back.
+        """
         if self.head.write_within_s != write_within_s:
             self.head = replace(self.head, write_within_s=write_within_s)
             self.save_head()
@@ -167,6 +189,7 @@ class LogArchiver:
         return self._held_until or LogPoint(self.head.end, self.head.end_s)
 
     def _is_idle(self, chunk: Chunk) -> bool:
+        """Whether a chunk may be held back, because it has only heartbeats."""
         if not self.head.write_within_s or chunk.after.epoch != self._epoch:
             return False
         if chunk.data.seek(0, 2) > IDLE_CHUNK_BYTES_MAX:
@@ -186,12 +209,14 @@ class LogArchiver:
         self.save_both_heads()
 
     def _append(self, point: LogPoint, pieces: Iterable[bytes], *, is_idle: bool = False) -> None:
+        """Upload a chunk that ends at `point`, or hold it back if `is_idle`."""
         previous_s = self._read.time_s or 0.0
         time_s = point.time_s or previous_s
         if not self.head.contains(point.position):
             raise Conflict(f"the server has left epoch {self._epoch}", hint="Archiving resumes.")
         step_s = self.watch.forward_step_s(previous_s, time_s) if self.watch else 0.0
-        if step_s or time_s < previous_s - DISORDER_MAX_S:  # The objects' names must show it.
+        # If the clock was set, a new object begins, so that the times in the names show the step.
+        if step_s or time_s < previous_s - DISORDER_MAX_S:
             self.flush()
             is_idle = False
         if step_s:
@@ -206,6 +231,7 @@ class LogArchiver:
             self.busy_count += 1
 
     def _upload(self, point: LogPoint, pieces: Iterable[bytes]) -> None:
+        """Write the held chunks and `pieces` as one object, which ends at `point`."""
         last, time_s = point.position, point.time_s or 0.0
         name = log_name(self._epoch, self.head.end, last, time_s)
         self._archive.write(name, chain([self._held], pieces))
@@ -213,6 +239,7 @@ class LogArchiver:
         self._held, self._held_until = b"", None
 
     def save_both_heads(self) -> None:
+        """Write the head and its spare copy, even if nothing has changed."""
         self._saved = None
         self.is_head_lost = False
         self.save_head()
