@@ -1,4 +1,9 @@
-"""The record of the test restores by which replicas prove backups. It needs feature level 5."""
+"""The record of the test restores by which replicas prove backups. It needs feature level 5.
+
+A replica restores a base backup into a scratch directory, runs the engine's checks on it, and
+compares it with its own data. An attempt succeeds, finds a *failure* of the backup, or meets an
+*obstacle* that has nothing to do with the backup.
+"""
 
 import msgspec
 
@@ -36,14 +41,17 @@ class Proof(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def outcome(self) -> str:
         """How long a successful attempt took, and what it covered."""
+        # Round down to one decimal, so that a partial comparison never shows as 100%.
         percent = f"{int(self.coverage * 1000) / 10:g}%"
         return f"took {self.duration_s:.0f} s on {self.node}, {percent} of the data compared"
 
 
 class Proofs(msgspec.Struct, frozen=True, kw_only=True):
+    """The value at `PROOF_KEY`: the last successful attempt, and the last attempt of any kind."""
+
     url: str = ""
     success: Proof | None = None
     attempt: Proof | None = None
-    """The last one, which may be `success`."""
+    """The last attempt, which may be the same as `success`."""
     failures: int = 0
     """Since the last success."""

@@ -64,6 +64,7 @@ def rank(
 
     Errant transactions do not advance a position, and they rank a node below its equals.
     """
+    # Invert each character, so that the name that comes first in the alphabet ranks highest.
     inverted_name = "".join(chr(0x10FFFF - ord(letter)) for letter in seal.node)
     is_clean = not seal.is_errant
     return seal.received, seal.applied, is_clean, priority.get(seal.node, 0), inverted_name
@@ -89,13 +90,14 @@ def judge_sealed(
     """
     counted = counting_seals(record, seals, own.epoch)
     names = tuple(sorted(each.node for each in counted))
-    given_up = [each.node for each in record.members if each.node in accepted_loss]
+    excluded = [each.node for each in record.members if each.node in accepted_loss]
     needed = seals_needed(len(record.members), record.acks)
-    needed = max(1, needed - len([node for node in given_up if node not in names]))
-    everyone_is_given_up = bool(given_up) and set(given_up) == {
+    # Each excluded member that is not sealed lowers the number of seals needed.
+    needed = max(1, needed - len([node for node in excluded if node not in names]))
+    everyone_is_excluded = bool(excluded) and set(excluded) == {
         each.node for each in record.members
     }
-    if everyone_is_given_up and not counted:
+    if everyone_is_excluded and not counted:
         return judge_lossy(
             own,
             seals,
@@ -121,13 +123,13 @@ def judge_sealed(
         return Verdict(
             is_allowed=True,
             counted=names,
-            is_lossy=bool(given_up),
+            is_lossy=bool(excluded),
             reason=f"most advanced of {len(counted)} sealed ({needed} needed) at {own.received}",
         )
     return Verdict(
         is_allowed=best.received == own.received,
         counted=names,
-        is_lossy=bool(given_up),
+        is_lossy=bool(excluded),
         is_tie=best.received == own.received,
         goes_first=best.node,
         reason=f"{best.node} goes first: it is at {best.received}, {own.node} at {own.received}",
@@ -141,7 +143,10 @@ def judge_lossy(
     priority: Mapping[NodeId, int],
     why: str = "acks = 0",
 ) -> Verdict:
-    """Apply rule 6 after the wait: promote the most advanced reachable node."""
+    """Apply rule 6: promote the most advanced sealed node, although writes may be lost.
+
+    The caller has already given the other nodes time to seal. `why` says what permits the loss.
+    """
     sealed = [each for each in seals if each.epoch == own.epoch]
     best = max(sealed, key=lambda each: rank(each, priority))
     names = tuple(sorted(each.node for each in sealed))

@@ -2,6 +2,7 @@
 
     a@1:1-100,b@3:101-250              SQLite engine: node@epoch and log indexes
     3e11fa47-...-c80aa9429562:1-5:7    MySQL: server UUID and intervals
+    0-1-42,5-2-7                       MariaDB: domain, server and last sequence number
 
 Sets are normalised, so equal sets compare and print alike. Malformed text raises `Rejected` with
 its column.
@@ -22,13 +23,14 @@ NUMBER_MAX = (1 << 63) - 2
 TEXT_CHARS_MAX = 4 << 20
 """The limit on a set's text, which is ample for `gtid_executed` on a long-lived MySQL server."""
 
+# A source is `b@3` (the SQLite engine), a server UUID (MySQL) or a domain's number (MariaDB).
 _SOURCE = re.compile(
     r"(?P<own>[a-z][a-z0-9-]{0,31}@[1-9][0-9]{0,18})"
     r"|(?P<uuid>[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12})"
     r"|(?P<domain>[0-9]{1,10})"
 )
-_INTERVAL = re.compile(r"\s*([0-9]+)\s*(?:-\s*([0-9]+)\s*)?")
-_POSITION = re.compile(r"([0-9]{1,10})-([0-9]{1,10})-([0-9]{1,20})")
+_INTERVAL = re.compile(r"\s*([0-9]+)\s*(?:-\s*([0-9]+)\s*)?")  # `7` or `1-5`.
+_POSITION = re.compile(r"([0-9]{1,10})-([0-9]{1,10})-([0-9]{1,20})")  # `0-1-42`.
 
 Interval = tuple[int, int]
 """The first and last transaction numbers, inclusive."""
@@ -235,6 +237,7 @@ def _interval(text: str, column: int, part: str) -> Interval:
     match = _INTERVAL.fullmatch(part)
     if match is None:
         raise _malformed(text, column, part, "expected a number or an interval, such as 7 or 1-5")
+    # `NUMBER_MAX` has 19 digits. A longer number is refused before it is converted.
     if len(match[1]) > 19 or len(match[2] or "") > 19:
         raise _malformed(text, column, part, f"a number is at most {NUMBER_MAX}")
     first = int(match[1])
@@ -257,6 +260,7 @@ def _items(text: str) -> Iterator[tuple[int, str]]:
     edges = [-1, *(place for place, letter in enumerate(text) if letter == ","), len(text)]
     for before, behind in pairwise(edges):
         item = text[before + 1 : behind]
+        # `before` is the index of the preceding comma. Add 1 to pass it, and 1 to count from 1.
         yield before + 2 + len(item) - len(item.lstrip()), item.strip()
 
 

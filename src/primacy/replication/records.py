@@ -83,7 +83,7 @@ class PrimaryRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DurabilityRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The sync set and the required acknowledgements: D in the promotion rule."""
+    """The sync set, and how many of its members must acknowledge each commit."""
 
     epoch: Epoch
     primary: Member
@@ -115,12 +115,12 @@ class BranchRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SealNote(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's position after it durably refused epochs below `epoch` and stopped receiving."""
+    """A node's *seal*: its position after it stopped receiving and durably refused old epochs."""
 
     node: NodeId
     incarnation: Incarnation
     epoch: Epoch
-    """The seal counts only for this epoch."""
+    """The node refuses all earlier epochs. The seal counts only in the election for this one."""
     received: Position
     applied: Position
     is_cut: bool = False
@@ -161,7 +161,7 @@ class LocalObject(msgspec.Struct, frozen=True):
     is_copy: bool = False
     """Whether it can replace the primary's object of that name, if their checksums are equal."""
     checksum: int = 0
-    """That of its definition, which may contain a secret."""
+    """The checksum of its definition, which may contain a secret."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -495,6 +495,7 @@ class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True):
 
         An agent that did not make the claim itself may not know whether it allowed a loss.
         """
+        # Only the agent that made the claim has measured the step "claiming".
         is_known = self.kind in ("failover", "restart", "start") and "claiming" in self.steps_s
         is_safe = is_known and not self.accepted_loss and not self.may_have_lost
         return is_safe or self.kind in ("switchover", "upgrade")
@@ -527,7 +528,7 @@ class Forgotten(msgspec.Struct, frozen=True, kw_only=True):
     horizon: Epoch = Epoch(0)
     """The branches of earlier epochs may be missing."""
     totals: HistoryTotals = HistoryTotals()
-    """Those of the removed history, so that no counter among the metrics decreases."""
+    """The totals of the removed history records, so that no counter among the metrics decreases."""
 
 
 class SessionCounts(msgspec.Struct, frozen=True, kw_only=True):

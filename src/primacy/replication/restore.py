@@ -4,6 +4,10 @@ key under cluster/     value              written by
 restore                RestoreRecord      the job, the primary and the restoring node
 first-epoch            Epoch              the job, at the switch; it is never removed
 restore-orders/ID      Order              the job or a command, and the node that answers
+
+A restore in place replaces the data of a running cluster with a backup. One node restores the
+backup beside its current data, and the primary disables writes. The job then makes the *switch*: it
+sets the epoch at which a new history begins with the restored data.
 """
 
 from typing import Literal
@@ -32,4 +36,8 @@ class RestoreRecord(msgspec.Struct, frozen=True, kw_only=True):
     failure: str = ""
     """Why the node cannot start from the restored data."""
     source: Literal["archive", "upgrade", "previous"] = "archive"
-    """An upgrade starts from the converted data, or goes back to that of the previous version."""
+    """Where the new data comes from.
+
+    Upgrades of the database use this record too: "upgrade" is the converted data, and "previous"
+    the data of the version before it.
+    """

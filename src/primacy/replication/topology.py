@@ -121,6 +121,7 @@ def is_cycle(node: NodeId, path: Sequence[NodeId]) -> bool:
 
 
 def _wanted(primary: NodeId, replica: Replica, policy: TopologyPolicy) -> tuple[NodeId, str]:
+    """Return the upstream that a replica should have if all nodes are up, and the reason."""
     if policy.shape is Shape.STAR:
         return primary, "all replicas replicate directly from the primary"
     if replica.is_member:

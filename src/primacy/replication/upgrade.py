@@ -59,7 +59,10 @@ class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True):
     bin_dir: str
     version: str
     earlier_bin_dirs: tuple[str, ...] = ()
-    """Those of earlier upgrades. A new node looks in them for the cluster's version."""
+    """The program directories of earlier upgrades.
+
+    A new node looks in them for the cluster's version.
+    """
     node: NodeId = NodeId("")
     epoch: Epoch = Epoch(0)
     """The primary that converts its data, and its epoch. The attempt is void once that ends.
@@ -84,6 +87,7 @@ class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def bin_dirs(self) -> tuple[str, ...]:
+        """The program directories of all upgrades so far, ending with this one's."""
         return (*(each for each in self.earlier_bin_dirs if each != self.bin_dir), self.bin_dir)
 
     @property
@@ -92,13 +96,22 @@ class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True):
         return self.phase == "switched" and self.held is not None
 
     def is_pausing(self, recorded_epoch: Epoch) -> bool:
-        """Whether clients must wait, given the epoch of the durability record."""
+        """Whether clients must wait, given the epoch of the durability record.
+
+        The pause begins with the phase `draining`. It ends when a primary of a later epoch has
+        stored its durability record, or if the attempt fails before the primary has stopped.
+        """
         is_begun = self.phase not in ("rolling", "preparing", "requested", "ended")
         if not is_begun or recorded_epoch > self.epoch:
             return False
         return not (self.failure and self.stopped_at is None)
 
     def bridged_epochs(self, first_epoch: Epoch) -> range:
-        """The epochs that separate the old history from a new one which has all of its writes."""
+        """Return the epochs after the old version's last one, up to the new version's first.
+
+        No write is lost across them, although a new history begins. `first_epoch` is where the
+        cluster's current history begins. The range is empty if something else has begun that
+        history, or if the upgrade was rolled back.
+        """
         is_current = 0 < self.first_epoch == first_epoch and not self.is_rolled_back
         return range(self.epoch + 1, first_epoch + 1) if is_current else range(0)

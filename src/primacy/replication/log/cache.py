@@ -75,6 +75,7 @@ class TailCache:
             free_bytes = bytes_max - size_bytes
             piece = chunk.data[begin:] if begin else chunk.data
             if len(piece) > free_bytes or chunk.last > until:
+                # Only a part of this chunk is wanted: at most `count` records that still fit.
                 count = until - max(after, chunk.first - 1)
                 piece = _whole(piece, free_bytes, count, is_first=not pieces)
                 pieces.append(piece)

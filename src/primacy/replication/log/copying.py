@@ -25,7 +25,10 @@ _PREFIX = struct.Struct("<II")
 
 
 class LogCopier:
-    """Remembers where it stopped, so it must be replaced if the log is truncated."""
+    """Copies successive ranges of records from one log.
+
+    It remembers where it stopped, so it must be replaced if the log is truncated.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -33,13 +36,16 @@ class LogCopier:
         """The segment's salt, the index of the last record copied, and the offset after it."""
 
     def copy(self, after: int, until: int, out: IO[bytes], bytes_max: int) -> Header:
-        """Copy at least one record, all from one segment, and return the last one's header.
+        """Write the records after index `after` to `out`, and return the last one's header.
 
-        The records up to `until` must have been written in full.
+        It copies at least one record, and stops at `until`, at about `bytes_max` or at the end of a
+        segment. The records up to `until` must have been written in full.
         """
         head = self._segment(after)
         path = file_path(self._directory, head.number)
         salt, index, offset = self._stopped
+        # The salt is a random number that identifies a file. Start from the file's first record
+        # unless the previous call stopped in the same file, before the wanted records.
         if salt != head.salt or index > after:
             index, offset = head.before.index, head.first_offset
         copied = bytearray()
@@ -47,11 +53,13 @@ class LogCopier:
         with path.open("rb", buffering=1 << 18) as file:
             file.seek(offset)
             while index < until and len(copied) < bytes_max and (prefix := file.read(8)):
+                # A prefix that was cut short is padded, and then fails the checks below.
                 length, checksum = _PREFIX.unpack(prefix.ljust(8))
                 is_valid = length == MARK_BYTES or HEADER_BYTES <= length <= RECORD_BYTES_MAX
                 if not is_valid or zlib.crc32(rest := file.read(length - 8), length) != checksum:
                     raise corrupt(path, offset, f"record {index + 1} is damaged")
                 offset += length
+                # A sync mark has no index. A record gets the next one, and is copied if wanted.
                 if length != MARK_BYTES and (index := index + 1) > after:
                     last = prefix + rest
                     copied += last

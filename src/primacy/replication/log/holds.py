@@ -96,7 +96,10 @@ def hold_for_archive(directory: Path, index: int | None) -> None:
 
 
 def archive_holds(directory: Path) -> list[int]:
-    """The archive's hold, if there is one. An unreadable hold retains everything."""
+    """Return the archive's hold as a list of one index, or an empty list if it has none.
+
+    An unreadable hold counts as index 0, which retains everything.
+    """
     try:
         return [int((directory / ARCHIVE_HOLD).read_bytes())]
     except FileNotFoundError:

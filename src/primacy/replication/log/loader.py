@@ -39,7 +39,10 @@ class Opened:
 
 
 def open_directory(directory: Path, *, base: Point, gtids: GtidSet, events: Sink) -> Opened:
-    """Recover the log, or create one that begins at `base`. Blocks on disk I/O."""
+    """Recover the log, or create one that begins at `base`. Blocks on disk I/O.
+
+    `gtids` is the set of transactions up to `base`. Both are used only for a new log.
+    """
     for leftover in directory.glob("log-*.bin.new"):
         leftover.unlink()
     numbers = file_numbers(directory)
@@ -55,6 +58,8 @@ def open_directory(directory: Path, *, base: Point, gtids: GtidSet, events: Sink
     fd, scanned = recover_last(path, last, events)
     tail = Tail(fd, last, end_offset=scanned.end_offset, marked_offset=scanned.durable_offset)
     segments.append(Segment(path, last, scanned.end_offset, scanned.index))
+    # A span gives the primary and first index of an epoch. The last file's header has those of the
+    # earlier files, and the scan has found the rest.
     spans = [*spans_of(last.gtids, last=last.before.index), *scanned.starts]
     return Opened(segments, spans, scanned.end, tail)
 

@@ -60,7 +60,7 @@ class LogLimits:
 
 
 class _AtDisk:
-    """Tracks one disk operation and poisons the log if it fails.
+    """Tracks one disk operation and, if it fails, *poisons* the log so that it refuses changes.
 
     This is a class because it runs twice per commit, and `contextmanager` is slower.
     """
@@ -129,6 +129,7 @@ class Log(LogReader):
 
         Raises `Conflict` if a log already exists.
         """
+        # Called only for its check that `gtids` covers exactly the records up to `at`.
         spans_of(gtids, last=at.index)
         return cls._open(directory, limits, events, at, gtids, is_new=True)
 
@@ -208,7 +209,10 @@ class Log(LogReader):
         return end
 
     def _write(self, data: bytes, end: Point, starts: Sequence[Span]) -> None:
+        """Append encoded records that reach `end`. `starts` has the epochs that begin in them."""
         is_large = self._tail.end_offset + len(data) > self._limits.file_bytes
+        # `head.before` is the point before the file's first record, so this never rotates an empty
+        # file.
         if is_large and self._tail.head.before != self.end:
             self._rotate()
         with self._poisoning():

@@ -147,6 +147,8 @@ def _walk(
                 place += length
             else:
                 break
+        # Continue after the entries that were complete. If there was none, the next record is
+        # either larger than the buffer or damaged.
         if place:
             offset += place
             read_bytes = step_bytes
@@ -177,6 +179,7 @@ def collect(segment: Segment, after: int, *, last: int, bytes_max: int) -> bytes
                 return b"".join(taken.pieces)
             offset = offset + taken.end
             index = taken.next_index
+            # The buffer had only unwanted records and sync marks, so read on after them.
             if taken.end:
                 continue
             length = length_at(data, 0)  # This record is larger than the buffer.

@@ -71,6 +71,7 @@ class LogReader:
         self._segments = segments
         self._spans = spans
         self._newest = TailCache(cache_bytes)
+        """The most recent records, which are read without I/O."""
         self._state = threading.Lock()
 
     @property
@@ -205,6 +206,7 @@ class LogReader:
             return Seen(self.cut_count, self.end, self._segments)
 
     def _check_uncut(self, seen: Seen) -> None:
+        """Raise `Conflict` if the log has been truncated since `seen` was taken."""
         if self.cut_count != seen.cut_count:
             raise Conflict("the log was truncated while it was being read", hint="Follow again.")
 

@@ -141,6 +141,7 @@ def encode(
     pieces: list[bytes] = []
     index = after.index
     chain = after.chain.to_bytes(8, "little")
+    # This loop runs for every commit, so it avoids attribute lookups.
     pack = _BODY.pack
     seal = _CHECKED.pack
     crc32 = zlib.crc32
@@ -159,7 +160,7 @@ def encode(
             pack(
                 VERSION,
                 entry.kind,
-                0,
+                0,  # Flags.
                 epoch,
                 source,
                 index,
@@ -179,6 +180,7 @@ def encode(
 
 def encode_local(kind: Kind, payload: bytes, *, at: Point) -> bytes:
     """Encode a record that belongs to one file. It carries the point `at` without advancing it."""
+    # Such a record has no flags, source, commit time or schema hash.
     body = _BODY.pack(VERSION, kind, 0, at.epoch, bytes(16), at.index, 0, 0) + payload
     chain = at.chain.to_bytes(8, "little")
     length = HEADER_BYTES + len(payload)
@@ -319,6 +321,7 @@ def run_of(header: Header, payload: bytes) -> range:
     if header.kind is not Kind.PART:
         return range(header.index, header.index + 1)
     number, count = PART_PREFIX.unpack_from(payload) if len(payload) > PART_PREFIX.size else (0, 0)
+    # A part's number is below the count, and the run cannot begin before index 1.
     if number >= min(count, header.index):
         raise Corrupt(
             f"record {header.point.position} has an invalid part number", hint="Clone this node."
@@ -351,6 +354,7 @@ def check_entries(entries: Sequence[Entry], *, after: Point, epoch: Epoch) -> No
     if epoch < 1:
         raise InvariantBroken("epoch-starts-its-log", "epoch 0 has no primary")
     kinds = [entry.kind for entry in entries]
+    # The first entry of a new epoch must be an EPOCH record, and no other entry may be one.
     starts = [Kind.EPOCH] if kinds and epoch > after.epoch else []
     if kinds[: len(starts)] != starts or kinds.count(Kind.EPOCH) != len(starts):
         raise InvariantBroken(

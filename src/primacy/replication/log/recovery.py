@@ -64,6 +64,7 @@ class Scanned:
         self.durable_offset = head.first_offset
         self.index = SparseIndex(head.before.index + 1, head.first_offset)
         self.starts: list[Span] = []
+        """The epochs that begin in this file."""
         self.damage: Damage | None = None
         before = spans_of(head.gtids, last=head.before.index)
         self._source = source_id(before[-1].node) if before else b""
@@ -79,6 +80,8 @@ class Scanned:
         while not self._is_over:
             offset = self.end_offset
             first = self.end.index + 1
+            # `plain_run` passes quickly over ordinary records. `_step` handles whatever stops it,
+            # such as a sync mark, a new epoch or damage.
             self.end_offset, self.end = plain_run(
                 self._data, offset, after=self.end, source=self._source
             )
@@ -109,6 +112,7 @@ class Scanned:
             header = header_at(data, offset)
             self._take(offset, header)
         elif not length and data.count(0, offset) == len(data) - offset:
+            # Only the zeros with which the file was extended in advance remain.
             self._is_over = True
             return None
         else:
@@ -128,6 +132,7 @@ class Scanned:
             )
 
     def _take(self, offset: int, header: Header) -> None:
+        """Accept a record with a valid checksum, after checking that it continues the log."""
         try:
             self.end = follow(header, self._data, offset, after=self.end)
             if header.kind is Kind.EPOCH:

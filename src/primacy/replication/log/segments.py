@@ -34,10 +34,12 @@ VERSION = 1
 HEAD_BYTES_MAX = 8 << 20
 """The size limit of a file header, including its GTID list."""
 
-_PREFIX = struct.Struct("<8sI")
+_PREFIX = struct.Struct("<8sI")  # Magic, version.
+# The prefix and its checksum, the file's number, the epoch, index and chain hash of the preceding
+# record, the salt, and the length of the GTID list.
 _HEAD = struct.Struct("<8sIIQQQQQI")
-_HEAD_BYTES = _HEAD.size + 4
-_MARK = struct.Struct("<IIQQ")
+_HEAD_BYTES = _HEAD.size + 4  # With the header's own checksum.
+_MARK = struct.Struct("<IIQQ")  # Length, checksum, salt, durable offset.
 MARK_BYTES = _MARK.size
 
 
@@ -100,6 +102,7 @@ def read_head(path: Path, number: int) -> Head:
 
 
 def _fixed_part(path: Path, fixed: bytes) -> tuple[int, int, int, int, int, int]:
+    """Verify a header, and return its file number, epoch, index, chain, salt and list length."""
     if len(fixed) < _HEAD_BYTES:
         raise corrupt(path, 0, f"the file has {len(fixed)} bytes, which is less than its header")
     magic, version, prefix_crc, number, epoch, index, chain, salt, length = _HEAD.unpack_from(fixed)
@@ -162,6 +165,7 @@ def durable_by_marks(data: bytes, offset: int, salt: int) -> int:
     wanted = salt.to_bytes(8, "little")
     furthest = 0
     while (salt_offset := data.find(wanted, offset)) >= 0:
+        # In a mark, the salt follows 8 bytes of length and checksum.
         furthest = max(furthest, mark_at(data, salt_offset - 8, salt) or 0)
         offset = salt_offset + 1
     return furthest

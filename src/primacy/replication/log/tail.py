@@ -27,7 +27,9 @@ class Tail:
         self.end_offset = end_offset
         self.durable_offset = end_offset
         self._marked_offset = marked_offset
+        """The durable offset that the file's latest sync mark states."""
         self._size_bytes = end_offset
+        """The file's size, including the zeros after `end_offset`."""
         self._fd = fd
 
     @classmethod
@@ -77,7 +79,7 @@ class Tail:
         if self.end_offset > self.durable_offset:
             self.sync()
         if self.durable_offset > self._marked_offset:
-            self.write(b"")
+            self.write(b"")  # Writes only the mark.
         os.ftruncate(self._fd, self.end_offset)
         os.fsync(self._fd)
         self._size_bytes = self.durable_offset = self.end_offset

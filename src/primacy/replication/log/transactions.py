@@ -25,6 +25,7 @@ class Transaction:
     first_index: int
     has_changes: bool
     _source: bytes | LogReader
+    """The payload of a single record, or the log from which to read the parts."""
 
     def payloads(self) -> Iterator[bytes]:
         """Yield the changes in order, in pieces that each decode on their own.
@@ -50,6 +51,7 @@ def transactions(log: LogReader, *, after: int, until: int | None = None) -> Ite
         for header, payload in records(log, after, until):
             after = header.index
             if header.kind is Kind.PART:
+                # `run` is the range of indexes that all parts of the transaction would occupy.
                 run = run_of(header, payload)
                 # The run is unbroken if the record at its end, or at `until`, still belongs to it.
                 newest = record_at(log, min(run[-1], until))

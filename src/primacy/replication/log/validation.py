@@ -25,12 +25,17 @@ def validate_records(
 
     Raises `Corrupt` for an incomplete record or a wrong checksum, and `Conflict` if they do not
     continue the log at `after`.
+
+    `spans` lists the epochs of the local log, each with its primary. Every record must come from
+    the primary of its epoch.
     """
     end = after
     starts = list[Span]()
     offset = 0
     source = source_id(spans[-1].node) if spans else b""
     while True:
+        # `plain_run` verifies ordinary records quickly. The rest of the loop examines the record at
+        # which it stops, which either begins an epoch or is invalid.
         offset, end = plain_run(data, offset, after=end, source=source)
         if offset >= len(data):
             return end, starts

@@ -1,9 +1,9 @@
 """Count the replicas' acknowledgements for one epoch: rules 1 and 3 of the promotion rule. No I/O.
 
 A commit is released once, in log order, when the primary and enough replicas hold it durably, and
-only between `open` and `close`. Reports are trusted. The planner must keep nodes outside the
-durability record silent or excluded, raise the requirement before that record does, and lower it
-only afterwards.
+only between `open` and `close`. Reports are trusted. The planner must therefore ensure that only
+the sync set acknowledges. It must raise the requirement here before it raises it in the store's
+durability record, and lower it here only afterwards.
 
 Each replica *reports* how far it has the log, and a report covers all earlier records. With k
 required acknowledgements, everything up to the k-th highest report is therefore on k replicas. If
@@ -213,7 +213,7 @@ class Acks(Generic[T]):
         if requirement.acks > len(self._reports):
             return 0
         counts = sorted(map(_PROGRESS[requirement.ack_on], self._reports.values()))
-        return min(self._durable, counts[-requirement.acks])
+        return min(self._durable, counts[-requirement.acks])  # The k-th highest.
 
     def first_to_receive(self) -> tuple[int, list[NodeId]] | None:
         """The highest index that enough replicas have received, and as many replicas that have it.
@@ -227,5 +227,6 @@ class Acks(Generic[T]):
         return reports[nodes[0]].received, nodes
 
     def _count(self) -> None:
+        """Recompute `acknowledged` after a change of the reports or the requirement."""
         if self._is_open and self.requirement is not None:
             self._acknowledged = self.held(self.requirement)

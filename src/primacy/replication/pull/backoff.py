@@ -28,7 +28,7 @@ class Backoff:
         self._prompt_left = PROMPT_TRIES
 
     def after(self, ending: Ending) -> float:
-        """The pause in seconds before the next attempt, without jitter."""
+        """Return the pause in seconds, without jitter, after a session that ended as `ending`."""
         refusal = ending.refusal if isinstance(ending, WasRefused) else None
         if refusal is not None and refusal not in TEMPORARY_REFUSALS:
             return self._limits.refused_s

@@ -1,6 +1,9 @@
 """Find the last common point of two logs in few round trips. No I/O.
 
 Records are hash-chained, so logs that agree at an index also agree below it.
+
+Each round compares the logs at up to `POINTS_MAX` evenly spaced indexes, and continues between the
+last one that matches and the first one that differs.
 """
 
 from collections.abc import Mapping
@@ -14,6 +17,7 @@ class Search:
 
     def __init__(self, low: int, high: int) -> None:
         self.common: Point | None = None
+        """The last point found in both logs so far, which is the result once `ask` is empty."""
         self._low = low - 1
         """The highest index known to match. Initially it is just below the range."""
         self._high = high + 1
@@ -32,7 +36,10 @@ class Search:
         return tuple(dict.fromkeys(steps))
 
     def learn(self, own: Mapping[int, Point | None], other: Mapping[int, Point | None]) -> bool:
-        """Narrow the range. Returns False if a log has lost a point and the search must restart."""
+        """Narrow the range. Returns False if a log has lost a point and the search must restart.
+
+        `own` and `other` have each log's point at the indexes from `ask`, or None if it lacks one.
+        """
         for index in sorted(own):
             point = own[index]
             if point is None or other.get(index) is None:

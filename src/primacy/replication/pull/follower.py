@@ -117,6 +117,9 @@ class Receiver:
 
         `on_reign` confirms that this log is a prefix of an epoch's history, so that a pull
         server may serve it. `may_block` says whether the event loop may wait for the disk now.
+
+        `growth` is this node's own pull server, which forwards the records in a cascade. `chance`
+        supplies the jitter of retries.
         """
         self._log = log
         self._network = network
@@ -319,7 +322,12 @@ class Receiver:
         self._on_durable(self._log.durable)
 
     def _on_source_status(self, source_status: Welcome | Beat, asked_at_s: float) -> None:
-        """Update the lag, freshness and path from a `Welcome` or `Beat`."""
+        """Update the lag, freshness and path from a `Welcome` or `Beat`.
+
+        `asked_at_s` is a local time before the upstream read the end of its log. This log is as
+        fresh as an end that the upstream has reported once it reaches that end, which is checked
+        for the previous message and for this one.
+        """
         target = self._target
         if target is None:
             return

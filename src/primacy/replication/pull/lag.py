@@ -22,10 +22,13 @@ class Lag:
 
 
 LEVEL = Lag()
+"""The lag of a replica that has caught up."""
 
 
 @dataclass(slots=True)
 class _Sample:
+    """The records after the previous sample, up to index `last`, were appended from `at_s` on."""
+
     last: int
     at_s: float
 

@@ -31,7 +31,10 @@ class LinkOwner(Protocol):
 
 
 class Link(asyncio.Protocol):
-    """Accepts only small messages until `allow` raises the limit after authentication."""
+    """One connection, which passes its events to a `LinkOwner`.
+
+    It accepts only small messages until `allow` raises the limit after authentication.
+    """
 
     def __init__(self, owner: LinkOwner) -> None:
         self._owner = owner
@@ -134,6 +137,7 @@ class Link(asyncio.Protocol):
             self._owner.closed(self, reason)
 
     def _finish(self) -> bool:
+        """Mark the link as ended, and return whether it was still open."""
         self._stop_timer()
         was_over, self._is_over = self._is_over, True
         return not was_over

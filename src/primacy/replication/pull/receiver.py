@@ -257,7 +257,7 @@ class ReceiverSession:
         """Whether the source may be waiting for this node to apply records."""
         self._hurried_until_s = 0.0
         self._may_wait = False
-        """What the last report has said."""
+        """Whether the last report allowed the source to send records in batches."""
         self._needed_behind: int | None = None
         self._parted: Parted | None = None
         self._search: Search | None = None
@@ -373,6 +373,11 @@ class ReceiverSession:
         return [LookUp(())]  # First find out where the local log begins.
 
     def _on_compared(self, compared: Compared) -> Sequence[ReceiverEffect]:
+        """Continue the search with the result of a `LookUp` in the local log.
+
+        The first result gives the start of the log, and so the range to search. Each later one has
+        the local points of a round, for which the source is then asked too.
+        """
         parted = self._parted
         if self.state is not SessionState.COMPARING or parted is None:
             return ()

@@ -114,6 +114,7 @@ def needed_behind(hello: Hello, report: Report | None, first: Point, held: int |
     received = report.received.index
     if report.needed_behind is None:
         return received
+    # Nodes that depend on the receiver need older records, as far as this log still has them.
     return min(received, max(report.needed_behind, first.index))
 
 

@@ -126,6 +126,7 @@ class PullServer:
         self._clients: dict[Link, Client] = {}
         self._recent = FrameCache(self._limits.recent_bytes)
         self._growth = Growth(log.end.index, clock.now_s())
+        """When the log reached each index, from which the receivers' lag is computed."""
         self._cut_count = log.cut_count
         """The log's truncation count when the current sessions began."""
         self._server: asyncio.Server | None = None
@@ -298,12 +299,13 @@ class PullServer:
         """Pass an event to the session, and send any cached frames that it then requests."""
         if not self._is_uncut():
             return
-        following: SourceEvent | None = event
-        left = PIECES_MAX
-        while following is not None:
-            effects = client.session.step(self._clock.now_s(), following)
-            following = self._perform(client, effects, is_level=left > 0)
-            left -= 1
+        # A fetch from the cache is answered at once, and the answer may cause another fetch.
+        next_event: SourceEvent | None = event
+        pieces_left = PIECES_MAX
+        while next_event is not None:
+            effects = client.session.step(self._clock.now_s(), next_event)
+            next_event = self._perform(client, effects, is_level=pieces_left > 0)
+            pieces_left -= 1
         self._schedule(client)
 
     def _schedule(self, client: Client) -> None:
@@ -421,12 +423,14 @@ class PullServer:
         self._step(client, self._sent(client, frame, Fetched(end, size_bytes)))
 
     def _unreadable(self, client: Client, error: PrimacyError | OSError) -> None:
+        """End a session after a failed read. If the log is damaged, tell the receiver so first."""
         if damage := damage_in(error):
             self.counts.damage = damage
             self._step(client, FetchedNothing(self._log.end, damage))
         self._end(client, f"the log cannot be read: {error}", None)
 
     def _sent(self, client: Client, frame: bytes, fetched: Fetched) -> Fetched:
+        """Send a frame of records, at once or in a batch, and return `fetched` for the session."""
         if client.may_wait(self.needed):
             client.link.send_within(frame, self._limits.collect_s)
         else:
@@ -453,6 +457,7 @@ class PullServer:
         client.link.send(message_frame(beat))
 
     def _count(self, client: Client, report: Report) -> None:
+        """Pass a report to the owner, and send any batched records if a reader now awaits them."""
         member, served = client.session.member, self._source_epoch
         if not report.may_wait:
             client.link.flush()

@@ -334,6 +334,11 @@ class SourceSession:
     # Comparing logs
 
     def _on_looked(self, now_s: float, result: PointsRead) -> Sequence[SourceEffect]:
+        """Handle the points that were read from the log.
+
+        While the logs are compared, they are sent to the receiver. Otherwise they show whether this
+        log has the receiver's last record, and the answer is `Gone`, `Parted` or `Welcome`.
+        """
         if self.state is SourceState.COMPARING:
             return [Send(Points(points=result.points))]
         hello, served = self.hello, self._source_epoch
@@ -360,6 +365,7 @@ class SourceSession:
     # Streaming
 
     def _fetch(self) -> Sequence[SourceEffect]:
+        """Request more records, unless there are none, a fetch is running or the window is full."""
         if self.sent >= self._end or self._is_fetching or self.state is not SourceState.STREAMING:
             return ()
         free_bytes = self._limits.window_bytes - self.unreported_bytes

@@ -2,7 +2,8 @@
 
 One thread appends records in order, and all that arrive during a sync share the next one. After
 `silence`, nothing is sent and no write starts; `LogWriter.idle` waits for the one in progress.
-A server without clients makes small writes on the event loop instead.
+While the database server has no clients, small writes are made on the event loop instead, which
+saves the switch between threads.
 
 Records pass through `_take`, which queues them, `_store`, which starts a write of the whole queue,
 and `_stored`, which lets the session report them. The socket is not read while the queue is full.
@@ -228,6 +229,11 @@ class UpstreamConnection:
         self.step(Ticked())
 
     def _report_holds(self) -> None:
+        """Tell the session what other nodes need from this one, for its next report.
+
+        That is the oldest index that a retention hold keeps in the local log, and prompt delivery
+        while replicas are connected to this node.
+        """
         self.step(Held(min(self._log.holds.values(), default=None)))
         if self._growth is not None and self._growth.is_awaited:
             self.step(Hurried(self._clock.now_s() + self._limits.silence_s))
@@ -299,6 +305,7 @@ class UpstreamConnection:
             self._writer.begin(write, partial(self._stored, size_bytes))
 
     def _stored(self, size_bytes: int, done: asyncio.Future[Point]) -> None:
+        """Handle the end of a write: report the new durable point, or end the session."""
         self._offer()
         if self._ended.done():
             return
@@ -335,6 +342,7 @@ class UpstreamConnection:
         return log.sync()
 
     def _offer(self) -> None:
+        """Pass the newly appended records to this node's own replicas."""
         while self._growth is not None and self._grown:
             data, after, end = self._grown.popleft()
             self._growth.offer(data, after=after, end=end)
