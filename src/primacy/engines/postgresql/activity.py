@@ -6,6 +6,7 @@ from primacy.engines.activity import LISTED_MAX, LONG_S, Activity
 from primacy.engines.postgresql.connection import Pool
 from primacy.engines.postgresql.settings import APPLICATION
 
+# Builds an `Activity` as JSON. A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _ACTIVITY = f"""
 WITH clients AS (
     SELECT pid::text AS session, coalesce(usename::text, '') AS "user",

@@ -59,6 +59,8 @@ FROM pg_stat_get_archiver()
 
 
 class Archiver(msgspec.Struct, frozen=True):
+    """The server's `archive_mode`, and its archiver's counts of successes and failures."""
+
     mode: str
     archived: int
     failed: int
@@ -68,10 +70,12 @@ class Archiver(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a primary has archived. It is a file in the data directory."""
+
     lsn: int
-    """All WAL before it is archived."""
+    """All WAL before this LSN is archived."""
     timeline: int
-    """So are all history files up to this one."""
+    """The history files of all timelines up to this one are archived."""
     writer: int
     """The timeline of the primary that wrote the record."""
     inherited: frozenset[str] = frozenset()
@@ -96,6 +100,7 @@ class ArchiveQueue:
 
     async def mirror(self, upstream: Pool) -> None:
         """On a standby, copy the upstream's record and retain the WAL that it has not archived."""
+        # Read up to 16 MB. The last argument makes a missing file give NULL.
         text = await upstream.value("SELECT pg_read_file(%s, 0, 16777216, true)", ARCHIVE_RECORD)
         record = _decode(text.encode()) if text else None
         if record is None:
@@ -201,6 +206,8 @@ class ArchiveQueue:
         """
         wal, gap = self._server.wal, ""
         size, (timeline, fork) = wal.segment_bytes, history.starts[-1]
+        # `starts` has each timeline of the history with its first LSN, so `fork` is where this
+        # primary's timeline leaves its parent.
         parent = history.starts[:-1][-1][0] if len(history.starts) > 1 else timeline
         floor = parent if old is None else min(old.timeline, parent)
         names = {history_name(each) for each in range(floor + 1, timeline)}
@@ -236,6 +243,7 @@ class ArchiveQueue:
         self._failed = archiver.failed
         if has_failed and name in inherited and (self._status / f"{name}.ready").exists():
             is_changed = True
+            # It has failed before, and another file has been archived since, so give it up.
             if self._deferred.get(name, archiver.archived) != archiver.archived:
                 write_owned(self._status / f"{name}.done", "", self._server.settings.owner)
                 inherited.remove(name)

@@ -23,6 +23,7 @@ _WITHOUT_CLIENT = re.compile(
 
 
 def find_backends(settings: PostgresSettings) -> list[ProcessName]:
+    """Return this node's server processes, by their title and their user."""
     title = f"postgres: {settings.tag}: ".encode()
     found = []
     for entry in os.scandir("/proc"):
@@ -46,6 +47,7 @@ def signal_child(parent: int, pid: int, number: int) -> None:
     """Signal `pid` if it is still a child of the postmaster `parent`."""
     if pid and (process := watch(pid)):
         with closing(process):
+            # The slice is the parent's ID, or empty if the process has exited.
             if _status(pid)[1:2] == [b"%d" % parent]:
                 process.kill(number)
 
@@ -61,6 +63,7 @@ def has_sessions(parent: int) -> bool:
 
 
 def startup_process(parent: int) -> int:
+    """Return the ID of the process that replays WAL, or 0 if there is none."""
     return child_titled(parent, b"startup")
 
 

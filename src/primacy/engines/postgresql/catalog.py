@@ -31,6 +31,7 @@ FAST_ITERATIONS = 1
 """From feature level 6. Iterations protect only passwords that can be guessed, and those of
 primacy's roles have 256 random bits. They would slow down each login during a failover."""
 
+# A `client_port` of -1 means the Unix socket.
 CLIENTS = (
     f"datid IS NOT NULL AND (application_name = '{APPLICATION}'"
     f" AND (client_port = -1 OR usesysid = to_regrole('{AGENT_ROLE}'))) IS NOT TRUE"
@@ -48,7 +49,7 @@ _REQUIRE_OWN_HEARTBEAT = (
     "LOCK TABLE primacy.heartbeat IN ROW EXCLUSIVE MODE;"
     f" SELECT 1 / (bool_and(rolsuper) AND count(relname) > 0)::int {_HEARTBEAT_OWNERS}"
 )
-"""Unless the table exists and is a superuser's, this fails and cancels the rest of its message.
+"""Divides by zero unless the table exists and is a superuser's, which cancels later statements.
 
 The lock comes first, because a statement that has waited for one looks its table up again."""
 _DEFINE_HEARTBEAT = (
@@ -67,7 +68,10 @@ DO $$ BEGIN IF to_regclass('primacy.heartbeat')::oid < 16384 AND NOT {IS_HEARTBE
   INSERT INTO primacy.heartbeat VALUES (1, 0);
 END IF; END $$
 """
-"""Single-user mode assigns OIDs from the system's range, which a later version may use itself."""
+"""Creates the table anew if its OID is below 16384, the first that users' objects get.
+
+Single-user mode assigns OIDs from the system's range, which a later version may use itself.
+"""
 
 SECURE_SUBSCRIPTIONS = (
     "WITH changed AS (UPDATE pg_subscription SET subsynccommit = 'on'"
@@ -82,7 +86,11 @@ catalog is updated directly, because ALTER SUBSCRIPTION works only in the subscr
 
 
 def heartbeat(level: str, *, has_table: bool) -> str:
-    """Return a commit that waits for standbys at `level`, and yields its LSN."""
+    """Return a commit that waits for standbys at `level`, and yields its LSN.
+
+    The commit writes a logical message (`MARKER`). With `has_table` it also updates the heartbeat
+    table.
+    """
     marker = f"{MARKER}, set_config('synchronous_commit', '{level}', true)"
     if not has_table:
         return marker
@@ -122,7 +130,11 @@ async def disconnect(sql: Pool, condition: str, *values: object) -> int:
 
 
 def verifiers(settings: PostgresSettings, version: int = 0, iterations: int = 0) -> dict[str, str]:
-    """Return the password verifier of each of primacy's roles, by default the one to be set."""
+    """Return the password verifier of each of primacy's roles.
+
+    `version` says how the passwords are derived from the secret. For it and for `iterations`, 0
+    stands for the value that a primary sets at the cluster's feature level.
+    """
     version = version or password_versions(settings.state_dir)[0]
     if not iterations:
         is_fast = version > 1 and FeatureGate(settings.state_dir).allows(Level.V6)

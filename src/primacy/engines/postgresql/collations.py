@@ -30,11 +30,16 @@ collations (name, provider, locale, version, actual, is_used) AS (
   FROM pg_database d, to_json(d) j
   WHERE datname = current_database())
 """
-"""The database's default collation, and the others that its indexes and partitions use."""
+"""The database's default collation, and the others that its indexes and partitions use.
+
+OIDs from 16384 on are those of users' objects, and 100 is the collation "default". The columns for
+the locale differ between versions, so they are read through JSON.
+"""
 _VERSIONS = f"""{COLLATIONS}
 SELECT json_agg(json_build_array(name, version, coalesce(actual, 'none')))
 FROM collations WHERE version IS NOT NULL
 """
+# A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _DATABASES = """
 SELECT ARRAY(SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit > -2)
 """
@@ -48,8 +53,10 @@ class CollationWatch:
         self._by_database: dict[str, list[Collation]] = {}
         self._pending: list[str] = []
         self.current: tuple[Collation, ...] = ()
+        """A few collations for the node's status, beginning with those whose version changed."""
 
     async def refresh(self) -> None:
+        """Read the next few databases, and update `current`."""
         settings = self._server.settings
         if not self._pending:
             self._pending = await self._server.sql.value(_DATABASES)

@@ -29,6 +29,8 @@ LOOK_BACK_BYTES = (64 << 10, 1 << 20, *[16 << 20] * 4)
 _PAGES_PER_FILE = 32
 _STATES_PER_BYTE = 4
 _COMMITTED = 1
+# Takes the transaction ID from a line of pg_waldump such as `rmgr: Transaction len (rec/tot):
+# 34/34, tx: 750, lsn: 0/1000028, prev 0/1000000, desc: COMMIT ...`.
 _COMMIT = re.compile(r"rmgr: Transaction [^,]*, tx: +(\d+), [^,]*, [^,]*, desc: COMMIT ")
 
 
@@ -43,6 +45,7 @@ async def check_commit_log(wal: Wal, programs: Programs, control: Mapping[str, s
     for part in _parts_before_redo(wal, control):
         if not (xid := await _last_commit(programs, part)):
             continue
+        # IDs are compared modulo 2^32. The commit log need not have one that precedes oldestXID.
         is_frozen = (xid - int(control["Latest checkpoint's oldestXID"])) % 2**32 >= 2**31
         per_file = int(control["Database block size"]) * _PAGES_PER_FILE * _STATES_PER_BYTE
         path = pgdata / "pg_xact" / f"{xid // per_file:04X}"
@@ -72,16 +75,24 @@ def _parts_before_redo(wal: Wal, control: Mapping[str, str]) -> Iterator[tuple[s
 
 
 async def _last_commit(programs: Programs, part: tuple[str, ...]) -> int:
+    """Return the ID of the last transaction that committed in a part, or 0 if none did."""
     commits = _COMMIT.findall(await _dump(programs, *part))
     return int(commits[-1]) if commits else 0
 
 
 async def _dump(programs: Programs, *arguments: str) -> str:
-    """Return the end of the output. A part that begins or ends within a record gives an error."""
+    """Run pg_waldump on the transaction records, and return the end of its output.
+
+    Every failure is tolerated, because a part that begins or ends within a record gives an error.
+    """
     return await programs.run("pg_waldump", "--rmgr=Transaction", *arguments, tolerated=("",))
 
 
 def _is_committed(path: Path, index: int) -> bool:
+    """Whether a file of the commit log marks its transaction number `index` as committed.
+
+    Each transaction has two bits.
+    """
     try:
         with path.open("rb") as file:
             file.seek(index // _STATES_PER_BYTE)

@@ -25,15 +25,22 @@ _IN_A_COPY = re.compile(r"checksum (error|verification fail)")
 
 
 class PageDamage(NodeDamage):
+    """Reports damage to the agent. The node's own check is a look at the server's count.
+
+    `report`, from `NodeDamage`, keeps a description for the agent and ignores an empty one.
+    """
+
     def __init__(self, server: Server, events: Sink) -> None:
         super().__init__(server.layout, self._new_failures, server.clock, events)
         self._server = server
         self._seen = ""
 
     async def look(self) -> None:
+        """Report any checksum failures since the last look. The engine calls this regularly."""
         self.report(await self._new_failures())
 
     async def _new_failures(self) -> str:
+        """Describe the failures since the server started, or return "" if nothing has changed."""
         before, self._seen = self._seen, str(await self._server.sql.value(_FAILURES))
         return self._seen if self._seen != before else ""
 
@@ -49,7 +56,10 @@ class PageDamage(NodeDamage):
 
     @contextmanager
     def cloning(self, donor: str) -> Iterator[None]:
-        """A base backup fails if one of the donor's pages does."""
+        """Wrap a clone: raise `DamagedCopy` if a page of the donor fails its checksum.
+
+        After a successful clone, what was found in the previous data is forgotten.
+        """
         try:
             yield
         except PrimacyError as error:

@@ -49,6 +49,8 @@ LISTING_NAME = "records.txt"
 REWIND_READS_TIMELINE_VERSION = 16
 """Earlier versions of pg_rewind take a server's timeline from its last checkpoint only."""
 
+# Takes apart a line of pg_waldump such as `rmgr: Heap len (rec/tot): 59/59, tx: 750, lsn:
+# 0/1000028, prev 0/1000000, desc: INSERT ...`.
 _RECORD = re.compile(r"rmgr: (\w+) .*?tx: +(\d+), lsn: (\S+), prev \S+ desc: (\w+)(.*)")
 _BEFORE_ANY_CHANGE = re.compile(
     "pg_rewind: error: (connection to server|could not fetch file list)"
@@ -70,6 +72,7 @@ class Tally:
     relations: set[tuple[int, int]] = field(default_factory=set)
     """The database and file number of each changed table."""
     _own: set[str] = field(default_factory=set)
+    """The open transactions that primacy has labelled as its own with a logical message."""
 
     def add(self, line: str) -> None:
         if not (found := _RECORD.match(line)):
@@ -82,7 +85,7 @@ class Tally:
             self.own_commits += xid in self._own
             self._own.discard(xid)
         elif manager.startswith("Heap") and xid != "0" and len(self.relations) < RELATIONS_MAX:
-            pairs = re.findall(r"rel \d+/(\d+)/(\d+)", detail)
+            pairs = re.findall(r"rel \d+/(\d+)/(\d+)", detail)  # Tablespace/database/file.
             self.relations.update((int(database), int(file)) for database, file in pairs)
 
 
@@ -141,6 +144,7 @@ async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
 async def save_history(server: Server, ident: str) -> Diverged:
     """Save all WAL of the current history that a closed primary still has."""
     history = server.wal.history()
+    # The first timeline is that of the data from which the history began, so start at the second.
     span = range(history.starts[1][1], (await server.sample()).flushed)
     listing = server.layout.diverged / ident / LISTING_NAME
     tally, is_complete = await _save(server, history, span, server.wal.segment_bytes, listing)
@@ -160,7 +164,10 @@ async def save_history(server: Server, ident: str) -> Diverged:
 async def _save(
     server: Server, history: History, span: range, size: int, listing: Path
 ) -> tuple[Tally, bool]:
-    """List the records in `span`, and copy their segments if they hold a client's commit."""
+    """List the records in `span`, and copy their segments if they hold a client's commit.
+
+    Returns their tally, and whether all segments were still there. `size` is that of a segment.
+    """
     tally = Tally()
     is_complete = True
     segments = list[Path]()
@@ -251,6 +258,8 @@ async def _recover(server: Server, standby: Standby, primary: NodeId) -> int:
         server.start(Role(upstream=primary, is_repairing=True)),
         _watch_recovery(server, standby, consistent_at),
     )
+    # A server that refuses connections cannot be detached while it runs, so restart it without an
+    # upstream.
     if server.lacks_sql:
         await _shut_down(server)
         await server.start()
@@ -312,5 +321,6 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
     except BaseException:
         await server.kill()
         raise
+    # Record the new end of the log as the node's position, and that the data is no longer torn.
     await to_its_end(seals.reset_to, server.wal.position(end))
     await to_its_end(seals.mark_repaired)

@@ -45,6 +45,7 @@ class _TextDumper(Dumper):
 
 
 def _adapt(adapters: AdaptersMap) -> None:
+    """Make a connection convert all text with `text.decoded` and `text.encoded`."""
     for kind in (0, "text", "name", "varchar", "bpchar"):  # 0 stands for types without a loader.
         adapters.register_loader(kind, _TextLoader)
     adapters.register_loader("json", _JsonLoader)
@@ -52,7 +53,11 @@ def _adapt(adapters: AdaptersMap) -> None:
 
 
 async def connect(parameters: Mapping[str, str], *, is_for_shared: bool) -> Connection:
-    """`is_for_shared` means that it reads shared catalogs, and not the objects of its database."""
+    """Open a connection in autocommit mode.
+
+    `is_for_shared` means that it will read shared catalogs, and not the objects of its database.
+    The server's encoding is known only after the login, so a second login may be needed.
+    """
     connection = await _open(parameters)
     if _needs_bytes(connection.pgconn, is_for_shared=is_for_shared):
         connection.pgconn.finish()
@@ -92,6 +97,7 @@ def _open_blocking(parameters: Mapping[str, str]) -> BlockingConnection:
 
 
 def _is_utf8(text: str) -> bool:
+    """Whether the text stands for valid UTF-8, and so has no escaped bytes."""
     return encoded(text) == text.encode(errors="replace")
 
 

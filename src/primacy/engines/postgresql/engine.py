@@ -5,6 +5,8 @@ It builds the parts, and calls them in the right order. `server` runs the proces
 refused, followed and led. Two properties of PostgreSQL shape the methods. A primary can become a
 standby only by a restart. And each epoch has a timeline of its own, so a standby that was heading
 for a timeline which it never reached is restarted before it takes another role.
+
+`to_its_end` runs a blocking call in a thread, and finishes it even if the caller is cancelled.
 """
 
 import asyncio
@@ -121,6 +123,7 @@ class PostgresEngine(ReleasedNames):
         await self.upgrader.restart_for_receiver(self._standby)
 
     async def _reload(self) -> None:
+        """Make a running server read its files again, such as new certificates."""
         if self.server.process.is_alive():
             await self.server.configure()
 
@@ -134,6 +137,7 @@ class PostgresEngine(ReleasedNames):
             await end_conversion(self._settings)
         mark = self._directory.mark()
         if mark is not None and self._directory.state()[0] is ServerState.STOPPED:
+            # Discard the saved replication state if it describes data that has been replaced.
             await to_its_end(self._seals.bind, mark.incarnation, current_position=ORIGIN)
         if not await self.server.attach():
             return False
@@ -243,6 +247,8 @@ class PostgresEngine(ReleasedNames):
         if self.server.role.is_primary:
             await self.demote()
             await self.start(as_primary=True)
+        # `target` is the upstream that the standby was last told to follow. `later_files` are the
+        # files of timelines beyond the one on which its WAL ends.
         is_new = self._standby.target is None or self._standby.target.epoch != epoch
         if is_new and self.server.wal.later_files(await self._standby.detach()):
             await self.server.kill()  # It targets a timeline that may have been abandoned.
@@ -279,7 +285,7 @@ class PostgresEngine(ReleasedNames):
         await diverged.rewind(self.server, self._standby, primary, epoch)
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
-        """The first record of the epoch's timeline serves as its epoch row."""
+        """Promote the server. The first record of the epoch's timeline serves as its epoch row."""
         server = self.server
         self._seals.check_may_be_primary(epoch, primary, self._settings.node)
         sample = await server.sample()
@@ -297,6 +303,7 @@ class PostgresEngine(ReleasedNames):
                 f"timeline {timeline} does not belong to epoch {epoch}",
                 hint="The server was stopped and will restart as a standby.",
             )
+        # Restore the contents of unlogged tables, if they were set aside after a clean stop.
         await to_its_end(unlogged.put_back, server.layout)
         await self._primary.reset_blank_sequences()
         await self._primary.advance_sequences()
@@ -335,7 +342,10 @@ class PostgresEngine(ReleasedNames):
         await self.server.configure(excluded=self.server.role.excluded - {node})
 
     def _check_known(self, node: NodeId) -> None:
-        """A node that has just been removed may still be in the sync set."""
+        """Raise `Rejected` unless the node is a data node, or was one earlier.
+
+        A node that has just been removed may still be in the sync set.
+        """
         if node not in self.upkeep.nodes_seen | self.server.role.excluded:
             self._settings.peer(node)
 

@@ -103,6 +103,7 @@ def awaited_slots(
 
 
 async def read_awaited_slots(server: Server) -> frozenset[str]:
+    """Read the server's state, and return what `awaited_slots` chooses for it."""
     if not server.synchronises_slots:
         return frozenset()
     present = await slots.read_slots(server.sql)
@@ -121,6 +122,7 @@ class FailoverSlots:
 
     @property
     def marks_all(self) -> bool:
+        """Whether every logical slot is to be marked for failover, and the server supports that."""
         return self._server.settings.marks_all_slots and self._server.synchronises_slots
 
     async def mark(self) -> list[Finding]:
@@ -147,6 +149,11 @@ class FailoverSlots:
         return []
 
     async def _may_disconnect(self, name: str, slot: Slot) -> bool:
+        """Whether a slot's consumer may be disconnected in order to mark the slot.
+
+        It must be streaming, must not be copying a table, and must not have been disconnected
+        lately.
+        """
         since_s = self._server.clock.now_s() - self._disconnected_s.get(name, -math.inf)
         if _TABLE_COPY.fullmatch(name) or since_s < DISCONNECT_EVERY_S:
             return False
@@ -251,6 +258,7 @@ class FailoverSlots:
 
 
 def _is_users(name: str, slot: Slot) -> bool:
+    """Whether it is a user's permanent logical slot."""
     return slot.is_logical and not slot.is_temporary and not slots.is_node_slot(name)
 
 

@@ -9,15 +9,23 @@ _SKIP_SYSTEM_OIDS = (
     "DO $$ BEGIN WHILE pg_nextoid('pg_authid', 'oid', 'pg_authid_oid_index') < 16384"
     " LOOP END LOOP; END $$"
 )
-"""Single-user mode assigns OIDs from the range by which tools recognise the system's objects."""
+"""Uses up the OIDs below 16384.
+
+Single-user mode would otherwise assign one of those, and tools would take the user and its database
+for the system's own objects.
+"""
 
 
 def verifier(password: str) -> str:
+    """Return the SCRAM verifier of a password, with a new salt."""
     return str(verifier_of(password, salt=os.urandom(SALT_BYTES)))
 
 
 def creations(user: FirstUser) -> list[str]:
-    """Return lines of which each fails, and changes nothing, if imported data has its object."""
+    """Return the lines of SQL that create the user and its database.
+
+    If imported data already has one of them, that line fails and changes nothing.
+    """
     name = f'"{user.name}"'
     return [
         _SKIP_SYSTEM_OIDS,

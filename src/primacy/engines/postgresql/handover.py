@@ -37,10 +37,14 @@ ARCHIVER_WHILE_NEEDED_S = 1.0
 """The wait for the archiver if the successor cannot commit until this server is back."""
 EXIT_S = 30.0
 
+# A standby's application name is its node's name, or `NODE:ack:EPOCH`. Subtracting '0/0' turns an
+# LSN into a number.
 _HAS_FLUSHED = """
 SELECT EXISTS (SELECT FROM pg_stat_get_wal_senders() JOIN pg_stat_get_activity(NULL) USING (pid)
   WHERE split_part(application_name, ':', 1) = %s AND flush_lsn - '0/0' >= %s)
 """
+# A condition for the WAL senders, other than those of the given nodes, that have not sent the WAL
+# up to an LSN.
 _IS_BEHIND = """
 split_part(application_name, ':', 1) <> ALL(%s::text[]) AND pid IN (
   SELECT pid FROM pg_stat_get_wal_senders()
@@ -49,11 +53,15 @@ split_part(application_name, ':', 1) <> ALL(%s::text[]) AND pid IN (
 
 
 class Handover:
+    """The steps with which a primary shuts down for a switchover or an upgrade."""
+
     def __init__(self, server: Server, primary: Primary) -> None:
         self._server = server
         self._primary = primary
         self._checkpoint: asyncio.Task[float] | None = None
+        """The checkpoint that `prepare` has started. Its result is the time at which it ended."""
         self._is_needed_for_acks = False
+        """The successor will have too few standbys to commit until this server is back."""
 
     async def prepare(self) -> None:
         """Write a checkpoint while clients still work, so that the shutdown has little to write."""
@@ -105,6 +113,7 @@ class Handover:
         return end
 
     async def shut_down(self) -> int:
+        """Request a fast shutdown, wait for its checkpoint, and return the end of the WAL."""
         server = self._server
         server.has_handed_over = True
         server.close_connections()

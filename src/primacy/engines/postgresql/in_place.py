@@ -6,15 +6,18 @@ from primacy.engines.postgresql.connection import connect_blocking, socket_login
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.errors import Unavailable
 
+# A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
 _FENCE = "SELECT nspname FROM pg_namespace WHERE nspname = 'primacy_shard'"
 
 
 def is_shard(settings: PostgresSettings) -> bool:
+    """Whether the server is a shard, which shows in the schema `primacy_shard` of any database."""
     return any(_column(settings, _FENCE, name) for name in _column(settings, _DATABASES))
 
 
 def _column(settings: PostgresSettings, query: str, database: str = "") -> list[str]:
+    """Return the values of a query with one column. Without `database`, it runs in the agent's."""
     try:
         with (
             socket_login(settings) as login,

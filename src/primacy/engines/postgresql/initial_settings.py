@@ -22,11 +22,13 @@ FILE_NAME = "primacy_settings.json"
 INCLUDES_DEPTH_MAX = 10
 """The server's own limit."""
 
+# The beginnings of the names of PostgreSQL's groups of settings that affect results.
 _GROUPS = (
     "Client Connection Defaults / Locale",
     "Client Connection Defaults / Statement",
     "Version and Platform Compatibility",
 )
+# Matches `name = 'quoted value'` and `name = value`. The equals sign is optional.
 _LINE = re.compile(r"\s*([A-Za-z_][\w.$]*)\s*=?\s*(?:'((?:[^'\\]|\\.|'')*)'|([^\s#']+))")
 _ESCAPES = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t"}
 
@@ -48,8 +50,13 @@ def keep_settings(pgdata: Path, kept: Mapping[str, str], owner: Owner) -> None:
 
 
 def affecting_results(settings: Mapping[str, str], server: str, owner: Owner) -> dict[str, str]:
-    """Select by the groups into which the `server` program puts them. Custom settings are kept."""
+    """Return those of `settings` that can affect the results of queries.
+
+    These are the settings that the `server` program lists in `_GROUPS`, and custom ones, which have
+    a dot in their name.
+    """
     described = run_briefly([server, "--describe-config"], owner=owner).stdout.splitlines()
+    # Each row begins with the setting's name, its context and its group.
     rows = [line.split("\t") for line in described if line.count("\t") > 1]
     names = {row[0].lower() for row in rows if row[2].startswith(_GROUPS)}
     return {
@@ -60,6 +67,7 @@ def affecting_results(settings: Mapping[str, str], server: str, owner: Owner) ->
 
 
 def _is_allowed(name: str) -> bool:
+    """Whether a setting may be kept: primacy does not reserve it, and it names no code to run."""
     is_name = re.fullmatch(r"[a-z_][\w.$]*", name)
     return bool(is_name) and not RESERVED.fullmatch(name) and not re.fullmatch(RUNS_CODE, name)
 
@@ -93,6 +101,8 @@ def _assignments(path: Path, depth: int) -> Iterator[tuple[str, str]]:
 
 
 def _unescaped(text: str) -> str:
+    """Decode a quoted value, with its octal escapes, backslash escapes and doubled quotes."""
+
     def replacement(escape: re.Match[str]) -> str:
         if escape[1]:
             return chr(int(escape[1], 8))

@@ -1,7 +1,9 @@
 """Finds what would keep the warning of an interrupted commit from the router's reply gate.
 
-The gate needs the backend itself to write that warning, in English, to the file that the router
-reads. A logging collector writes it too late. Standbys are checked too, since they may be promoted.
+PostgreSQL logs a warning when a commit's wait for standbys is cancelled. The *reply gate* then
+holds replies back until the standbys have that commit. It needs the backend itself to write that
+warning, in English, to the file that the router reads. A logging collector writes it too late.
+Standbys are checked too, since they may be promoted.
 """
 
 import asyncio
@@ -13,6 +15,8 @@ from primacy.engines.postgresql.risks import DEFAULTS
 from primacy.engines.postgresql.server import Server
 from primacy.model import Finding
 
+# For each setting, a pattern for the values that would hide the warning: a logging collector, a log
+# that is not on standard error, a level above WARNING, and a language other than English.
 _HARMFUL_VALUES = {
     "logging_collector": "on",
     "log_destination": "(?!.*stderr).*",
@@ -20,6 +24,8 @@ _HARMFUL_VALUES = {
     "log_min_messages": r"(.*,\s*)?(\w*(backend|worker):)?(error|log|fatal|panic)(,.*)?",
     "lc_messages": r"(?!(C|POSIX|en)([._].*)?$).+",
 }
+# Returns `name=value` for the server's own settings, with an empty statement, and for the defaults
+# of roles and databases, with the beginning of the ALTER statement that changes each.
 _SETTINGS = f"""
 SELECT json_agg(json_build_array(statement, setting)) FROM (
   SELECT '' AS statement, name || '=' || current_setting(name) AS setting
@@ -39,6 +45,8 @@ async def check_log(server: Server) -> list[Finding]:
     node = server.settings.node
     for statement, setting in await server.sql.value(_SETTINGS):
         name, _, value = setting.partition("=")
+        # The defaults of roles and databases are the same on all nodes, so the primary reports
+        # them.
         if not hides_warning(name, value) or (statement and not server.role.is_primary):
             continue
         if statement:
@@ -59,6 +67,7 @@ def _restart(node: str) -> str:
 
 
 def _is_replaced(log: Path, pid: int) -> bool:
+    """Whether the server's standard error no longer goes to the file at `log`."""
     try:
         return not log.exists() or not log.samefile(f"/proc/{pid}/fd/2")
     except OSError:  # The server has ended, or a container hides its descriptors.

@@ -32,6 +32,8 @@ _EDIT_BY_HAND = (
 
 
 async def check_login_settings(server: Server) -> list[Finding]:
+    """Check the server's settings, and on a primary also the defaults of roles and databases."""
+    # `overrides` returns the settings that ALTER SYSTEM has made.
     altered = await asyncio.to_thread(overrides, server.layout.pgdata)
     values = {**altered, **server.settings.parameters}
     findings = []
@@ -75,6 +77,7 @@ async def check_login_settings(server: Server) -> list[Finding]:
 
 
 async def _of_role_defaults(server: Server) -> list[Finding]:
+    """Report the first default of a role or database that names a library which cannot load."""
     for statement, setting in await server.sql.value(_LIBRARY_DEFAULTS) or ():
         name, _, libraries = setting.partition("=")
         if error := await _load_error(server, name, libraries):
@@ -96,6 +99,7 @@ async def _of_role_defaults(server: Server) -> list[Finding]:
 async def _load_error(server: Server, name: str, libraries: str) -> str:
     """Return why a library in the list cannot be loaded, or an empty string."""
     for library in filter(None, (each.strip(' "') for each in libraries.split(","))):
+        # The server looks for `local_preload_libraries` in its folder of plugins.
         is_plugin = name == _LIBRARIES[1] and "/" not in library
         path = (f"$libdir/plugins/{library}" if is_plugin else library).replace("'", "''")
         try:  # The library stays in the session, so that must not be one of the agent's usual ones.

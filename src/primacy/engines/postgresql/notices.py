@@ -22,6 +22,8 @@ def listed(names: Iterable[str]) -> str:
 
 
 class Notices(RecentFindings):
+    """Adds the conditions to the notices that `RecentFindings` shows for a limited time."""
+
     def __init__(self, clock: Clock, events: Sink) -> None:
         super().__init__(clock, count_max=FINDINGS_MAX)
         self._events = events
@@ -39,6 +41,7 @@ class Notices(RecentFindings):
         self._events(Event("postgresql-notice", {"reason": message, "code": code}))
 
     def current(self) -> tuple[Finding, ...]:
+        """Return the findings to show now: the conditions, and then the recent notices."""
         recent = sorted(super().current(), key=lambda each: each.message)
         return (*(each for found in self.conditions.values() for each in found), *recent)
 

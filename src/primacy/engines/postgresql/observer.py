@@ -119,6 +119,7 @@ class Observer:
         )
 
     def from_files(self, state: ServerState, reason: str) -> Observation:
+        """Describe the node from the agent's saved state, without asking the server."""
         mark = self._directory.mark()
         notes = self._server.seals.notes
         seen = of_a_silent_server(
@@ -141,9 +142,12 @@ class Observer:
                 break
         self._check_disk(sample)
         applied = sample.replayed if sample.in_recovery else sample.flushed
+        # While a standby is detached or being promoted, `flushed` may lie within a record, so only
+        # `wal_end`, the end of the last complete record, counts.
         is_still = sample.in_recovery and (server.is_detached or sample.role.is_primary)
         received = max(applied, server.wal_end, 0 if is_still else sample.flushed)
         if sample.in_recovery and not sample.role.is_primary:
+            # A hole is the start of a timeline whose first segment this standby lacks.
             received = min(received, server.wal.hole(history, applied) or received)
         # A standby that has replayed past the LSN of the primary's last heartbeat has the newest.
         heartbeat = applied if sample.in_recovery else max(self._primary.heartbeat, server.wal_end)
@@ -169,6 +173,7 @@ class Observer:
         )
 
     def _of_standby(self, sample: Sample) -> Iterator[Finding]:
+        """Yield the findings about a standby that does not replay, serve reads or stream."""
         target = self._standby.target
         remedy = "Remove the cause. It is tried again."
         if sample.startup.wait == "RecoveryPause":  # A paused standby does not reconnect either.

@@ -38,6 +38,7 @@ _OPTIONS = (
     "--lock-timeout=10s",  # A prepared transaction would never release its lock.
     "--session-replication-role=replica",  # pg_cron's trigger needs its library preloaded.
 )
+# A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _DATABASES = "SELECT datname FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2"
 _SUBSCRIPTIONS = (
     "SELECT format('the subscription %I in database %I', subname, datname) FROM pg_subscription"
@@ -47,13 +48,19 @@ _DETACH_SUBSCRIPTIONS = (
     "UPDATE pg_subscription"
     " SET subenabled = false, subslotname = NULL, subconninfo = 'host=/dev/null'"
 )
-"""Disabling is not enough, because DROP SUBSCRIPTION would drop the publisher's slots."""
+"""Cuts all subscriptions off from their publishers.
+
+Disabling is not enough, because DROP SUBSCRIPTION would drop the publisher's slots.
+"""
 _HAS_CRON = (
     "SELECT extname FROM pg_extension JOIN pg_depend ON refobjid = pg_extension.oid"
     " WHERE extname = 'pg_cron' AND deptype = 'e' AND classid = 'pg_class'::regclass"
     " AND objid = to_regclass('cron.job')"
 )
-"""A table of that name that is not the extension's could run a user's code."""
+"""Returns a row if `cron.job` belongs to pg_cron.
+
+Another table of that name could run a user's code.
+"""
 _CRON_JOBS = (
     "SELECT format('the pg_cron job %s in database %I', coalesce(jobname::text, jobid::text),"
     " current_database()) FROM cron.job WHERE active"
@@ -102,7 +109,10 @@ def isolate(settings: PostgresSettings, pgdata: Path, report: Report) -> list[st
 
 
 def _about_superuser(server: ScratchServer, name: str) -> list[str]:
-    """The first start creates the configured superuser, unless an ordinary role has its name."""
+    """Warn if the configured superuser's name belongs to an ordinary role in this data.
+
+    Otherwise the superuser exists, or the first start creates it.
+    """
     if name not in _texts(server, None, "SELECT rolname FROM pg_roles WHERE NOT rolsuper"):
         return []
     others = set(_texts(server, None, "SELECT rolname FROM pg_roles WHERE rolsuper")) - {AGENT_ROLE}
@@ -113,6 +123,7 @@ def _about_superuser(server: ScratchServer, name: str) -> list[str]:
 
 
 def _replace_overrides(path: Path) -> None:
+    """Remove the archiving settings from ALTER SYSTEM's file, and add those of `_ISOLATED`."""
     text = os.fsdecode(path.read_bytes()) if path.is_file() and not path.is_symlink() else ""
     lines = text.split("\n")
     kept = [f"{each}\n" for each in lines if each and not ARCHIVING.match(each.strip().lower())]
@@ -120,12 +131,17 @@ def _replace_overrides(path: Path) -> None:
 
 
 def _texts(server: ScratchServer, database: str | None, query: str) -> list[str]:
+    """Return the sorted values of a one-column query. With None, it runs in any database.
+
+    They are selected in hexadecimal, because they are read from the server's text output.
+    """
     encoded = f"SELECT encode(textsend(line::text), 'hex') AS result FROM ({query}) AS q (line)"
     return sorted(server.names(database, encoded, *_OPTIONS))
 
 
 @contextmanager
 def _single_user(settings: PostgresSettings, pgdata: Path) -> Iterator[ScratchServer]:
+    """Lend the data to the server's user, and yield a way to query it in single-user mode."""
     owner = server_owner(settings.unix_user)
     bin_dir = bin_dir_of(settings, pgdata)
     try:

@@ -45,12 +45,18 @@ _WRITERS = (
     f"{catalog.CLIENTS} AND (backend_xid IS NOT NULL OR backend_type ~"
     " '^(client backend|autovacuum worker|walsender|logical replication .*worker)$')"
 )
-"""An extension's idle worker is left alone, because it might not be started again."""
+"""A condition for the processes that could write.
+
+An extension's idle worker is left alone, because it might not be started again.
+"""
 _DATABASES = f"""
 SELECT json_agg(json_build_array(oid::int8, datname)) {sequences.DATABASES}
 AND oid = ANY(%s::oid[]) AND (datallowconn OR NOT datistemplate)
 """
-"""A template that allows no connections has given out no values, unless it once did allow them."""
+"""Selects, among the given OIDs, the databases whose sequences are to be advanced.
+
+A template that allows no connections has given out no values, unless it once did allow them.
+"""
 _TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58")
 """SQLSTATEs of lost connections, conflicts, lack of resources, locks, timeouts and I/O errors."""
 
@@ -78,6 +84,7 @@ class Primary:
         """Promote a detached, fully replayed standby to the epoch's timeline, closed for writes."""
         server = self._server
         await server.configure(is_primary=True, epoch=epoch)
+        # If the standby accepts connections, end its sessions and create the other nodes' slots.
         if not server.lacks_sql:
             # A replayed lock on a catalog can block these, and only the promotion releases it.
             with suppress(Unavailable):
@@ -93,6 +100,11 @@ class Primary:
         return (self._server.layout.run / PROMOTING_NAME).exists()
 
     async def until_promoted(self) -> None:
+        """Trigger the promotion and wait for it. It is safe to repeat.
+
+        If the promoted server refuses all of the agent's logins, it is stopped and repaired, and
+        `Conflict` is raised.
+        """
         server = self._server
         write_owned(server.layout.pgdata / "promote", "", self._settings.owner)
         server.signal(signal.SIGUSR1)
@@ -202,13 +214,14 @@ class Primary:
         await self._disconnect("query = %s AND wait_event = 'SyncRep'", statement)
 
     async def open(self) -> None:
+        """Admit clients, and name the standbys whose acknowledgements count."""
         if (await self._server.sample()).in_recovery:
             raise Conflict("the server is a standby", hint="Begin an epoch first.")
         async with self._pacing_lock:
             await self._server.configure(is_open=True, slots=await read_awaited_slots(self._server))
 
     async def pace_consumers(self) -> None:
-        """Bring the standbys for which the consumers of failover slots wait up to date."""
+        """Update the list of standbys that must have a change before logical consumers get it."""
         server = self._server
         if not server.role.is_open:
             return
@@ -246,6 +259,10 @@ class Primary:
         return int(await self._sql.value(catalog.MARKER))
 
     async def beat(self) -> None:
+        """Commit a heartbeat, which waits for standbys.
+
+        If the heartbeat table is unusable, the commit is made without it.
+        """
         async with self._heartbeat_lock:
             role = self._server.role
             if self._is_closing or not role.is_open:
@@ -271,6 +288,7 @@ class Primary:
         return int(await self._sql.value(statement, within_s=None))
 
     async def exclude(self, node: NodeId) -> None:
+        """Refuse a node's logins and end its WAL senders, so that it cannot acknowledge."""
         await self._server.configure(excluded=self._server.role.excluded | {node})
         await self._disconnect(
             "backend_type = 'walsender' AND (usesysid = to_regrole(%s)"
@@ -281,6 +299,7 @@ class Primary:
         await self.pace_consumers()  # It may return as a standby outside the sync set.
 
     async def lock_out(self, roles: Collection[str]) -> frozenset[str]:
+        """Refuse these roles' logins and end their WAL senders. Returns the same roles."""
         await self._server.configure(locked_roles=self._server.role.locked_roles | set(roles))
         await self._disconnect(
             "backend_type = 'walsender' AND pg_get_userbyid(usesysid) = ANY(%s)", list(roles)
@@ -288,6 +307,7 @@ class Primary:
         return frozenset(roles)
 
     async def _disconnect(self, condition: str, *values: object) -> None:
+        """Terminate the sessions that match an SQL condition, and wait until they are gone."""
         clock = self._server.clock
         deadline_s = clock.now_s() + QUERY_S
         while count := await catalog.disconnect(self._sql, condition, *values):

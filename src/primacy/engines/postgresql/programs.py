@@ -28,6 +28,7 @@ def find_bin_dir(configured: str = "", *, pgdata: Path | None = None, version: i
     version = version if pgdata is None else data_version(pgdata)
     places = [Path(configured)]
     if not configured:
+        # Debian has /usr/lib/postgresql/16/bin, and the PGDG packages for RHEL /usr/pgsql-16/bin.
         packaged = {
             int(re.sub(r"\D", "", path.parent.name.partition(".")[0])): path
             for pattern in ("lib/postgresql/[0-9]*/bin", "pgsql-[0-9]*/bin")
@@ -93,7 +94,7 @@ def bin_dir_of(settings: PostgresSettings, pgdata: Path | None = None) -> Path:
 
 
 def version_warnings(settings: PostgresSettings, pgdata: Path) -> list[str]:
-    """Say so if this host would start `pgdata` with the programs of another major version."""
+    """Warn if this host would start `pgdata` with the programs of another major version."""
     try:
         place = bin_dir_of(settings, pgdata)
     except Rejected:
@@ -113,7 +114,7 @@ class Programs:
     """The programs of one installation. Cancelling a call kills the program and waits for it."""
 
     def __init__(self, settings: PostgresSettings, version: int = 0) -> None:
-        """`version` selects the programs for data that may differ in that from the node's own."""
+        """`version` is the major version of the programs. With 0, it is that of the node's data."""
         self._settings = settings
         self._version = version
 
@@ -135,9 +136,10 @@ class Programs:
     ) -> str:
         """Run a program and return the end of its output.
 
-        `server` is an option and the node whose connection string it takes, with the changes in
-        `login`. `on_line` is called in another thread. A failure raises `Unavailable` unless the
-        output has a `tolerated` text.
+        For a program that connects to a node, `server` has the option for the connection string and
+        that node, such as `("--dbname", "b")`, and `login` overrides parts of the string. `on_line`
+        is called in another thread. A failure raises `Unavailable` unless the output has a
+        `tolerated` text.
         """
         environment = {}
         if server is not None:

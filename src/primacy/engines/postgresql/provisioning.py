@@ -2,8 +2,10 @@
 
 `initialise` makes a cluster's first data, with initdb or from a *seed*, which is an existing
 directory. `reseed` and `replace_with` put restored or upgraded data in place of the present data.
-`clone` copies another node. Data from outside the cluster gets primacy's roles and table in
-single-user mode, before any server listens.
+`clone` copies another node, the *donor*. Data from outside the cluster gets primacy's roles and
+table in single-user mode, before any server listens.
+
+`to_its_end` runs a blocking call in a thread, and finishes it even if the caller is cancelled.
 """
 
 import asyncio
@@ -62,7 +64,12 @@ class Provisioner:
         self._directory = directory
 
     async def initialise(self, fill: Fill | None) -> None:
-        """Create the first data directory of a cluster."""
+        """Create the first data directory of a cluster, unless the node already has data.
+
+        The data comes from `fill` if that is given, or else from the configured seed or from
+        initdb.
+        """
+        # For a directory, STOPPED means that it holds this node's data.
         if self._directory.state()[0] is ServerState.STOPPED:
             return
         self._directory.check_is(ServerState.ABSENT)
@@ -83,6 +90,7 @@ class Provisioner:
             await to_its_end(discard_seed, settings.seed)
 
     def _keep_initdb_settings(self, pgdata: Path) -> None:
+        """Keep the settings that initdb chose and that affect results, such as the date style."""
         owner, server = self._settings.owner, self._server.programs.path("postgres")
         chosen = initial_settings.read_configuration(pgdata / "postgresql.conf")
         chosen.pop("timezone", None)  # It is that of one host, whereas a new cluster uses UTC.
@@ -138,9 +146,13 @@ class Provisioner:
     async def _recover_sequences(self, pgdata: Path) -> None:
         """Replay a base backup's WAL, and advance the sequences that this leaves behind.
 
-        A start with the node's own parameters must follow, since the control file records them.
+        `restore_access` is called here only because its start of the server replays the WAL. The
+        caller runs it again afterwards: the scratch server uses other limits than the node's, and
+        the control file records those of the last start.
         """
         settings = self._settings
+        # Sequence pages up to this LSN need no advancing. The replay removes the file that gives
+        # it.
         exact = await to_its_end(sequences.exact_until, pgdata)
         await restore_access(settings, pgdata, is_new=True)
         scratch = ScratchServer(
@@ -153,18 +165,19 @@ class Provisioner:
             self._server.notices.add(warning, sequences.REMEDY)
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
+        """Copy the donor with pg_basebackup, and then kill the server and replace its data."""
         server, settings = self._server, self._settings
         if donor not in settings.others:
             raise Rejected(f"{donor} is not another data node", hint="Choose a different donor.")
         if self._directory.state()[0] is ServerState.FOREIGN:
-            self._directory.check_is(ServerState.STOPPED)
+            self._directory.check_is(ServerState.STOPPED)  # This raises `Rejected`.
         loop = asyncio.get_running_loop()
 
         step = Progress("", 0, 0)
 
         def report(line: str) -> None:
             nonlocal step
-            if found := re.match(r"\s*(\d+)/(\d+) kB", line):
+            if found := re.match(r"\s*(\d+)/(\d+) kB", line):  # As in `1024/23000 kB (4%)`.
                 step = Progress(f"copying from {donor}", int(found[1]) << 10, int(found[2]) << 10)
                 loop.call_soon_threadsafe(progress, step)
 
@@ -177,6 +190,8 @@ class Provisioner:
                 await sql.value("SELECT 1")  # Without a donor, the node goes on as it is.
             with suppress(Unavailable, Conflict):
                 await self._standby.detach()  # The copy takes over this node's slot.
+        # This node's slots on all other nodes retain the WAL that the copy needs in order to catch
+        # up.
         held = slots.CopySlots(settings, donor)
         options.append(f"--slot={held.name}" if await held.create() else "--no-slot")
         copying = Programs(settings, server.donor_version).run(
@@ -191,6 +206,7 @@ class Provisioner:
         await watched(copying, self._watch_donor(donor, held, lambda: step))
         await server.kill()
         await to_its_end(self._adopt)
+        # Record the end of the copy's WAL as this node's position in its durable state.
         await to_its_end(server.seals.reset_to, server.wal.position(await server.wal.end()))
 
     async def _watch_donor(
@@ -218,11 +234,15 @@ class Provisioner:
                     ) from error
 
     def _forget_epochs(self, pgdata: Path) -> None:
-        """The epochs of the cluster that the data came from mean nothing in this one."""
+        """Remove the archiving record and the epochs' comments that came with the data.
+
+        They describe the history that the data came from, and mean nothing in the new one.
+        """
         (pgdata / ARCHIVE_RECORD).unlink(missing_ok=True)
         remove_epoch_comments(pgdata, self._settings.owner)
 
     def _make_incoming(self) -> Path:
+        """Create and return an empty PGDATA below `incoming` that the server's user can reach."""
         self._server.make_directories()
         incoming = self._directory.clear_incoming()
         incoming.chmod(0o711)
@@ -233,9 +253,11 @@ class Provisioner:
         return pgdata
 
     def _adopt(self) -> None:
+        """Make `incoming` the data directory, under a new incarnation."""
         own = self._directory
         incarnation = new_incarnation()
         own.adopt(
             Mark(engine=own.engine, cluster=own.cluster, node=own.node, incarnation=incarnation)
         )
+        # Reset the node's durable replication state, except for the epochs that it refuses.
         self._server.seals.bind(incarnation, current_position=ORIGIN)

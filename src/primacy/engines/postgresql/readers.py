@@ -31,7 +31,10 @@ pg_authid owner ON owner.oid = CASE WHEN relowner <> 'pg_database_owner'::regrol
   ELSE (SELECT datdba FROM pg_database WHERE datname = current_database()) END"""
 """Joins `pg_class` with the role whose rights the functions of a table may have."""
 _NAME = f"'{READER_PREFIX}' || left(md5(owner.rolname), 16)"
-"""It does not depend on an OID, so it is still right after a dump has been loaded elsewhere."""
+"""The SQL for the name of an owner's reader.
+
+It does not depend on an OID, so it is still right after a dump has been loaded elsewhere.
+"""
 BYPASSING = "-bypassrls"
 READER = f"""
 CASE WHEN owner.rolsuper THEN ''

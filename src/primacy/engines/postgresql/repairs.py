@@ -28,10 +28,12 @@ SELECT json_object_agg(rolname, CASE
 FROM pg_authid a WHERE rolname ~ '^({AGENT_ROLE}|{NODE_PREFIX}[a-z0-9_]+)$'
 """
 """Maps each of primacy's roles to its password verifier, or to null if it was altered."""
+# A condition for the WAL senders that acknowledge, but whose role is no longer that of a node.
 _IS_ORPHAN = f"""
 backend_type = 'walsender' AND application_name ~ ':ack:'
 AND NOT starts_with(pg_get_userbyid(usesysid), '{NODE_PREFIX}')
 """
+# Whether a session seems to be loading a dump, judging by its recent DROP, CREATE or ALTER.
 _IS_LOADING = rf"""
 SELECT EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE {catalog.CLIENTS}
   AND query ~* '^\s*(drop|create|alter)\s' AND (application_name = 'pg_restore'
@@ -51,7 +53,7 @@ _LEAVE = "Nothing is needed. Leave primacy's own objects out of such changes."
 
 
 class Repairs:
-    """The steps run about once a second on a primary."""
+    """Steps that run about once a second on a primary. Each returns what it cannot repair."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -78,6 +80,7 @@ class Repairs:
         self._known_roles = set(wanted)
         if damaged:  # A session of a dropped role would be unknown to the next agent.
             await catalog.disconnect(self._sql, _IS_ORPHAN)
+        # The role of a removed node is dropped once it has been seen in two rounds in a row.
         was_left, self._left_over = self._left_over, present.keys() - wanted.keys()
         for name in was_left & self._left_over:
             await catalog.disconnect(self._sql, "usesysid = to_regrole(%s)", name)
@@ -92,7 +95,9 @@ class Repairs:
         """
         settings = self._server.settings
         allowed, generations = catalog.verifiers(settings), catalog.generations(settings)
-        # This node may hear of the feature level later than the previous primary did.
+        # `generations` has the possible verifiers, newest first. Take the newest that is allowed or
+        # already in use, since this node may hear of the feature level later than the previous
+        # primary did.
         wanted, *older = dropwhile(
             lambda each: each != allowed and each.items().isdisjoint(present.items()), generations
         )
@@ -104,6 +109,7 @@ class Repairs:
         return wanted
 
     async def database(self) -> list[Finding]:
+        """Recreate or reopen the database `postgres` if a user has dropped or closed it."""
         name = DATABASES[0]
         query = "SELECT datallowconn FROM pg_database WHERE datname = %s"
         if (is_open := await self._sql.value(query, name)) or await self._sql.value(_IS_LOADING):
@@ -120,6 +126,7 @@ class Repairs:
         return []
 
     async def heartbeat_table(self) -> list[Finding]:
+        """Create the heartbeat table or its row if that is missing, and report an altered table."""
         if self._sql.database != DATABASES[0]:
             return []
         state = await self._sql.value(_HEARTBEAT)
@@ -142,6 +149,7 @@ class Repairs:
         return []
 
     async def subscriptions(self) -> list[Finding]:
+        """Make the commits of all subscriptions wait for standbys."""
         if names := await self._sql.value(catalog.SECURE_SUBSCRIPTIONS):
             self._notices.add(
                 "synchronous_commit is now on for these subscriptions, so that a failover cannot"

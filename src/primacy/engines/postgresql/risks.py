@@ -1,4 +1,7 @@
-"""Finds what a failover would lose or fail on. Imports and running servers share these checks."""
+"""Finds what a failover would lose or fail on. Imports and running servers share these checks.
+
+The capitalised names are queries, and each function `of_...` turns the rows of one into findings.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -25,11 +28,15 @@ SELECT statement FROM ({DEFAULTS}) defaults
 WHERE setting ~* '^synchronous_commit=(?!(on|true|yes|1|remote_apply)$)'
 """
 TABLESPACES = "SELECT spcname::text FROM pg_tablespace WHERE spcname !~ '^pg_'"
+# The unlogged relations of the current database that no comment declares disposable.
 INDISPENSABLE_UNLOGGED = f"SELECT format('%I.%s', current_database(), name) FROM ({RELATIONS}) r"
 
 
 def of_weak_defaults(statements: Iterable[str]) -> list[Finding]:
-    """`statements` are the rows of `WEAK_DEFAULTS`."""
+    """Warn of the roles and databases whose commits do not wait for standbys by default.
+
+    `statements` are the rows of `WEAK_DEFAULTS`.
+    """
     if not (found := sorted(statements)):
         return []
     return [
@@ -81,6 +88,7 @@ def file_warnings(pgdata: Path) -> list[str]:
 
 
 async def in_shared_catalogs(sql: Pool) -> list[Finding]:
+    """Check a running server for weak defaults and tablespaces."""
     weak, tablespaces = await sql.value(
         f"SELECT json_build_array(ARRAY({WEAK_DEFAULTS}), ARRAY({TABLESPACES}))"
     )

@@ -1,6 +1,9 @@
 """The query that reads a server's replication state, and its result.
 
 It calls only functions, so that no lock on a table or view can block it.
+
+Subtracting '0/0' turns an LSN into a number. The setting `primacy.role` holds the `Role` that the
+server has loaded from its configuration file.
 """
 
 import msgspec
@@ -42,6 +45,7 @@ class Startup(msgspec.Struct, frozen=True):
 
     pid: int = 0
     wait: str = ""
+    """Its wait event, if any."""
     is_blocked: bool = False
     """Replay waits for a query to finish."""
 
@@ -52,6 +56,8 @@ class Startup(msgspec.Struct, frozen=True):
 
 
 class Receiver(msgspec.Struct, frozen=True):
+    """A standby's WAL receiver, as in `pg_stat_wal_receiver`."""
+
     pid: int
     status: str = ""
     conninfo: str = ""
@@ -59,6 +65,8 @@ class Receiver(msgspec.Struct, frozen=True):
 
 
 class Sender(msgspec.Struct, frozen=True):
+    """A WAL sender, with the role and the application name of its standby."""
+
     pid: int
     user: str = ""
     name: str = ""
@@ -99,4 +107,5 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_acknowledging(self) -> bool:
+        """Whether the receiver's application name is `NODE:ack:EPOCH`, for which commits wait."""
         return self.receiver is not None and ":ack:" in self.receiver.conninfo

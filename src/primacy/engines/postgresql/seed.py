@@ -14,6 +14,7 @@ from primacy.engines.seed import Report, copy_tree
 from primacy.errors import Rejected
 from primacy.runtime.files import replace_file, without_links
 
+# Files whose presence rules a directory out, each with the reason.
 _OBSTACLES = {
     "postmaster.pid": "its server is running or was not shut down",
     "standby.signal": "it belongs to a standby",
@@ -23,7 +24,7 @@ _OBSTACLES = {
 
 
 def copy_seed(source: Path, target: Path, report: Report) -> None:
-    """Raises `Rejected` unless `source` belongs to a stopped primary or is a base backup."""
+    """Copy a stopped primary's data or a base backup. Raises `Rejected` for anything else."""
     problems = [reason for pattern, reason in _OBSTACLES.items() if any(source.glob(pattern))]
     if not (source / "PG_VERSION").is_file():
         problems = ["it is not a PostgreSQL data directory"]
@@ -38,8 +39,13 @@ def copy_seed(source: Path, target: Path, report: Report) -> None:
 def take_over_settings(
     settings: PostgresSettings, source: Path, target: Path, shown: Callable[[str, str], str]
 ) -> str:
-    """Keep the settings of `source` that decide query results, and list all others as `shown`."""
+    """Keep in `target` the settings of `source` that decide query results.
+
+    Returns a message that tells the user which settings are kept and which are not. `shown` formats
+    the name and value of one that is not.
+    """
     advice = "Put what you need in [postgresql.settings] and postgresql.hba"
+    # Data from another primacy cluster already has the file of kept settings.
     if (target / initial_settings.FILE_NAME).exists():
         return f"the other cluster's settings and access rules are not taken over. {advice}"
     if (path := initial_settings.configuration_file(source)) is None:
@@ -60,7 +66,10 @@ def take_over_settings(
 
 
 def remove_epoch_comments(pgdata: Path, owner: tuple[int, int] | None) -> None:
-    """The files are the server's, so root follows no link to read or replace them."""
+    """Remove from the timeline history files the comments that give each timeline's epoch.
+
+    The files are the server's, so root follows no link to read or replace them.
+    """
     for name in [each.name for each in pgdata.glob("pg_wal/*.history")]:
         with without_links(pgdata, "pg_wal") as directory:
             fd = os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW)

@@ -35,18 +35,22 @@ SEQUENCES_PER_TRANSACTION = 500
 REMEDY = "Compare them with the values in their tables, and correct them with setval()."
 
 _FIRST_USER_FILE = 16384
+"""Lower file numbers belong to the system catalogs."""
 _HEADER = struct.Struct("=II8xH6xI")
 """The halves of a page's LSN, the offset of its special space, and the pointer to its first row."""
 _SPECIAL = struct.Struct("=Q")
 _SEQUENCE_MAGIC = 0x1717
+"""A sequence's page has this number in its special space, which is the end of the page."""
 _ROW_OFFSET_MASK = 0x7FFF
 _COUNT = struct.Struct("=32xq")
 """`log_cnt` follows the row's header and `last_value`."""
 
+# The logged sequences among the files. `format` fills in their numbers, as in '{16390,16395}'.
 _CHOSEN = """
 FROM pg_class c JOIN pg_sequence ON seqrelid = c.oid
 WHERE reltablespace = 0 AND relfilenode = ANY('{{{files}}}') AND relpersistence = 'p'
 """
+# The relations on which a prepared transaction, which has no process, holds a conflicting lock.
 _LOCKED = """
 SELECT relation FROM pg_lock_status() JOIN pg_database d ON d.oid = database
 WHERE datname = current_database() AND pid IS NULL AND relation IS NOT NULL
@@ -64,14 +68,20 @@ DO $$ DECLARE s record; BEGIN
 END $$;
 SELECT count(*) AS result {_CHOSEN} AND c.oid IN ({_LOCKED})
 """
-"""`pg_sequence_last_value` locks the sequence, so that no view can take its name."""
+"""Skips `log_cnt` values of each chosen sequence, within its limits, and counts the locked ones.
+
+`pg_sequence_last_value` is called only to lock the sequence, so that no view can take its name.
+"""
 DATABASES = "FROM pg_database WHERE datconnlimit <> -2"
+"""All databases, except those that an interrupted DROP DATABASE has marked as invalid with -2."""
 
 
 def exact_until(pgdata: Path) -> int:
     """Return the LSN up to which the pages of stopped data are a primary's own, or 0.
 
-    Such a page is exact, because a primary logs the first use of a sequence after a checkpoint.
+    That is the start of a base backup taken on a primary, or else the redo point of the last
+    checkpoint if the data last ran as a primary. The result is 0 for a standby's data. Such a page
+    is exact, because a primary logs the first use of a sequence after a checkpoint.
     """
     try:
         label = (pgdata / "backup_label").read_bytes()
@@ -84,8 +94,10 @@ def exact_until(pgdata: Path) -> int:
 def find(pgdata: Path, exact: int, replayed_again: int = 0) -> dict[int, list[int]]:
     """Return the files that may hold a sequence that is behind, by database.
 
-    Pages up to the LSN `exact` are left out. Up to `replayed_again`, a running server may have
-    replaced a primary's page by an older one in its buffers.
+    Pages up to the LSN `exact` (see `exact_until`) are left out. Later ones are chosen if they have
+    a count. `replayed_again` is the end of the WAL that a running server has replayed over a
+    primary's own files. A page up to that LSN is chosen even without a count, because the server
+    may have an older version of it in its buffers.
     """
     found: dict[int, list[int]] = {}
     for directory in (pgdata / "base").glob("[0-9]*"):
@@ -118,10 +130,10 @@ def may_be_behind(page: bytes, exact: int, replayed_again: int) -> bool:
     """
     high, low, special, pointer = _HEADER.unpack_from(page)
     if special != PAGE_BYTES - _SPECIAL.size:
-        return not special
+        return not special  # Blank, or else not a sequence.
     (magic,) = _SPECIAL.unpack_from(page, special)
     if magic != _SEQUENCE_MAGIC:
-        return not magic
+        return not magic  # The same.
     lsn = high << 32 | low
     row = min(pointer & _ROW_OFFSET_MASK, PAGE_BYTES - _COUNT.size)
     (count,) = _COUNT.unpack_from(page, row)

@@ -19,6 +19,7 @@ _ERRORS = re.compile(
     r'|,(?:FATAL|PANIC),\w{5},"((?:[^"]|"")*)"'  # csvlog
     r'|"error_severity":"(?:FATAL|PANIC)".*?"message":"((?:[^"\\]|\\.)*)"'  # jsonlog
 )
+# An error at startup is about the data if it matches this pattern and not the next.
 _IN_DATA = re.compile(
     r"control file|pg_control|data directory|PG_VERSION|\b(base|global|pg_(?!hba|ident)[a-z]+)/"
     r"|WAL|checkpoint|recovery|timeline|invalid page|block \d|primacy_settings\.json"
@@ -34,6 +35,7 @@ _RECEIVER_ERROR = re.compile(
     "|streaming replication receiver .* could not connect|terminating walreceiver"
 )
 _RECOVERY_BEGINS = "entering standby mode"
+# Takes a message such as `invalid record length at 0/3000148` from any of the three formats.
 _UNREADABLE_WAL = re.compile(
     r'(?:LOG:  |,LOG,\w{5},"|"message":")((?:invalid (?:record|magic|contrecord|resource|info)'
     r"|unexpected pageaddr|incorrect resource manager|record with incorrect|there is no contrecord"
@@ -68,9 +70,11 @@ class ServerLog:
     def errors(self) -> list[str]:
         """Return the recent fatal errors with their details, oldest first."""
         found = ["".join(groups) for text in self._texts() for groups in _ERRORS.findall(text)]
+        # Leave out the refusals of clients, such as "the database system is starting up".
         return [each for each in found if not each.startswith("the database system is")]
 
     def last_error(self) -> str:
+        """Return the last few errors on one line, or the log's last lines if it has no error."""
         lines = self.errors() or self._standard_error().splitlines()
         return " ".join(dict.fromkeys(lines[-3:]))
 
@@ -87,10 +91,12 @@ class ServerLog:
         return [self._standard_error(), *map(_tail, self._collected())]
 
     def _standard_error(self) -> str:
+        # A rotated log has another first line, and `_start` is not an offset in it.
         was_rotated = _first_line(self._layout.log) != self._first_line
         return _tail(self._layout.log, 0 if was_rotated else self._start)
 
     def _collected(self) -> list[Path]:
+        """Return the logging collector's current file as a list of one, or an empty list."""
         with suppress(OSError):
             lines = (self._layout.pgdata / "current_logfiles").read_text(errors="replace")
             paths = [self._layout.pgdata / line.partition(" ")[2] for line in lines.splitlines()]

@@ -27,15 +27,17 @@ async def shut_down(state_dir: Path, clock: Clock) -> None:
     """Return once the server has exited or has stopped making progress."""
     layout = PostgresLayout(state_dir)
     with suppress(PrimacyError, OSError):
+        # `version` is 0 without a data directory, and `attach` returns None without a guard.
         if not layout.version or (guarded := await attach(layout.guard)) is None:
             return
         try:
             pid = guarded.database.name.pid
-            guarded.database.kill(signal.SIGINT)
+            guarded.database.kill(signal.SIGINT)  # A fast shutdown.
             progress = ProgressWatch(pid, clock.now_s())
             is_lifted = False
             while not guarded.exited.is_set() and progress.idle_s(clock.now_s()) < STALL_S:
                 if not is_lifted and layout.status == "stopping" and not backends.has_sessions(pid):
+                    # Closing the guard's epoch removes its deadline.
                     await guarded.close((await guarded.status()).epoch)
                     is_lifted = True
                 await clock.sleep(POLL_S)

@@ -21,6 +21,7 @@ RETENTION_MIN_MB = 256
 PEER_S = 2.0
 ADVANCE_EVERY_S = 5.0
 
+# Builds a `Slot` for each name. Columns that older versions lack are read through `to_json`.
 _LIST = """
 SELECT coalesce(json_object_agg(slot_name, json_strip_nulls(json_build_object(
   'is_active', active, 'restart', restart_lsn - '0/0', 'is_logical', slot_type = 'logical',
@@ -41,6 +42,8 @@ _IS_READY = (
 
 
 class Slot(msgspec.Struct, frozen=True, kw_only=True):
+    """A replication slot, as in `pg_replication_slots`."""
+
     is_active: bool
     restart: int = 0
     """The oldest LSN that it retains, or 0 if it has lost its WAL."""
@@ -74,6 +77,7 @@ async def create_slots(sql: Pool, names: list[str]) -> None:
 
 
 async def drop_slots(sql: Pool, condition: str, *values: object) -> None:
+    """Drop the slots that match an SQL condition and are not in use."""
     await sql.value(
         "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_get_replication_slots()"
         f" WHERE NOT active AND {condition}",
@@ -94,7 +98,10 @@ async def hold(sql: Pool, name: str, lsn: int) -> None:
 
 
 async def free_slot(sql: Pool, name: str, *, is_own_spared: bool) -> None:
-    """End the session that uses a node's slot, unless that is the node itself and is spared."""
+    """End the WAL sender that uses a node's slot.
+
+    With `is_own_spared`, one that has logged in with the node's own role is left alone.
+    """
     await sql.value(
         "SELECT count(pg_terminate_backend(pid, 1000)) FROM pg_get_replication_slots()"
         " JOIN pg_stat_get_activity(NULL) ON pid = active_pid"
@@ -146,6 +153,7 @@ def retention_mb(settings: PostgresSettings) -> int:
     for path in directory.iterdir():
         with suppress(FileNotFoundError):
             used += path.stat().st_size
+    # The shift by 21 converts bytes to megabytes, and halves them.
     return max(RETENTION_MIN_MB, (shutil.disk_usage(directory).free + used) >> 21)
 
 

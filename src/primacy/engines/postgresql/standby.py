@@ -139,6 +139,7 @@ class Standby:
         return end
 
     async def drain(self) -> None:
+        """Detach, and wait until all received WAL has been replayed."""
         server = self._server
         end = await self.detach()
 
@@ -163,7 +164,10 @@ class Standby:
             raise
 
     async def _speed_up_replay(self, sample: Sample) -> None:
-        """A standby connects only after it has replayed the WAL that it has."""
+        """Unblock the replay of a standby that has no receiver yet.
+
+        It connects only after it has replayed the WAL that it has.
+        """
         server, target = self._server, self.target
         if target is None or server.settings.keeps_readers or sample.receiver is not None:
             return
@@ -172,6 +176,10 @@ class Standby:
             await self._unblock(sample)
 
     async def follow(self, target: Target) -> None:
+        """Make `target` the upstream, and wait briefly for streaming.
+
+        Raises `Conflict` if diverged.
+        """
         server = self._server
         sample = await server.sample()
         is_same = (server.role.upstream, server.role.epoch) == (target.upstream, target.epoch)
@@ -204,6 +212,7 @@ class Standby:
             await self.ask_upstream(node_role(server.settings.node))
         history = server.wal.history()
         sample = await server.sample()
+        # A hole is the start of a timeline whose first segment is missing here.
         if self.target is target and server.wal.hole(history, sample.replayed) is not None:
             await self._restart("it has skipped the segment in which a timeline begins")
         if sample.replayed != target.replayed:
@@ -258,10 +267,12 @@ class Standby:
             server.wal_end = max(server.wal_end, stream.replayed if stream else 0)
 
     async def _restart(self, why: str) -> None:
+        """Kill the server and raise `Unavailable`. The agent then starts it again."""
         await self._server.kill()
         raise Unavailable(f"the server was stopped because {why}", hint="It is started again.")
 
     async def _until_streaming(self, target: Target) -> None:
+        """Wait for the receiver to stream under the right name. Wake sleeping recovery once."""
         has_woken = False
 
         def is_streaming(sample: Sample) -> bool:
@@ -274,6 +285,10 @@ class Standby:
         await self._server.until(is_streaming, "start streaming", otherwise=self._speed_up_replay)
 
     async def _attach(self, target: Target) -> None:
+        """Take steps 2 to 4. Returns without attaching if the upstream is not ready, or unsuitable.
+
+        `self.target is not target` means that another call has changed the target meanwhile.
+        """
         server = self._server
         with peer_pool(server.settings, target.upstream) as sql:
             pause_s = POLL_FIRST_S
@@ -309,7 +324,12 @@ class Standby:
             )
 
     async def _prepare_fork(self, target: Target, state: UpstreamState) -> bool:
-        """Return whether the server would ask for the upstream's timeline from its fork."""
+        """Prepare recovery for the upstream's timeline, and return whether the server may attach.
+
+        It may once it would ask for that timeline from its fork. The *tail* is the part of a record
+        that this node has beyond the fork, and `may_await_tail` says that recovery may still be
+        waiting for the rest of it.
+        """
         server = self._server
         timeline = server.wal.history().timeline
         tail = server.wal.tail(timeline, state.history)

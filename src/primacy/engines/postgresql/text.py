@@ -10,11 +10,14 @@ This module imports no driver.
 import re
 
 _MARK = "\N{REPLACEMENT CHARACTER}"
+# Matches a byte that is not UTF-8, which decoding has turned into a surrogate, and a real
+# replacement character that would be mistaken for an escape.
 _TO_ESCAPE = re.compile(f"[\udc80-\udcff]|{_MARK}(?=[89A-F][0-9A-F])")
 _ESCAPED = re.compile(f"{_MARK}([89A-F][0-9A-F])".encode())
 
 
 def decoded(data: bytes) -> str:
+    """Convert bytes to text. For example, `b"caf\\xe9"` becomes `caf`, the mark and `E9`."""
     return _TO_ESCAPE.sub(_escaped, data.decode(errors="surrogateescape"))
 
 

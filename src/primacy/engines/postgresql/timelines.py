@@ -50,6 +50,8 @@ def segment_lsn(name: str, segment_bytes: int) -> int | None:
     """Return the LSN at which a segment begins, or None if `name` is not a segment's."""
     if not SEGMENT_NAME.fullmatch(name):
         return None
+    # The name has three parts of eight digits: the timeline, the high half of the LSN, and the
+    # segment's number within that half.
     return (int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes
 
 
@@ -98,6 +100,7 @@ class History:
         # The first epoch has one candidate, which continues the numbering of imported data.
         base, base_epoch = known[-1] if known else (max(self.timeline, epoch) + 1, epoch)
         wanted = base + epoch - base_epoch
+        # The first ID after the current one that equals `wanted` modulo `TIMELINE_CYCLE`.
         return self.timeline + 1 + (wanted - self.timeline - 1) % TIMELINE_CYCLE
 
     def position(self, end: int) -> Position:
@@ -139,5 +142,6 @@ class History:
 
     def fork_from(self, other: "History", end: int) -> int | None:
         """Return the LSN at which a log that ends at `end` leaves `other`, if it does."""
+        # The histories part at the first timeline that only one of them has.
         fork = min((start for start, _, _ in self.branches ^ other.branches), default=end)
         return fork if fork < end else None

@@ -1,6 +1,7 @@
 """Carries unlogged tables across a clean stop of the primary.
 
-Every server starts as a standby, and a standby empties them. Their files are therefore moved aside
+Every server starts as a standby, and a standby empties them: it replaces each with its *init fork*,
+the file `NUMBER_init`, which only unlogged relations have. Their files are therefore moved aside
 before the start, and moved back if the same server is promoted without having received any WAL.
 """
 
@@ -15,6 +16,7 @@ from primacy.runtime.files import sync_directory, without_links
 
 PAGE_BYTES = 8192
 
+# A relation's files other than its init fork, such as `16390`, `16390_fsm` and `16390.1`.
 _FORK = re.compile(r"(\d+)(_fsm|_vm)?(\.\d+)?")
 
 
@@ -27,7 +29,10 @@ def find(pgdata: Path) -> dict[int, list[int]]:
 
 
 def set_aside(layout: PostgresLayout) -> None:
-    """Call this for a primary that was shut down cleanly."""
+    """Move the files of unlogged relations out of PGDATA, each under the name `DATABASE-FILE`.
+
+    Call this for a primary that was shut down cleanly.
+    """
     for database, numbers in find(layout.pgdata).items():
         wanted = set(map(str, numbers))
         with without_links(layout.pgdata, "base", str(database)) as directory:
@@ -38,7 +43,7 @@ def set_aside(layout: PostgresLayout) -> None:
 
 
 def put_back(layout: PostgresLayout) -> None:
-    """Call this after the promotion, before any client is admitted."""
+    """Move the files back into PGDATA. Call this after the promotion, before clients connect."""
     if not layout.unlogged.exists():
         return
     names = [each.name.partition("-") for each in layout.unlogged.iterdir()]
@@ -79,5 +84,6 @@ def _init_fork(path: Path) -> Path:
 
 
 def discard(layout: PostgresLayout) -> None:
+    """Delete the files that were set aside, because they no longer match the rest of the data."""
     if layout.unlogged.exists():
         shutil.rmtree(layout.unlogged)

@@ -34,7 +34,7 @@ AND NOT EXISTS (SELECT FROM pg_description WHERE objsubid = 0
   AND description ~ '(^|[^[:alnum:]_-]){DISPOSABLE}($|[^[:alnum:]_-])')
 OFFSET 0
 """
-"""Those that are not disposable, without the sequences of unlogged tables.
+"""The unlogged relations that are not disposable, without the sequences of unlogged tables.
 
 The contents are `unknown` if a table has pages, whose rows may all be dead. The OFFSET keeps an
 outer condition from being evaluated for other relations.
@@ -49,7 +49,7 @@ HAVING 1 / coalesce(bool_and(pg_has_role(
   CASE WHEN owner = 'pg_database_owner'::regrole THEN datdba ELSE owner END, current_user, 'MEMBER'
 )), false)::int = 0
 """
-"""It fails unless the owners of a table and its schema have this session's rights anyway."""
+"""Divides by zero unless the owners of a table and its schema have this session's rights anyway."""
 
 
 def has_rows(oid: int, name: str, *, is_superuser: bool) -> list[str]:

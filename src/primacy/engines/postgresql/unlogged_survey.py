@@ -10,8 +10,9 @@ from primacy.engines.postgresql.unlogged_queries import RELATIONS, TABLES_READ_M
 from primacy.errors import Unavailable
 
 WITHIN_S = 3.0
-"""A survey holds up other upkeep, and the beginning of a switchover."""
+"""The time limit of a survey, which holds up other upkeep and the beginning of a switchover."""
 
+# A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _DATABASES = """
 SELECT json_object_agg(datname, quote_ident(datname) ORDER BY oid) FROM pg_database
 WHERE oid = ANY(%s::oid[]) AND datconnlimit > -2
@@ -24,6 +25,7 @@ async def survey_unlogged(settings: PostgresSettings, sql: Pool) -> dict[str, bo
 
     A database that cannot be read in time is listed as `DATABASE.*`.
     """
+    # The files show which databases have unlogged relations, so only those are visited.
     if not (oids := list(await asyncio.to_thread(unlogged.find, settings.layout.pgdata))):
         return {}
     databases = await sql.value(_DATABASES, oids) or {}
@@ -38,6 +40,7 @@ async def survey_unlogged(settings: PostgresSettings, sql: Pool) -> dict[str, bo
 
 
 async def _of_database(sql: Pool, database: str) -> dict[str, bool]:
+    """Survey one database. A table whose size does not tell is read, or else counts as filled."""
     rows = await sql.value(_RELATIONS) or ()
     relations = {f"{database}.{name}": contents != "empty" for _, name, contents in rows}
     unknown = [(oid, name) for oid, name, contents in rows if contents == "unknown"]

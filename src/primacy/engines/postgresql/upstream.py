@@ -10,6 +10,7 @@ from primacy.model import NodeId
 SOURCE_SILENT_S = 20.0
 """How long a copy or a rewind waits for a source that has stopped serving it."""
 
+# A standby's application name is its node's name, or `NODE:ack:EPOCH`.
 _STREAM = """
 SELECT json_build_object('name', application_name, 'flushed', flush_lsn - '0/0',
   'replayed', replay_lsn - '0/0')::text
@@ -18,6 +19,8 @@ WHERE pg_get_userbyid(usesysid) = %s AND split_part(application_name, ':', 1) = 
   AND s.state <> 'startup' AND flush_lsn IS NOT NULL AND replay_lsn IS NOT NULL
 ORDER BY backend_start DESC LIMIT 1
 """
+# Builds an `UpstreamState`. Empty history files only stand for skipped timelines. A segment's name
+# begins with eight digits for its timeline, which `oldest` leaves out.
 _UPSTREAM = """
 WITH newest AS (
   SELECT coalesce(max(name COLLATE "C"), '00000001.history') AS name FROM pg_ls_waldir()
@@ -35,6 +38,8 @@ FROM newest
 
 
 class UpstreamState(msgspec.Struct, frozen=True):
+    """An upstream's system identifier, its newest timeline's history file and its oldest WAL."""
+
     system: str
     segment_bytes: int
     in_recovery: bool
@@ -48,6 +53,7 @@ class UpstreamState(msgspec.Struct, frozen=True):
         return History.parse(int(self.history_name[:8], 16), self.history_text)
 
     def has_removed(self, lsn: int) -> bool:
+        """Whether the segment of `lsn` is older than the upstream's oldest, on any timeline."""
         return segment_name(0, lsn, self.segment_bytes)[8:] < self.oldest
 
 

@@ -47,7 +47,10 @@ def _kind(slot: Slot, *, marks_all: bool) -> str:
 
 
 def drop_statement(names: Sequence[str]) -> str:
-    """The server allows only lower-case letters, digits and underscores in the names."""
+    """Return SQL that drops the first few of these slots.
+
+    The names need no escaping, as they have only lower-case letters, digits and underscores.
+    """
     calls = (f"pg_drop_replication_slot('{name}')" for name in sorted(names)[:NAMES_SHOWN_MAX])
     return f"SELECT {', '.join(calls)}"
 
@@ -95,7 +98,10 @@ def findings(
 def stalls(
     slots: Mapping[str, Slot], still_s: Mapping[str, float], awaited: Sequence[NodeId]
 ) -> Iterator[Finding]:
-    """Report the primary's logical slots that do not advance although a consumer is connected."""
+    """Report the primary's logical slots that do not advance although a consumer is connected.
+
+    `awaited` names the standbys that must receive a change before the consumers do.
+    """
     waiting, unconfirmed = [], []
     for name, slot in _permanent(slots).items():
         if not (slot.is_logical and slot.is_active and slot.confirmed) or slot.is_lost:

@@ -6,6 +6,8 @@ figure can lie within a record that has arrived only in part. `end` therefore re
 Each epoch has a timeline of its own, and a `History` (`timelines.py`) turns an LSN into a position.
 A *fork* is the LSN at which a timeline begins. This module also writes the history files that make
 a promotion choose the timeline of its epoch.
+
+A segment's name has 24 hexadecimal digits, of which the first eight are its timeline.
 """
 
 import os
@@ -34,6 +36,7 @@ from primacy.model import Epoch, Position
 from primacy.runtime.files import replace_file, sync_file
 from primacy.runtime.threads import to_its_end
 
+# The place of the cluster's state in the control file, and three of its values (`DBState`).
 _STATE_FIELD = slice(16, 20)
 _SHUT_DOWN = 1
 _SHUT_DOWN_IN_RECOVERY = 2
@@ -41,7 +44,7 @@ _IN_PRODUCTION = 6
 _CHECKPOINT_FIELDS = struct.Struct("=32xQQI")
 """In the control file: where the last checkpoint record is, its redo point, and its timeline."""
 _SEGMENT_HEADER = struct.Struct("=36xI")
-"""It ends with the size of a page."""
+"""The header of a segment's first page, which ends with the size of a page."""
 _RECORD_ALIGNMENT = 8
 _END_OF_WAL = ("error in WAL record at", "could not find a valid record after")
 
@@ -134,7 +137,10 @@ class Wal:
         return None
 
     def tail(self, timeline: int, elected: History) -> WalTail | None:
-        """Return what must be erased from `timeline` before the server can follow `elected`."""
+        """Return what must be erased from `timeline` before the server can follow `elected`.
+
+        `elected` is the new primary's history. The result is None if nothing is in the way.
+        """
         if (fork := elected.end_of(timeline)) is None:
             return None
         tail = WalTail(self.directory, self.segment_bytes, timeline, fork)
@@ -201,6 +207,7 @@ class Wal:
         with path.open("rb") as file:
             (page_bytes,) = _SEGMENT_HEADER.unpack(file.read(_SEGMENT_HEADER.size))
             file.seek(start % size)
+            # Read to the end of the page. The record begins with its length.
             rest = file.read(-start % page_bytes) if page_bytes else b""
         length = int.from_bytes(rest[:4], sys.byteorder)
         length += -length % _RECORD_ALIGNMENT
@@ -250,6 +257,7 @@ class Wal:
                 write_owned(path, history.file_text(timeline), self._settings.owner)
 
     def _backup_start(self) -> int:
+        """Return the LSN of the checkpoint in `backup_label`, or 0 if there is no such file."""
         label = self._pgdata / "backup_label"
         text = label.read_text(errors="replace") if label.exists() else ""
         found = re.search(r"CHECKPOINT LOCATION: (\S+)", text)
@@ -265,6 +273,7 @@ def primary_redo(pgdata: Path) -> int:
 
 
 def _is_blank(segment: Path) -> bool:
+    """Whether a segment lacks the magic number with which every page of WAL begins."""
     with segment.open("rb") as file:
         return not any(file.read(2))
 

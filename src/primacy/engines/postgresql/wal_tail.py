@@ -77,13 +77,14 @@ class WalTail:
         keep_segments(takewhile(partial(holds_wal, size=self.segment_bytes), paths), folder)
 
     def erase(self, owner: tuple[int, int] | None) -> None:
-        """Call `keep` first. The server may be running, but not receiving WAL."""
+        """Take steps 3 and 4, after `keep`. The server may be running, but not receiving WAL."""
         # An archive may have the unchanged segment, and would refuse this one for ever. The new
         # timeline's first segment repeats everything before the fork.
         queued = self.directory / "archive_status" / f"{self._path(self.fork).name}.ready"
         with suppress(FileNotFoundError):
             queued.rename(queued.with_suffix(".done"))
             sync_directory(queued.parent)
+        # The first page that has not arrived is where recovery expects the rest of the record.
         awaited = next(lsn for lsn in count(self._next_page, PAGE_BYTES) if not self._has_page(lsn))
         page = self._empty_page(awaited)
         if self._path(awaited).exists():
@@ -98,7 +99,10 @@ class WalTail:
         return self.fork - self.fork % PAGE_BYTES + PAGE_BYTES
 
     def _empty_page(self, lsn: int) -> bytes:
-        """The fields that depend on the server come from the segment with the fork."""
+        """Return a valid page for `lsn` on which no record continues.
+
+        The fields that depend on the server come from the segment with the fork.
+        """
         model = self._read(self.fork - self.fork % self.segment_bytes, _SEGMENT_HEADER_BYTES)
         magic = _PAGE_HEADER.unpack_from(model)[0]
         if lsn % self.segment_bytes:
@@ -109,7 +113,10 @@ class WalTail:
         return header.ljust(PAGE_BYTES, b"\0")
 
     def _has_page(self, lsn: int) -> bool:
-        """A recycled segment can hold an earlier timeline's abandoned page with the same LSN."""
+        """Whether the page at `lsn` has been written on this timeline.
+
+        A recycled segment can hold an earlier timeline's abandoned page with the same LSN.
+        """
         header = self._read(lsn, _PAGE_HEADER.size)
         return _page_lsn(header) == lsn and _PAGE_HEADER.unpack(header)[2] == self.timeline
 
@@ -158,6 +165,6 @@ def _page_lsn(header: bytes) -> int | None:
 
 @contextmanager
 def _opened(path: Path, mode: str) -> Iterator[IO[Any]]:
-    """The agent may be root, and the server's user could have put a link here."""
+    """Open a file without following a link, which the server's user could have set for root."""
     with open(path, mode, opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW)) as file:
         yield file

@@ -11,12 +11,15 @@ from primacy.engines.postgresql.connection import Pool
 from primacy.engines.postgresql.settings import NODE_PREFIX
 from primacy.model import Finding
 
+# The server stops assigning IDs three million before they would wrap around.
 AGE_MAX = 2**31 - 3_000_000
 WARNING_AGE = 1_000_000_000
 CRITICAL_AGE = 1_600_000_000
 VACUUM_MARGIN = 50_000_000
 """Vacuum is late, or is held back, only if it is behind by more than this many IDs."""
 
+# Builds a `Counter` for each kind of ID. A `datconnlimit` of -2 marks a database whose DROP was
+# interrupted.
 _COUNTERS = """
 SELECT json_agg(oldest) FROM (
   (SELECT 'transaction' AS kind, datname AS database, age(datfrozenxid) AS age,
@@ -43,7 +46,10 @@ SELECT (SELECT ARRAY[kind, name, database] FROM (
   WHERE pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
 ) holders WHERE age > {VACUUM_MARGIN} ORDER BY age DESC, is_writer DESC LIMIT 1)
 """
-"""Every snapshot is as old as the oldest open writer, so that writer is the one to blame."""
+"""Finds what holds vacuum back the most, as its kind in `_CAUSES`, its name and its database.
+
+Every snapshot is as old as the oldest open writer, so that writer is the one to blame.
+"""
 
 _CAUSES = {
     "slot": (

@@ -72,7 +72,10 @@ OR 100 = ANY (indcollation::oid[]) AND EXISTS (SELECT FROM pg_database
   WHERE datname = current_database()
   AND datcollversion <> pg_database_collation_actual_version(oid))
 """
-"""Whether this host has another version of a collation than the one that built an index."""
+"""Whether this host has another version of a collation than the one that built an index.
+
+The OID 100 stands for the database's default collation.
+"""
 
 _CHECK = f"""
 SET lock_timeout = '1s';
@@ -103,8 +106,12 @@ SELECT concat_ws('_', 'counts', count(*) FILTER (WHERE fault = '' AND relkind = 
   encode(textsend(coalesce(min(name) FILTER (WHERE fault IS NULL), '')), 'hex')) FROM results)
 SELECT concat(line) AS result FROM lines
 """
-"""An index is `outdated` if a function of the user's no longer gives the values that it holds.
-Single-user mode prints the name `result` only for a column that the last step computes."""
+"""Checks all of the users' tables and indexes, whose OIDs begin at 16384.
+
+It returns a line for each fault and one with the counts. An index is `outdated` if a function of
+the user's no longer gives the values that it holds. Single-user mode prints the name `result` only
+for a column that the last step computes.
+"""
 
 _HAS_EXPRESSIONS = "coalesce(indexprs, indpred) IS NOT NULL"
 
@@ -114,12 +121,18 @@ BEGIN;
 SELECT ARRAY(SELECT pg_temp.fault(c.oid, {{}}, false)
   FROM pg_class c JOIN pg_am ON pg_am.oid = relam WHERE c.oid = {{}} AND relfilenode = {{}})
 """
-"""It is never committed. TOAST values are read as by any query, with the method `values`, because
-amcheck's examination of damaged ones could crash the server."""
+"""Checks one relation of the live database, in a transaction that is never committed.
+
+It returns nothing if the relation has been dropped or rebuilt. TOAST values are read as by any
+query, with the method `values`, because amcheck's examination of damaged ones could crash the
+server.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
+    """The number of indexes that passed, the relations that were skipped, and the faults."""
+
     indexes: int = 0
     skipped: int = 0
     is_available: bool = True
@@ -144,6 +157,7 @@ class Outcome:
 
 
 def check(server: ScratchServer, database: str) -> Outcome:
+    """Check one database. If that ends the session, leave out the indexes with expressions."""
     if server.query(database, _IS_AVAILABLE) == ["0"]:
         return Outcome(is_available=False)
     query = " ".join(_CHECK.split())
@@ -188,7 +202,10 @@ def _fault(database: str, row: Sequence[str]) -> Fault:
 
 
 async def look_up(settings: PostgresSettings, faults: Sequence[Fault]) -> list[Presence]:
-    """Ask the primary, because a standby cannot declare a function."""
+    """Return whether the live database has each fault too.
+
+    This asks the primary, because a standby cannot declare a function.
+    """
     primary = await find_primary(settings)
     presences = []
     for fault in faults:

@@ -15,6 +15,7 @@ from primacy.engines.postgresql.timelines import parse_lsn
 from primacy.errors import Rejected
 
 _DATA = ord("d")
+"""The first byte of a message that carries a part of the tar file."""
 
 
 class BaseStream:
@@ -26,23 +27,25 @@ class BaseStream:
         self._readable.register(connection.socket, select.POLLIN)
 
     def start(self, *, with_wal: bool) -> int:
-        """Return the LSN at which recovery from this backup begins."""
+        """Send the command, and return the LSN at which recovery from this backup begins."""
         options = f"LABEL 'primacy', CHECKPOINT 'fast', WAIT false, WAL {with_wal}".encode()
         self._connection.send_query(b"BASE_BACKUP (%b)" % options)
         while self._connection.flush():
             pass
         start = self._lsn()
+        # The second result has a row for each tablespace, including the data directory itself.
         if self._result().ntuples > 1:
             raise Rejected(
                 "the server has tablespaces, which cannot be backed up",
                 hint="Move their tables to pg_default, and drop them.",
             )
-        self._result()
+        self._result()  # The start of the COPY stream.
         return start
 
     def data(self) -> Iterator[memoryview]:
         """Yield the data directory as a tar file."""
         while True:
+            # The call does not block. It returns 0 if no message is ready, and -1 at the end.
             count, message = self._connection.get_copy_data(1)
             if count < 0:
                 return
@@ -60,6 +63,7 @@ class BaseStream:
         return end
 
     def _lsn(self) -> int:
+        """Return the LSN in the next result that has rows."""
         while (result := self._result()).status != ExecStatus.TUPLES_OK:
             pass
         return parse_lsn((result.get_value(0, 0) or b"").decode())

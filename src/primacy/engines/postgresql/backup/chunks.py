@@ -12,12 +12,16 @@ from primacy.engines.postgresql.timelines import History
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
+    """The line of JSON that precedes a chunk's WAL."""
+
     timeline: int
     history: str
     """The timeline's history file."""
     segment_bytes: int
     start: int
+    """The LSN of the chunk's first byte."""
     first_record: int
+    """The LSN of its first record, which may follow a page header."""
     last_commit: tuple[int, float] | None
     """The end LSN and Unix time of the last commit record."""
 

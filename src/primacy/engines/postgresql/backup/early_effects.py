@@ -19,12 +19,15 @@ from collections.abc import Set
 from primacy.engines.postgresql.backup.names import image_row
 from primacy.engines.postgresql.backup.records import Block
 
+# The OIDs of the catalogs that the two CONCURRENTLY statements change first.
 PG_INDEX = 2610
 PG_INHERITS = 2611
 _CONNECTION_LIMIT = struct.Struct("=80xi")
+"""The place of `datconnlimit` in a row of pg_database."""
 _INVALID = -2
 """The value of `datconnlimit` that marks a database as being dropped."""
 _INDEX_STEPS = 2
+"""DROP INDEX CONCURRENTLY updates pg_index twice before it drops the index."""
 
 Relations = Set[tuple[int, int]]
 """Relations by database and OID."""
@@ -35,7 +38,9 @@ class EarlyEffects:
 
     def __init__(self) -> None:
         self._databases: dict[tuple[int, int], tuple[int, bool]] = {}
-        """For each row of pg_database: its update in place, and whether that is known to matter."""
+        """For each row of pg_database, by page and item number: the LSN of its update in place, and
+        whether that is known to have marked the database as invalid.
+        """
         self._index_steps: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
         self._detaching: dict[tuple[int, int], int] = {}
 

@@ -17,6 +17,7 @@ from primacy.engines.postgresql.backup.records import Block
 from primacy.engines.postgresql.text import decoded, encoded
 
 FIRST_USER_OID = 16384
+# Returns the database's OID, the file of pg_class, and the page, item and `Relation` of each row.
 CATALOG_QUERY = f"""
 SELECT oid::int8, pg_relation_filenode('pg_class')::int8, (
   SELECT coalesce(json_agg(json_build_array((ctid::text::point)[0], (ctid::text::point)[1],
@@ -25,10 +26,12 @@ SELECT oid::int8, pg_relation_filenode('pg_class')::int8, (
         WHERE oid >= {FIRST_USER_OID} OR relname = 'heartbeat' LIMIT 50000) AS relations)
 FROM pg_database WHERE datname = current_database()
 """
+# The OIDs of two catalogs, which are also their initial file numbers.
 _PG_CLASS = 1259
 _PG_DATABASE = 1262
 _PAGE_HEADER_BYTES = 24
 _ROW_HEADER_BYTES = 23
+# The flags of an update that leaves out the beginning or the end that it shares with the old row.
 _SHARES_PREFIX = 0x20
 _SHARES_SUFFIX = 0x40
 _DATABASE_ENCODING = struct.Struct("=72xi")
@@ -51,6 +54,7 @@ class Names:
     """The relations of all databases at one point in the WAL."""
 
     def __init__(self, catalog: str, version: int, encodings: str = "{}") -> None:
+        """`catalog` and `encodings` are JSON from the base backup. `version` is the server's."""
         self._encodings = msgspec.json.decode(encodings, type=dict[int, int])
         self._columns = struct.Struct(f"=I64s20xI{27 if version >= 18 else 23}xc")
         """The columns oid, relname, relfilenode and relkind in a row of pg_class."""
@@ -94,6 +98,7 @@ class Names:
         if not block.data or (shared and old is None):
             return
         prefix = struct.unpack_from("=H", block.data)[0] if flags & _SHARES_PREFIX else 0
+        # The data begins with a length of two bytes for each part that is shared.
         data = block.data[2 * shared.bit_count() :]
         # Skip a header of five bytes, of which the last is the offset of the row's columns.
         changed = data[5 + data[4] - _ROW_HEADER_BYTES :]
@@ -143,6 +148,8 @@ def image_row(block: Block, item: int) -> bytes:
     """The columns of a row in the block's page image, or nothing if there is no image."""
     if not (page := block.image):
         return b""
+    # Each item has a pointer of four bytes, whose low 15 bits are the row's offset. The last byte
+    # of the row's header is the offset of its columns.
     (pointer,) = struct.unpack_from("=I", page, _PAGE_HEADER_BYTES + 4 * (item - 1))
     start = pointer & 0x7FFF
     return page[start + page[start + _ROW_HEADER_BYTES - 1] :]

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from primacy.engines.archiving import Settings
 
 STORED = ("track_commit_timestamp",)
-"""The value at the target decides whether the restored data keeps what has been tracked."""
+"""Parameters that decide what is stored. The value at the restore's target applies."""
 
 LIMITS = {
     "max_connections": 100,
@@ -40,7 +40,11 @@ _LOCK_HOLDERS = ("max_connections", "max_prepared_transactions")
 
 
 def options(control: Mapping[str, str], periods: Sequence[Settings], version: int) -> list[str]:
-    """Return the server's options for data that has lived through `periods`."""
+    """Return the server's options for data that has lived through `periods`.
+
+    Each of `periods` has the settings for one stretch of the WAL, and `control` has the fields of
+    the control file.
+    """
     known = [{name: control[label] for name, label in CONTROL_LABELS.items()}]
     known += [each.values for each in periods]
     highest = {
@@ -49,7 +53,8 @@ def options(control: Mapping[str, str], periods: Sequence[Settings], version: in
         if version >= _ORIGINS_VERSION or name != "max_active_replication_origins"
     }
     limits = {name: max(LIMITS[name], value) for name, value in highest.items()}
-    # The lock table is the product of these, and must not grow with the minimums above.
+    # The lock table has `max_locks_per_transaction` entries for each connection and prepared
+    # transaction. Keep its original size, although the minimums above may have raised those counts.
     locks = highest[_LOCKS] * sum(highest[name] for name in _LOCK_HOLDERS)
     limits[_LOCKS] = max(LIMITS[_LOCKS], locks // sum(limits[name] for name in _LOCK_HOLDERS) + 1)
     values: dict[str, object] = dict(limits)

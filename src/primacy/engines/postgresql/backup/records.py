@@ -23,7 +23,9 @@ XLOG, TRANSACTION, DATABASE, STANDBY, HEAP2, HEAP, SEQUENCE = 0, 1, 4, 8, 9, 10,
 COMMITS, ABORTS = (0x00, 0x30), (0x20, 0x40)
 """The operations that end an ordinary and a prepared transaction."""
 
+# The operation of the XLOG record that ends a segment early.
 _SWITCH = 0x40
+# PostgreSQL's timestamps count microseconds from this Unix time.
 _YEAR_2000_S = 946_684_800
 _PAGE = struct.Struct("=HHIQI")
 """A page's magic number, flags, timeline and LSN, and what remains of a continued record."""
@@ -31,10 +33,12 @@ _RECORD = struct.Struct("=II8xBB6x")
 """A record's length, transaction ID, operation with flags, and resource manager."""
 _SHORT_HEADER_BYTES = 24
 _LONG_HEADER_BYTES = 40
+# Two flags of a block's header, and then two of its page image.
 _HAS_IMAGE = 0x10
 _SAME_RELATION = 0x80
 _HAS_HOLE = 0x01
 _COMPRESSED = 0x1C
+# Block IDs from 252 on stand for other headers. These two give the length of the main data.
 _MAIN_LENGTH_BYTES = {255: 1, 254: 4}
 _SKIPPED_BYTES = {253: 2, 252: 4}
 """The sizes of the replication origin and of the top-level transaction ID."""
@@ -82,6 +86,7 @@ class Record(NamedTuple):
         database = 0
         file = 0
         headers = []
+        # The headers end where only the images and data that they have announced remain.
         while len(body) - at > payload_bytes:
             kind = body[at]
             at = at + 1
@@ -142,6 +147,7 @@ class WalRange:
                 return
             _, xid, info, manager = _RECORD.unpack_from(content)
             is_switch = manager == XLOG and info & 0xF0 == _SWITCH
+            # Round up to where the next record can begin.
             lsn += -lsn % (self.segment_bytes if is_switch else 8)
             if lsn <= end:
                 yield Record(start, lsn, xid, info, manager, content[_RECORD.size :])
@@ -150,6 +156,7 @@ class WalRange:
         """Yield the complete records that begin on the page of `lsn` or later."""
         for page in self._pages(lsn):
             magic, _, _, _, continued = _PAGE.unpack_from(self.data, page - self.start)
+            # Skip the rest of a record that began on an earlier page, and its padding.
             first = page + self._header_bytes(page) + continued + -continued % 8
             # The rest of a segment is blank after a switch record.
             if magic and first < page + PAGE_BYTES and any(self.read(first, 4)[0]):

@@ -53,6 +53,7 @@ from primacy.errors import Corrupt, Rejected, Unavailable
 from primacy.runtime.files import replace_file, sync_tree
 from primacy.runtime.processes import arguments_of
 
+# A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _DATABASES = (
     "SELECT encode(textsend(datname), 'hex') AS result FROM pg_database"
     " WHERE datallowconn AND datconnlimit <> -2"
@@ -88,9 +89,12 @@ SELECT count(pg_temp.read(oid)) AS result FROM pg_class WHERE relkind = 'r'
   AND NOT EXISTS (SELECT FROM pg_locks WHERE relation = pg_class.oid
     AND mode = 'AccessExclusiveLock')
 """
-"""COPY plans no query, so it runs no function of a table's owner. One column is enough to visit
-every row. A damaged value is left to amcheck, because the live database may have it too. A
-prepared transaction's exclusive lock would block the check forever."""
+"""Reads every table of the users, whose OIDs begin at 16384, and counts them.
+
+COPY plans no query, so it runs no function of a table's owner. One column is enough to visit every
+row. A damaged value is left to amcheck, because the live database may have it too. A prepared
+transaction's exclusive lock would block the check forever.
+"""
 _UNLOGGED = (
     "SELECT pg_char_to_encoding(getdatabaseencoding()) || '_' || encode(textsend(name), 'hex')"
     " || '_' || encode(textsend(quote_ident(current_database())), 'hex') AS result"
@@ -143,6 +147,7 @@ class PostgresRestorer:
         segments.finish(end)
         self._periods = [each for each in info.settings if each.after < end]
         server = self._server(output)
+        # Sequence pages up to this LSN need no advancing. Recovery removes the file that gives it.
         exact = sequences.exact_until(output)
         prepared = _recover(server, segments.history.timeline_at(end), end, report)
         warnings = prepared_warnings(prepared, _PREPARED_OUTCOME)
@@ -252,6 +257,7 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
     options = ("--fsync=on", "--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
     with _reporting(report, f"replaying WAL up to {format_lsn(end)}"):
         prepared = server.query(None, _PREPARED, *options)
+    # Recovery ends by starting the next timeline, whose history file says where it stopped.
     text = (output / "pg_wal" / history_name(timeline + 1)).read_text(errors="replace")
     reached = History.parse(timeline + 1, text).starts[-1][1]
     if reached != end:
@@ -264,7 +270,10 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
 
 
 def _remove_stale_lock(path: Path) -> None:
-    """The server refuses a lock file that a power cut has emptied, or that names a zombie."""
+    """Remove the lock file unless it names a single-user server that is still running.
+
+    The server would refuse one that a power cut has emptied, or that names a zombie.
+    """
     with suppress(FileNotFoundError):
         pid = re.match(rb"-?(\d+)", path.read_bytes())
         if pid is None or "--single" not in arguments_of(int(pid[1])):
@@ -272,6 +281,7 @@ def _remove_stale_lock(path: Path) -> None:
 
 
 def _dissolve_tablespaces(server: ScratchServer, report: Report) -> tuple[str, ...]:
+    """Move the contents of any tablespaces to pg_default, and return a warning that says so."""
     if not any((server.pgdata / "pg_tblspc").iterdir()):
         return ()
     names = server.names(None, tablespaces.NAMES)
@@ -290,6 +300,7 @@ def _dissolve_tablespaces(server: ScratchServer, report: Report) -> tuple[str, .
 
 
 def _emptied_tables(server: ScratchServer) -> tuple[str, ...]:
+    """Return a warning that names the unlogged tables, if there are any."""
     names = []
     if oids := ", ".join(map(str, unlogged.find(server.pgdata))):
         for database in server.names(None, f"{_DATABASES} AND oid IN ({oids})"):
@@ -348,6 +359,7 @@ class _Segments:
         self._directory = directory
         self._size = int(info.details["segment_bytes"])
         self.history = History.parse(int(info.details["timeline"]), info.details["history"])
+        # The marker shows that an earlier attempt has already put its own segments here.
         is_repeated = (marker := directory.parent.parent / "wal-assembled").exists()
         for path in sorted(directory.glob("[0-9A-F]" * 24)):
             lsn = (int(path.name[8:16], 16) << 32) + int(path.name[16:], 16) * self._size
@@ -380,6 +392,7 @@ class _Segments:
                 path.unlink()
                 continue
             self._redirect_tablespaces(lsn, end)
+            # Cut the file at `end`, and then fill it up with zeros.
             os.truncate(path, min(self._size, end - lsn))
             os.truncate(path, self._size)
             path.rename(self._directory / history.segment(lsn, self._size))

@@ -58,6 +58,11 @@ def _is_ready(pid_file: Path) -> bool:
 
 @dataclass(slots=True, kw_only=True)
 class ScratchServer:
+    """Runs programs on one data directory, as `owner`.
+
+    `periods` has the settings under which the data's WAL was written.
+    """
+
     pgdata: Path
     bin_dir: Path
     owner: tuple[int, int] | None
@@ -68,6 +73,7 @@ class ScratchServer:
     """The options that load the configured libraries, once the data has asked for one."""
 
     def run(self, name: str, *arguments: str, script: str = "") -> str:
+        """Run a program in a sandbox, with `script` as its input, and return its output."""
         return run_blocking(
             [str(self.bin_dir / name), *arguments],
             self.pgdata,
@@ -77,6 +83,7 @@ class ScratchServer:
         )
 
     def control(self) -> dict[str, str]:
+        """Return the fields of the control file, by their labels in pg_controldata."""
         return dict(re.findall(r"(?m)^(.+?): +(.*)$", self.run("pg_controldata", DIRECTORY)))
 
     def names(self, database: str | None, sql: str, *options: str) -> list[str]:

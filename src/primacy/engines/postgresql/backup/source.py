@@ -9,9 +9,8 @@ Beyond that, the archive reports a gap and continues with a new base backup.
 
 `backup verify` checks the page checksums and reads every table.
 
-A base backup is the tar stream of the replication command `BASE_BACKUP`. The log is read straight
-from `pg_wal`, so `archive_command` stays free for the user, and the archive need not wait for a
-segment to fill. Each chunk ends with a complete record, and stays within one timeline.
+The log is read straight from `pg_wal`, so `archive_command` stays free for the user. Each chunk
+ends with a complete record, and stays within one timeline.
 `engines/archiving.py` describes the public methods.
 """
 
@@ -64,6 +63,8 @@ _SETTINGS = (
     "SELECT name, current_setting(name, true) AS setting FROM unnest(%s::text[]) AS name"
     " WHERE current_setting(name, true) IS NOT NULL"
 )
+# Returns the server's `Role`, its own flushed LSN, and those of the synchronous standbys, highest
+# first.
 _FLUSHED = """
 SELECT current_setting('primacy.role'), pg_current_wal_flush_lsn() - '0/0', ARRAY(
   SELECT max(flush_lsn) - '0/0' FROM pg_stat_replication
@@ -111,6 +112,8 @@ class PostgresBackupSource:
         """
         del scratch
         log_start = None
+        # `holder` keeps the temporary slot for as long as it is open, and `link` receives the
+        # backup.
         with self._connect(replication="true") as holder, self._connect(replication="true") as link:
             slot = f"primacy_backup_{secrets.token_hex(4)}"
             holder.execute(f"CREATE_REPLICATION_SLOT {slot} TEMPORARY PHYSICAL (RESERVE_WAL)")
@@ -137,6 +140,7 @@ class PostgresBackupSource:
             "catalog": self._catalog([name for name, _, _, is_open in databases if is_open]),
             "encodings": msgspec.json.encode({each[1]: each[2] for each in databases}).decode(),
         }
+        # None stays None: such a backup has all of its WAL.
         log_start = log_start and min(log_start, end)
         return BaseInfo(history.position(end), details, log_start, (self.settings(),))
 
@@ -164,6 +168,7 @@ class PostgresBackupSource:
         role = msgspec.json.decode(encoded, type=Role)
         if not role.is_open or role.epoch != history.epoch or len(standby_lsns) < role.acks:
             raise Unavailable("the server is not acknowledging writes", hint="Check the replicas.")
+        # With k acknowledgements this takes the k-th highest standby, and with none the primary.
         return history.position(int([own_lsn, *standby_lsns][role.acks]))
 
     def settings(self) -> Settings:
@@ -264,6 +269,7 @@ class PostgresBackupSource:
         raise Unavailable("the server has no WAL yet", hint="Wait until it has started.")
 
     def _catalog(self, databases: list[str]) -> str:
+        """Return as JSON each database's table names, with which `names.py` explains the WAL."""
         found = []
         for name in databases:
             with (

@@ -31,6 +31,7 @@ from primacy.model import Position
 _INSERT = "INSERT INTO"
 _UPDATE = "UPDATE"
 _DELETE = "DELETE FROM"
+# By resource manager and operation. Heap's 0x40 is a HOT update, and Heap2's 0x50 inserts a batch.
 _ROW_OPERATIONS = {
     (records.HEAP, 0x00): _INSERT,
     (records.HEAP, 0x10): _DELETE,
@@ -59,6 +60,7 @@ _ALWAYS_NAMED = {
     3079: "extensions",
 }
 """What the system catalogs hold, by their initial file numbers."""
+# These catalogs are named only if nothing else describes the transaction.
 _NAMED_IF_ALONE = {
     1262: "databases",
     1247: "types",
@@ -72,11 +74,13 @@ _PLANNER_STATISTICS = (2619, 2840, 3429, 3430)
 """`pg_statistic`, `pg_statistic_ext_data` and their TOAST tables. Autovacuum writes to them by
 itself, so their changes are not reported as writes."""
 _PREPARED_AT_OFFSET = 16
+# A flag of a commit or abort record, and then the flags in its main data.
 _HAS_FLAGS = 0x80
 _HAS_DATABASE = 0x01
 _HAS_SUBTRANSACTIONS = 0x02
 _IS_PREPARED = 0x10
 _HAS_INVALIDATIONS = 0x08
+# A cache invalidation: its kind, the database and the relation. Kind -2 concerns a relation.
 _INVALIDATION = struct.Struct("=b3xII4x")
 _RELATION_CACHE = -2
 
@@ -178,6 +182,7 @@ class Summariser:
         return lsn
 
     def _follow(self, record: Record, changes: _Changes) -> None:
+        """Add one record to the changes of its transaction."""
         names = self._names
         operation = (record.manager, record.operation)
         changes.start = changes.start or record.start
@@ -200,6 +205,7 @@ class Summariser:
             changes.first_effect = min(changes.first_effect, changes.start)
 
     def _follow_row(self, verb: str, record: Record, changes: _Changes) -> None:
+        """Count a change of rows, and follow it if it is in pg_class or pg_database."""
         names, (blocks, main) = self._names, record.decode()
         block = blocks[0]
         is_batch = record.manager == records.HEAP2
@@ -218,6 +224,7 @@ class Summariser:
     def _follow_pg_class(
         self, verb: str, blocks: list[Block], main: bytes, changes: _Changes
     ) -> None:
+        """Keep the names up to date, and note an insert as CREATE and a delete as DROP."""
         names = self._names
         block = blocks[0]
         if verb == _INSERT:
@@ -233,6 +240,7 @@ class Summariser:
             changes.add("DROP", block.database, names.row(block, item))
 
     def _describe(self, parts: list[_Changes]) -> tuple[str, ...]:
+        """Return the lines for a transaction, given its own changes and its subtransactions'."""
         names = self._names
         whole = _Changes()
         for part in parts:
@@ -241,6 +249,7 @@ class Summariser:
             whole.locked |= part.locked
             whole.described |= part.described
             whole.sequences |= part.sequences
+        # Put indexes and sequences last, after the table that they belong to.
         whole.statements.sort(key=lambda each: each.split()[1] in ("INDEX", "SEQUENCE"))
         if catalogs := {file for _, _, file in whole.rows if file < FIRST_USER_OID}:
             for key in sorted(whole.locked - whole.described):
@@ -267,6 +276,7 @@ class Summariser:
         xids = [record.xid]
         relations = set()
         flags = struct.unpack_from("=8xI", main)[0] if record.info & _HAS_FLAGS else 0
+        # The time and the flags take 12 bytes, and the database and tablespace 8 more.
         at = 20 if flags & _HAS_DATABASE else 12
         # Subtransactions, dropped files, dropped statistics and cache invalidations follow.
         sizes = {

@@ -12,19 +12,25 @@ from itertools import takewhile
 
 from primacy.engines.postgresql.backup.records import PAGE_BYTES, Record, WalRange
 
+# The resource manager and the operation of the record for CREATE TABLESPACE.
 _TABLESPACE = 5
 _CREATE = 0x00
 _OID_BYTES = 4
+# The layout of a record's header.
 _CHECKSUM_OFFSET = 20
 _HEADER_BYTES = 24
 _MANAGER_OFFSET = 17
 _LOOKAHEAD_BYTES = 64
 _LIKE_A_CREATION = re.compile(rb"\x05\0\0....(?:\xff.|\xfe....)..../", re.DOTALL)
-"""A record from its resource manager to the first character of the path."""
+"""Matches such a record from its resource manager to the first character of the path: padding, the
+checksum, the short or long header of the main data, the tablespace's OID, and a slash.
+"""
 _BLANK = bytes(PAGE_BYTES - 24)
 """The contents of the pages after a switch of segments, which ends each backup of a primary."""
 _CASTAGNOLI = 0x82F63B78
+"""The polynomial of CRC-32C, the checksum of WAL records."""
 
+# OIDs from 16384 on are those of users' objects.
 NAMES = "SELECT encode(textsend(spcname), 'hex') AS result FROM pg_tablespace WHERE oid >= 16384"
 _GATHER = (
     "DO $$ DECLARE s record; kind text; BEGIN FOR s IN SELECT t.spcname, d.spcname AS home"
@@ -64,6 +70,7 @@ def _without_path(wal: WalRange, record: Record) -> Iterator[tuple[int, int]]:
     checksum = crc32c(body + wal.read(record.start, _CHECKSUM_OFFSET)[0])
     changes = dict(enumerate(struct.pack("=I", checksum), _CHECKSUM_OFFSET))
     for offset, value in (changes | {_HEADER_BYTES + path_offset: 0}).items():
+        # A page header may lie within the record, so `read` finds the byte's LSN.
         yield wal.read(record.start, offset + 1)[1] - 1, value
 
 
@@ -78,10 +85,12 @@ def crc32c(data: bytes) -> int:
 
 def dissolve(query: Query, names: list[str]) -> None:
     """Move everything to the default tablespace, and drop the others."""
+    # A `datconnlimit` of -2 marks a database whose DROP was interrupted.
     databases = query(None, f"{_DATABASES} WHERE datconnlimit <> -2")
     for database in databases:
         query(database, _GATHER)
     for database in query(None, f"{_DATABASES} WHERE dattablespace >= 16384"):
+        # A database cannot be moved by a session that is connected to it.
         other = next(each for each in databases if each != database)
         query(other, f"ALTER DATABASE {quoted(database)} SET TABLESPACE pg_default")
     for name in names:
@@ -89,5 +98,5 @@ def dissolve(query: Query, names: list[str]) -> None:
 
 
 def quoted(name: str) -> str:
-    """In single-user mode, a statement ends with its line unless a backslash continues it."""
+    """Quote an identifier for single-user mode, in which a line break needs a backslash."""
     return '"' + name.replace('"', '""').replace("\n", "\\\n") + '"'

@@ -11,6 +11,7 @@ from primacy.errors import Unavailable
 
 KEEPS_STATISTICS_VERSION = 18
 
+# A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _DATABASES = "SELECT array_agg(datname) FROM pg_database WHERE datallowconn AND datconnlimit > -2"
 _OUTDATED = (
     "SELECT array_agg(name) FROM pg_available_extensions WHERE installed_version <> default_version"
@@ -20,7 +21,7 @@ SELECT array_agg(c.oid::regclass::text) FROM pg_class c
 WHERE relkind = 'p' AND relpersistence <> 't' AND NOT EXISTS (
   SELECT FROM pg_statistic WHERE starelid = c.oid)
 """
-"""Neither vacuumdb nor autovacuum analyzes a partitioned table."""
+"""The partitioned tables without statistics. Neither vacuumdb nor autovacuum analyzes them."""
 
 
 async def analyze(server: Server, report: Report) -> list[str]:
@@ -39,7 +40,7 @@ async def analyze(server: Server, report: Report) -> list[str]:
                 *argv,
                 f"--port={login['port']}",
                 f"--username={login['user']}",
-                "--host=/proc/self/cwd",
+                "--host=/proc/self/cwd",  # The socket directory's own path may be too long.
             ],
             owner=settings.owner,
             environment={"PGOPTIONS": SESSION["options"]},

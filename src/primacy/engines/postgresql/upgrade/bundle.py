@@ -27,6 +27,8 @@ FORMAT = 1
 PIECE_BYTES = 1 << 20
 MANIFEST_BYTES_MAX = 1 << 30
 _LENGTH_BYTES = 8
+# Splits a path such as `base/5/16390_vm.1` into the relation and the suffix of its fork and
+# segment.
 _RELATION = re.compile(r"(base/\d+/\d+)((?:_fsm|_vm)?(?:\.\d+)?)")
 _LEFT_OUT = re.compile(r"postmaster\.\w+|pg_upgrade_output\.d(/.*)?")
 
@@ -54,6 +56,10 @@ def _walk(root: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
 
 
 def write_bundle(out: IO[bytes], old: Path, new: Path, attempt: str, checkpoint: str) -> None:
+    """Write the manifest, and then the files of `new` that pg_upgrade has not linked from `old`.
+
+    A linked file is recognised by its inode, which it shares with a file in `old`.
+    """
     old_names = {info.st_ino: name for name, info in _walk(old, "base/")}
     manifest = Manifest(attempt=attempt, checkpoint=checkpoint, directories=[], files=[], links={})
     for name, info in _walk(new):

@@ -33,6 +33,8 @@ PER_DATABASE_S = 0.7
 PER_OBJECT_S = 0.003
 """The pause is estimated from these, which were measured on two cores."""
 
+# In these queries, OIDs from 16384 on are those of users' objects, and a `datconnlimit` of -2 marks
+# a database whose DROP was interrupted.
 _CLUSTER = r"""
 SELECT json_strip_nulls(json_build_object(
   'databases', (SELECT json_agg(datname) FROM pg_database WHERE datallowconn AND datconnlimit > -2),
@@ -155,6 +157,7 @@ class VersionCheck:
         )
 
     def _of_cluster(self, cluster: _Cluster) -> Iterable[str]:
+        """Yield the blockers among the server's shared objects, and a lack of disk space."""
         if names := cluster.tablespaces:
             yield (
                 f"tablespaces are not supported: {listed(names)}. Move their contents to"
@@ -182,6 +185,7 @@ class VersionCheck:
             yield f"{needed >> 20} MiB are needed, and {free >> 20} MiB are free. Free some space."
 
     async def _of_settings(self, cluster: _Cluster) -> AsyncIterator[str]:
+        """Yield a blocker for each setting in use that the new version does not have."""
         settings = self.server.settings
         in_functions = [name for each in self.databases.values() for name in each.function_settings]
         places = {
@@ -201,6 +205,7 @@ class VersionCheck:
                 yield f"the new version has no setting {name}. {remedy}"
 
     async def _of_databases(self) -> AsyncIterator[str]:
+        """Yield the extensions that the new version lacks, and the views that it cannot create."""
         names = sorted({name for each in self.databases.values() for name in each.extensions})
         query = "SELECT (SELECT count(*) FROM pg_available_extensions WHERE name = {})"
         counts = await self._ask(query.format(_text(name)) for name in names)
@@ -216,6 +221,10 @@ class VersionCheck:
                 )
 
     async def _of_collations(self, *, only_changed: bool) -> AsyncIterator[str]:
+        """Yield the collations whose version in the new programs is not that of their indexes.
+
+        With `only_changed`, a difference that the running server has too is left out.
+        """
         used = [(name, each) for name, found in self.databases.items() for each in found.collations]
         versions = await self._ask(_collation_version(each) for _, each in used)
         for (database, each), version in zip(used, versions, strict=True):
@@ -248,6 +257,7 @@ def _text(value: str) -> str:
 
 
 def _create_view(definition: str) -> str:
+    """Return one line of SQL that tries to create a view, and selects 1 if that works."""
     return (
         f"SET LOCAL primacy.definition = {_text(definition)};"
         " DO $$ BEGIN EXECUTE 'CREATE VIEW probe AS ' || current_setting('primacy.definition');"

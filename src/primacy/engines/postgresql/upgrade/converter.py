@@ -80,6 +80,7 @@ class PostgresConverter:
         self._provisioner = provisioner
         self._upgrader = upgrader
         self._stop: tuple[int, int] = (0, 0)
+        """The result of `stop_primary`, for a repeated call."""
 
     # -- before the switch
 
@@ -143,6 +144,7 @@ class PostgresConverter:
         return fd
 
     async def _checkpoint(self) -> str:
+        """Return a text that identifies the database system and its last checkpoint."""
         control = await self._server.programs.control_data(self._layout.pgdata)
         return f"{control['Database system identifier']} {control['Latest checkpoint location']}"
 
@@ -172,6 +174,7 @@ class PostgresConverter:
         await self._replace(Note(attempt=attempt, state="upgraded", epoch=epoch), fill)
 
     async def _fetch(self, donor: NodeId, folder: Path) -> None:
+        """Download the donor's bundle into `folder`, through its running server."""
         query = f"SELECT pg_read_binary_file('../{BUNDLE_NAME}', %s::int8, {FETCH_BYTES})"
         with (
             peer_pool(self._settings, donor) as sql,
@@ -237,6 +240,7 @@ class PostgresConverter:
                 await to_its_end(_write, pgdata.parent, note)
 
             await self._provisioner.replace_with(fill_and_note, note.epoch)
+        # Sealing makes the node refuse the primaries of all earlier epochs.
         await to_its_end(self._server.seals.refuse_before, note.epoch)
         await self._upgrader.refresh()
 
@@ -276,6 +280,7 @@ def _write(data: Path, note: Note) -> None:
 def _require(
     note: Note | None, attempt: str, state: DataState, hint: str = "It will be copied."
 ) -> Note:
+    """Return the note if it has this attempt and state, and otherwise raise `NotFound`."""
     if note is None or (note.attempt, note.state) != (attempt, state):
         raise NotFound("this node no longer has the old version's data", hint=hint)
     return note

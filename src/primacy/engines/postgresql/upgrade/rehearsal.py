@@ -27,6 +27,7 @@ _DUMP = (
     *("--no-password", f"--lock-wait-timeout={LOCK_WAIT_S}s"),
 )
 _ERROR = re.compile(r"(?:ERROR|FATAL): +(.*)")
+# Takes `TABLE orders` from a line such as `from TOC entry 215; 1259 16390 TABLE orders owner`.
 _OBJECT = re.compile(r"from TOC entry \d+; \d+ \d+ (.*?) \S*$")
 
 
@@ -50,6 +51,7 @@ async def rehearse(
             report("loading the roles into a scratch server")
             await rehearsal.load_roles()
             blockers = []
+            # `DATABASES` is `postgres` and `template1`. The latter goes first, as in pg_upgrade.
             for name in sorted(databases, key=lambda name: (name != DATABASES[1], name)):
                 report(f"loading the schema of database {name} into a scratch server")
                 blockers += await rehearsal.load_schema(name)
@@ -59,6 +61,8 @@ async def rehearse(
 
 
 class _Rehearsal:
+    """Dumps from the live server and loads into the scratch server, both through `sockets`."""
+
     def __init__(self, server: Server, workspace: Workspace, sockets: Path) -> None:
         self._workspace = workspace
         port = server.settings.peer(server.settings.node).port
@@ -77,7 +81,10 @@ class _Rehearsal:
         )
 
     async def load_schema(self, database: str) -> list[str]:
-        """initdb has created `postgres` and `template1`, so each is replaced from the other."""
+        """Copy one database's schema, and return a blocker if that fails.
+
+        initdb has created `postgres` and `template1`, so each is replaced from the other.
+        """
         await self._workspace.run(
             *("pg_dump", *_DUMP, "--schema-only", "--format=custom", "--file=schema"),
             f"--dbname={conninfo(self._live | {'dbname': os.fsdecode(encoded(database))})}",

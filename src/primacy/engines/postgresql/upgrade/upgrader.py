@@ -123,6 +123,7 @@ class PostgresUpgrader:
             write_owned(Path(folder, "postgresql.conf"), text, self._settings.owner)
             if owner := self._settings.owner:
                 os.chown(folder, *owner)
+            # With -C, the server only reads its configuration and prints one setting.
             argv = [f"{bin_dir}/postgres", "-C", "port", "-D", folder]
             code, output = await run_collecting(argv, owner=self._settings.owner)
         reasons = re.findall(r"(?:LOG|FATAL): +(.*?)(?: in file .*)?$", output, re.MULTILINE)
@@ -153,6 +154,7 @@ class PostgresUpgrader:
         self._server.donor_version = series_of(version)[0]
 
     async def _choose(self, version: str, bin_dir: str) -> None:
+        """Record `bin_dir` as the directory of the programs for this version's major version."""
         root = self._server.layout.root
         chosen = {series_name(version): bin_dir}
         installed = read_installations(root)

@@ -51,6 +51,8 @@ DETAIL_CHARS_MAX = 600
 PORTS = ("50431", "50432")
 """They only name sockets in a private directory."""
 
+# Settings that keep the servers of an upgrade from listening, waiting for standbys or logging
+# elsewhere.
 _QUIET = {
     "listen_addresses": "",
     "synchronous_standby_names": "",
@@ -95,6 +97,7 @@ async def note_install_user(server: Server) -> None:
 
     The name is also kept in a file, because the conversion needs it while the server is stopped.
     """
+    # That role always has the OID 10.
     name = await server.sql.value("SELECT pg_get_userbyid(10)::text")
     await to_its_end(replace_file, server.layout.run / INSTALL_USER_NAME, [name.encode()])
     if name not in (server.settings.superuser, server.role.install_user):
@@ -114,7 +117,7 @@ class Workspace:
         self.work = self.root / "work"
         self.pgdata = self.work / "pgdata"
         self._fresh = self.root / "fresh"
-        """It exists while `pgdata` is as initdb left it."""
+        """A file that exists while `pgdata` is as initdb left it."""
 
     @property
     def install_user(self) -> str:
@@ -200,6 +203,7 @@ class Workspace:
         self._fresh.unlink()
         with self._sockets() as sockets:
             _, new_conf = await to_its_end(self._write_configuration, _SCRATCH)
+            # -b is the server's mode for a binary upgrade.
             options = f"--config-file={new_conf} -b -p {PORTS[1]} -k {sockets}"
             control = ("pg_ctl", "-D", str(self.pgdata), "--wait", "--timeout=3600")
             try:
@@ -262,6 +266,7 @@ class Workspace:
         return stand_in
 
     def _write_configuration(self, for_new: Mapping[str, object]) -> Sequence[str]:
+        """Write the old and the new server's configuration, and return the two file names."""
         settings = self._settings
         hba = self.work / "pg_hba.conf"
         write_owned(hba, "local all all trust\n", settings.owner)
@@ -275,6 +280,7 @@ class Workspace:
         return list(files)
 
     def _keep_overrides(self) -> None:
+        """Copy the kept settings and those of ALTER SYSTEM to the new data."""
         if kept := initial_settings(self._settings.layout.pgdata):
             keep_settings(self.pgdata, kept, self._settings.owner)
         source = self._settings.layout.pgdata / OVERRIDES_NAME
@@ -300,7 +306,10 @@ class Workspace:
 
 
 def _marker(settings: PostgresSettings) -> str:
-    """It is on the command line of pg_upgrade, and of the servers that it starts for this node."""
+    """Return the prefix of the configuration files, by which an upgrade's processes are found.
+
+    It is on the command line of pg_upgrade, and of the servers that it starts for this node.
+    """
     return f"upgrade-{settings.tag}-"
 
 
