@@ -22,9 +22,12 @@ from primacy.engines.sqlite.storage.failures import is_damage
 from primacy.errors import Unavailable
 
 MESSAGES_MAX = 1000
+# SQLite's virtual machine takes this many steps between looks at whether to cancel the check.
 STEPS_BETWEEN_LOOKS = 10_000
 
+# `integrity_check` begins its report on damage to the file's structure with this line.
 STRUCTURE = "*** in database main ***"
+# Takes the index's name from a message such as `row 7 missing from index by_email`.
 _INDEX = re.compile(r"(?:row \d+ missing from|wrong # of entries in) index (.*)", re.DOTALL)
 # Leaves out partial indexes, and those with an expression (cid -2), a generated column or a
 # collation that is not built in.

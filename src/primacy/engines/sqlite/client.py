@@ -106,7 +106,7 @@ class ControlClient:
         self._latest: dict[type[Request], asyncio.Future[Reply]] = {}
 
     async def observe(self, *, within_s: float) -> Shown:
-        """Return the server's status. Raises `Unavailable` on a timeout."""
+        """Return the server's status, a `Shown` message. Raises `Unavailable` on a timeout."""
         try:
             reply = await self._answer(Observe(), within_s)
         except OutcomeUnknown as error:
@@ -174,6 +174,7 @@ class ControlClient:
             return future
 
     def _unanswered(self, request: Request) -> "asyncio.Future[Reply] | None":
+        """Return the pending reply to an earlier request of the same type, if there is one."""
         future = self._latest.get(type(request))
         return None if future is None or future.done() else future
 
@@ -194,6 +195,7 @@ class ControlClient:
 
 
 def _lost() -> OutcomeUnknown:
+    """Return the error for a request whose connection has ended."""
     return OutcomeUnknown("the server ended the control connection", hint=_OBSERVE_FIRST)
 
 

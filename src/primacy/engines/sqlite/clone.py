@@ -90,6 +90,7 @@ class CloneServer:
             raise Rejected(f"{request.node!r} is not a data node", hint="Check its configuration.")
         total_bytes = await asyncio.to_thread(self._size_bytes)
         await wire.send(writer, header(ends, request, challenge, total_bytes=total_bytes))
+        # A node that has been rewound asks for checksums of some tables, and not for a copy.
         if request.compare:
             self._emit("comparison-asked", receiver=request.node, tables=len(request.compare))
             await wire.send(writer, await self._donor.table_sums(request.compare))
@@ -154,6 +155,7 @@ class CloneServer:
     async def _stream(
         self, writer: asyncio.StreamWriter, held: Held, offer: Offer, *, bytes_per_s: int
     ) -> None:
+        """Send the file from the offered offset, at up to `bytes_per_s`, and then its digest."""
         offset = offer.offset
         began_at_s = self._clock.now_s()
         error_message = ""
@@ -174,14 +176,17 @@ class CloneServer:
                     await self._clock.sleep(max(0.0, required_s - elapsed_s))
         finally:
             os.close(fd)
-        await wire.send_piece(writer, b"")
+        await wire.send_piece(writer, b"")  # An empty piece marks the end of the data.
         digest = held.hasher.hexdigest()
         await wire.send(
             writer, Trailer(is_ok=not error_message, error_message=error_message, digest=digest)
         )
 
     async def _bytes_per_s(self) -> int:
-        """Throttle only on a primary. A donor replica has already left the sync set."""
+        """Return the rate limit, or 0 for none.
+
+        Only a primary has one. A replica that is a donor has already left the sync set.
+        """
         limit = self._settings.clone_from_primary_mb_s
         return limit << 20 if limit and await self._donor.is_primary() else 0
 
@@ -193,6 +198,7 @@ class CloneServer:
 
 
 def ends_of(settings: SqliteSettings) -> Ends:
+    """Return the settings of this node's end of a clone connection."""
     return Ends(
         cluster=settings.cluster,
         node=settings.node,

@@ -1,7 +1,7 @@
 """Download a copy of a SQLite database into `incoming` and start a log at its position.
 
 When `fetch` returns, the directory is complete, checked and durable. A partial download is kept,
-and resumed if the donor still has the same copy.
+and resumed if the donor still has the same copy, which a *ticket* identifies.
 
 `clone.py` is the donor's side, and lists the steps of the protocol.
 """
@@ -195,7 +195,10 @@ class Download:
         """Open between `begin` and `close`."""
 
     def begin(self, directory: Directory | None) -> None:
-        """Open the file, resuming any earlier download from the same donor."""
+        """Open the file, resuming any earlier download from the same donor.
+
+        Otherwise `directory` is used to empty `incoming` first. An export passes None.
+        """
         note = _note_in(self._path.parent)
         is_known = note is not None and note.donor == self._donor
         if not is_known and directory is not None:
@@ -288,6 +291,7 @@ class Download:
         return reached
 
     def _restart(self) -> None:
+        """Discard the bytes received so far."""
         os.ftruncate(self._fd, 0)
         self.done_bytes = self._synced_bytes = 0
         self._hasher = blake2b(digest_size=DIGEST_BYTES)

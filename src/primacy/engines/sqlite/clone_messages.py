@@ -1,6 +1,7 @@
 """The SQLite engine's messages in the clone protocol. See `docs/contributors/formats/clone.md`.
 
-A receiver requests a copy, resumes one by ticket and offset, or asks for table checksums.
+A receiver requests a copy, resumes one by ticket and offset, or asks for table checksums. The
+*donor* is the node that answers, and a *ticket* is its name for one copy.
 """
 
 import msgspec
@@ -9,7 +10,7 @@ from primacy.engines import clone_wire
 from primacy.replication.log.record import Point
 
 OFFER_BYTES_MAX = 8 << 20
-"""Large, because an offer lists every epoch in the cluster's history."""
+"""The size limit of an offer, which is large because it lists all of the cluster's epochs."""
 
 SUMS_BYTES_MAX = 1 << 20
 

@@ -3,6 +3,9 @@
 Requests are numbered and may be answered in any order. New fields must have defaults, and an
 unknown request is answered with a failure. The only access control is the socket's mode, 0600. See
 `docs/contributors/protocols/control.md`. No I/O.
+
+The tags and some field names on the wire keep their spelling from earlier releases, such as
+`open-doors` for `EnableWrites`.
 """
 
 from enum import Enum
@@ -18,7 +21,7 @@ from primacy.replication.topology import Hop
 from primacy.wire import encode_frame
 
 DAMAGED = "damaged data: "
-"""Begins the last words of a server that cannot start because its files are damaged."""
+"""Begins the last line of output of a server that cannot start because its files are damaged."""
 
 CONTROL_VERSION = 1
 
@@ -120,7 +123,7 @@ class HoldApplier(msgspec.Struct, frozen=True, kw_only=True, tag="hold-applier")
     until: int
     """0 stands for the applied index."""
     for_s: float
-    """When the hold ends by itself, at most 5. With 0 it ends now."""
+    """The seconds until the hold ends by itself, at most 5. With 0 it ends now."""
 
 
 class SetDelay(msgspec.Struct, frozen=True, kw_only=True, tag="set-delay"):

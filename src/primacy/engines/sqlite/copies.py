@@ -31,6 +31,7 @@ HOLD_S = 300.0
 SWEEP_S = 5.0
 
 MARK = ".held"
+"""The suffix of a marker file, whose name is otherwise the ticket."""
 
 
 class Maker(Protocol):
@@ -103,7 +104,10 @@ class Copies:
         return held
 
     async def _make(self, ticket: str, path: Path, bytes_per_s: int) -> Copied:
-        """The ticket must be registered first, or a sweep would take its marker for a leftover."""
+        """Write the marker file, and have the server make the copy.
+
+        The ticket must be registered first, or a sweep would take its marker for a leftover.
+        """
         await asyncio.to_thread(_mark, self._folder, ticket)
         return await self._maker.snapshot(ticket, path, bytes_per_s)
 

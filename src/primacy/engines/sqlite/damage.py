@@ -1,7 +1,7 @@
 """Notices the signs of damage in a SQLite node, and starts its check or reports it at once.
 
-The log's checksums and the files' positions are checks of the node's own. An error that a client's
-statement met is only a reason to check the database.
+A wrong checksum in the log, or a database whose position is not in the log, proves damage and is
+reported at once. An error that a client's statement met is only a reason to check the database.
 """
 
 import re
@@ -18,10 +18,16 @@ from primacy.errors import Corrupt, Rejected
 from primacy.telemetry import Sink
 
 _HINT = re.compile(r"\. [A-Z].*", re.DOTALL)
-"""The server's advice to clone the node, which the cluster follows by itself."""
+"""Matches all but the first sentence of a message.
+
+That is the server's advice to clone the node, which is removed because the cluster follows it by
+itself.
+"""
 
 
 class SqliteDamage(NodeDamage):
+    """Sets `finding`, which the agent reports, or requests a run of `integrity_check`."""
+
     def __init__(self, settings: SqliteSettings, clock: Clock, events: Sink) -> None:
         self._path = path = database_in(settings.layout.data, settings.database)
         super().__init__(
@@ -30,6 +36,7 @@ class SqliteDamage(NodeDamage):
         self._errors = 0
 
     def observe(self, shown: Shown) -> None:
+        """Look for signs of damage in the server's status."""
         if damage := shown.damage or (shown.log_damage and f"its log: {shown.log_damage}"):
             self.finding = damage
         elif shown.damage_errors > self._errors or shown.writes is Writes.BROKEN:
@@ -42,16 +49,21 @@ class SqliteDamage(NodeDamage):
         try:
             yield
         except Rejected as error:
+            # A server that cannot start prints `DAMAGED` before the description of the damage.
             _, is_named, reason = error.what.partition(DAMAGED)
             if is_named or isinstance(error, Corrupt):
                 self.finding = _HINT.sub("", reason) or error.what
             raise
 
     def before_start(self, last_output: str) -> None:
-        """A primary exits when a write meets a damaged page, often before it is observed again."""
+        """Request a check if the previous server's last line of output speaks of damage.
+
+        A primary exits when a write meets a damaged page, often before it is observed again.
+        """
         if "the database file is damaged" in last_output:
             self.request_check(last_output)
 
     def require_database(self) -> None:
+        """Raise `Corrupt` if the database file is missing or empty."""
         if missing := lacks_database(self._path):
             raise Corrupt(missing, hint="The node is copied again.")

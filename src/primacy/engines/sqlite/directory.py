@@ -55,9 +55,12 @@ class Directory(DataDirectory[Mark]):
         self._adopt_database(path)
 
     def _adopt_database(self, path: Path) -> None:
+        """Prepare the database in `incoming`, give it an empty log, and install the directory."""
         if path.exists():
             with closing(open_copy(path)) as copy:
-                copy.execute(f"DROP TABLE IF EXISTS {LOCAL}")  # A position in another log.
+                # This table of primacy's has a position in the log that the data came from.
+                copy.execute(f"DROP TABLE IF EXISTS {LOCAL}")
+        # Opening the database and the log creates whichever is missing, and the position's table.
         Applier(path, StorageSettings()).close()
         Log.open(path.parent / LOG_NAME, limits=LogLimits(), events=ignore).close()
         sync_file(path)

@@ -37,6 +37,8 @@ def _save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) -> Dive
         log, damage = opened_until_damage(settings.layout.data / LOG_NAME)
     except (Corrupt, NotFound):
         return Diverged(is_certain=False)
+    # A `Branch` says where an epoch begins. `parting` returns the first of the cluster's that this
+    # log has passed without following it.
     local_branches = [
         Branch(epoch=each.epoch, node=each.node, first_sequence=each.first) for each in log.spans
     ]
@@ -51,7 +53,7 @@ def _save(
 ) -> Diverged:
     """Save the records from `branch` on, except purged ones.
 
-    Truncation and rewind cannot reach those either.
+    Neither a truncation nor a rewind can reach purged records, so such a node is cloned.
     """
     after = max(branch.first_sequence - 1, log.first.index)
     last = log.end.index
@@ -60,6 +62,7 @@ def _save(
             after = max(first.first_index - 1, log.first.index)  # All parts of a large one.
     ident = f"{settings.node}-{branch.epoch}-{last}"
     message = "" if damage is None else damage.what
+    # `saving` writes the directory, and counts the transactions in its `tally`.
     with beginning(settings.layout.diverged / ident, log, after=after) as saving:
         try:
             while saving.after < last:

@@ -20,7 +20,11 @@ A server counts as hung if it or its disk does not respond within `health_s`, or
 its last writes is in doubt. `observe` returns within that time in any case. `cluster/idleness.py`
 has the longer intervals at which an idle cluster is observed.
 
-Call one command at a time; `observe`, `beat`, `write_marker` and `kill` may be called at any time.
+`_seals` is the node's durable state (`engines/seals.py`), whose fields are its `notes`. It records
+each epoch before the server acts in it. `shown` is the server's status.
+
+Call one command at a
+time; `observe`, `beat`, `write_marker` and `kill` may be called at any time.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
@@ -92,6 +96,7 @@ class SqliteEngine(ReleasedNames):
         self._clock = clock
         self._events = events
         self.before_epoch: Callable[[Epoch], Awaitable[None]] | None = None
+        """If set, it is awaited before this node begins an epoch as the primary."""
         self._directory = Directory(
             settings.layout,
             cluster=settings.cluster,
@@ -160,6 +165,7 @@ class SqliteEngine(ReleasedNames):
         return replace(seen, is_disk_full=self._directory.is_full(full_bytes=full_bytes))
 
     async def _observe_once(self) -> Observation:
+        """Read the server's status, and save whether its database is *unfit* for its log."""
         shown = await self._server.shown()
         if shown.delay_s and (delay_s := self._settings.delay_s) not in (0, shown.delay_s):
             await self._client.do(control.SetDelay(delay_s=delay_s), within_s=self._timing.health_s)
@@ -208,6 +214,7 @@ class SqliteEngine(ReleasedNames):
 
     async def _cut(self, found: Diverged) -> None:
         """Truncate the diverged records, unless some are applied and need a rewind or a clone."""
+        # Record first that the log may be incomplete, so that the node cannot return as primary.
         self._seals.cut()
         is_cut = await cut_unapplied(self._settings, found)
         if is_cut:
@@ -323,9 +330,10 @@ class SqliteEngine(ReleasedNames):
         self._settings.check_peer(primary)
         self._seals.check_not_refused(epoch)
         rewind = await self._rewinder.prepare(found)
+        # From here until `mark_repaired`, an interruption leaves the node to be cloned.
         self._seals.mark_rewinding(epoch)
         await self._rewinder.reverse(rewind)
-        self._seals.reset_to(rewind.current_position)
+        self._seals.reset_to(rewind.current_position)  # The log's new end.
         await self._rewinder.compare(rewind, primary, epoch)
         self._seals.mark_repaired()
         self._emit("rewound", count=found.count, tables=len(rewind.tables))
@@ -407,7 +415,10 @@ class SqliteEngine(ReleasedNames):
         await self._server.do(control.SetAcks(acks=acks, ack_on=ack_on, may_release=may_release))
 
     async def set_ack_on(self, ack_on: AckOn) -> None:
-        """This may release commits, since either setting satisfies the durability record."""
+        """Set when an acknowledgement counts.
+
+        This may release waiting commits, since either setting satisfies the durability record.
+        """
         acks = (await self._server.shown()).acks
         await self._server.do(control.SetAcks(acks=acks, ack_on=ack_on, may_release=True))
 
@@ -503,7 +514,7 @@ class SqliteEngine(ReleasedNames):
         return None if mark is None else mark.incarnation
 
     async def _bind_notes(self) -> None:
-        """Record a new incarnation together with the end of its log.
+        """If the data has a new incarnation, reset the durable state and record the log's end.
 
         A clone must not be mistaken for an empty database if the agent died before recording it.
         """
@@ -528,6 +539,7 @@ class SqliteEngine(ReleasedNames):
         return observation(shown, known)
 
     def _silent(self, state: ServerState, reason: str) -> Observation:
+        """Describe a stopped or hung server from the node's durable state."""
         return of_a_silent_server(
             self._seals.notes,
             state,

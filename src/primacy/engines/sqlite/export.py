@@ -36,11 +36,15 @@ async def export_database(
     *,
     keep_site: bool = False,
 ) -> str:
-    """Replace `target` atomically, and return the GTID set that the copy contains."""
+    """Replace `target` atomically, and return the GTID set that the copy contains.
+
+    `donor` is the node to copy. `keep_site` is as for `make_plain`.
+    """
     with tempfile.TemporaryDirectory(prefix=".export-", dir=target.parent) as scratch:
         copy = Path(scratch) / "copy"
         with closing(Download(copy, donor)) as download:
-            download.begin(None)
+            download.begin(None)  # There is no node's directory to clear.
+            # The request is made under a name that no node can have.
             await receive_copy(replace(settings, node=EXPORTER), donor, download, progress)
         await to_its_end(partial(make_plain, copy, keep_site=keep_site))
         copy.replace(target)

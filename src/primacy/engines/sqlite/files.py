@@ -36,7 +36,7 @@ class OnDisk(NamedTuple):
     unfit: str = ""
     """Why the database is unusable, or ""."""
     damage: str = ""
-    """The same, if the cause is in the files."""
+    """Equal to `unfit` if the cause is damage to the files, and otherwise ""."""
 
 
 async def on_disk(settings: SqliteSettings) -> OnDisk:
@@ -45,7 +45,7 @@ async def on_disk(settings: SqliteSettings) -> OnDisk:
 
 
 async def cut_unapplied(settings: SqliteSettings, found: Diverged) -> bool:
-    """Truncate the log where it diverges. The caller must have persisted `is_cut` first.
+    """Truncate the log where it diverges, once the caller has recorded that with `Seals.cut`.
 
     Returns False, changing nothing, if diverged records are applied or the common point is purged.
     """

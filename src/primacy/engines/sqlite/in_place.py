@@ -18,10 +18,12 @@ class InPlaceRestorer(SqliteRestorer):
     """Keeps the results of idempotent requests, because the same clients will reconnect."""
 
     def _finish(self, output: Path) -> None:
+        """Remove primacy's tables from the restored file, except the one with those results."""
         make_plain(output, keep=[f"{OWN}requests"])
 
 
 def is_shard(settings: SqliteSettings) -> bool:
+    """Whether the database is a shard, which shows in its table with the shard map's version."""
     path = database_in(settings.layout.data, settings.database)
     try:
         with closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as database:

@@ -59,6 +59,7 @@ class Lifecycle:
 
     def check_startable(self) -> None:
         state, reason = self._directory.state()
+        # For a directory, STOPPED means that it holds this node's data.
         if state is not ServerState.STOPPED:
             raise Conflict(
                 f"there is nothing to start: {reason}", hint="`initialise` or `clone` it first."
@@ -71,6 +72,7 @@ class Lifecycle:
             if not self._process.is_alive():
                 await self._launch()
                 if (guarded := self._process.guarded) is not None:
+                    # Record this release's feature level, since the server may outlive the agent.
                     declare_process(self._settings.layout.pid_file, guarded.database.name.pid)
             self._write_pid()
             await self._process.ready(
@@ -86,8 +88,10 @@ class Lifecycle:
     async def _launch(self) -> None:
         self._client.forget()
         starts = self._seals.notes.starts + 1
+        # Count the start in the node's durable state. The new server follows no epoch yet.
         self._seals.note(starts=starts, following_epoch=Epoch(0))
         await to_its_end(self._prepare)
+        # This sets TMPDIR if the usual temporary directories are read-only.
         temporary = await to_its_end(spare_variables, self._settings.layout.root)
         await self._process.start(
             [sys.executable, "-P", "-m", PROGRAM, str(self._settings.layout.spec)],
@@ -207,6 +211,7 @@ def _chown_files(settings: SqliteSettings, account: Account) -> None:
         if path is not None and path.exists():
             os.chown(path, *account.owner)
     layout.secrets.chmod(0o711)
+    # Only the group changes.
     os.chown(layout.run, -1, account.gid)
     layout.run.chmod(0o1775)  # The server may add its socket, but not replace the agent's files.
     layout.control.unlink(missing_ok=True)

@@ -30,6 +30,7 @@ class LocalServer:
         self._incarnation = incarnation
 
     async def shown(self) -> Shown:
+        """Return the server's status."""
         return await self._client.observe(within_s=self._timing.health_s)
 
     async def do(self, request: control.Request, *, within_s: float = 0.0) -> int:
@@ -45,7 +46,10 @@ class LocalServer:
         upstream: NodeId | None = None,
         apply_until: int = 0,
     ) -> None:
-        """Replicate from `upstream`, or by default from `primary`, which must be a data node."""
+        """Replicate from `upstream`, or by default from `primary`, which must be a data node.
+
+        If `apply_until` is not 0, no record after that index is applied.
+        """
         self._settings.check_peer(primary)
         incarnation = self._incarnation()
         if incarnation is None:
@@ -73,15 +77,19 @@ class LocalServer:
         return (await self.shown()).role is RoleNow.PRIMARY
 
     async def rewind(self, to: int) -> None:
+        """Undo the transactions after the index `to`."""
         await self._client.do(control.Rewind(to=to), within_s=COPY_S)
 
     async def table_sums(self, tables: Sequence[str], at: int = 0) -> Sums:
+        """Return the tables' checksums. If `at` is not 0, it must be the applied index."""
         request = control.TableSums(tables=tuple(tables), at=at)
         return await self._client.sums(request, within_s=COPY_S)
 
     async def snapshot(self, name: str, path: Path, bytes_per_s: int) -> Copied:
+        """Copy the database to `path`, and retain the log after it under `name`."""
         request = control.Snapshot(name=name, path=str(path), bytes_per_s=bytes_per_s)
         return await self._client.copied(request, within_s=COPY_S)
 
     async def release(self, name: str) -> None:
+        """Release the log that `snapshot` has retained under `name`."""
         await self.do(control.Release(name=name))

@@ -56,7 +56,7 @@ def unfit(shown: Shown, notes: NodeState) -> str:
 
 
 def applied_as_far_as_known(notes: NodeState, received: Position, applied: Position) -> Position:
-    """Never report unusable data as fully applied, whatever its position row says."""
+    """Return the applied position, or `ORIGIN` if unfit data would count as fully applied."""
     return ORIGIN if notes.unfit and applied >= received else applied
 
 

@@ -34,6 +34,7 @@ class Account(msgspec.Struct, frozen=True):
     uid: int
     gid: int
     needs_search: bool = False
+    """The server keeps CAP_DAC_READ_SEARCH, to pass a directory that it may not enter."""
 
     @property
     def owner(self) -> tuple[int, int]:
@@ -83,6 +84,7 @@ def drop_privileges(account: Account, page: Path) -> None:
     os.setresgid(account.gid, account.gid, account.gid)
     os.setresuid(account.uid, account.uid, account.uid)
     if account.needs_search:
+        # The first two of the six words are the effective and the permitted capabilities.
         _check(_LIBC.capset(_header(), (ctypes.c_uint32 * 6)(_DAC_READ_SEARCH, _DAC_READ_SEARCH)))
     _check(_LIBC.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
     # Fencing needs the server to die with its guard, and changing users has cleared that signal.
@@ -114,12 +116,14 @@ def _is_mapped(uid: int) -> bool:
 
 
 def _capabilities() -> int:
+    """Return the first 32 bits of this process's effective capabilities."""
     data = (ctypes.c_uint32 * 6)()
     _check(_LIBC.capget(_header(), data))
     return int(data[0])
 
 
 def _header() -> object:
+    """Return the header for `capget` and `capset`. The process ID 0 means this process."""
     return (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0)
 
 

@@ -30,7 +30,10 @@ _EXCLUDED_TABLES = ("_primacy_", "pragma_", "dbstat")
 _EXCLUDED_FUNCTIONS = frozenset(
     {"changes", "total_changes", "last_insert_rowid", "format", "printf"}
 )
-"""The last two may return NULL instead of failing when they reach the length limit."""
+"""The first three depend on the client's connection.
+
+The last two may return NULL instead of failing when they reach the length limit.
+"""
 
 
 class Query(msgspec.Struct, gc=False):
@@ -39,8 +42,9 @@ class Query(msgspec.Struct, gc=False):
     columns: list[str] = []
     types: list[str | None] = []
     rows_max: int = 0
-    """Zero until it has been inspected."""
+    """A result must have fewer rows than this. It is 0 until the query has been inspected."""
     skips: int = 0
+    """The number of executions to leave to the caller before the query is tried here again."""
 
 
 class QuickReader:
@@ -57,6 +61,7 @@ class QuickReader:
         self._values_max = values_max
         self._queries: dict[str, Query] = {}
         self._until_s = 0.0
+        # The authorizer sets `_was_prepared`, because SQLite calls it only while it prepares.
         self._was_prepared = self._is_own_query = False
         with closing(apsw.Connection(":memory:")) as plain:  # Added functions have no time bound.
             listing = "SELECT name, builtin FROM pragma_function_list"
@@ -131,6 +136,7 @@ class QuickReader:
             return False
 
         cursor = self._connection.cursor()
+        # The tracer sees the prepared statement, and stops it from running by returning False.
         cursor.exec_trace = note
         try:
             cursor.execute(sql, parameters)

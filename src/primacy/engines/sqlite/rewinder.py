@@ -1,8 +1,9 @@
 """Rewinds a former SQLite primary and verifies the result, to avoid a full clone.
 
-The node is marked as unverified, undoes its diverged transactions, and follows the primary to a
-common position without acknowledging. The mark is removed if the affected tables then have the
-primary's checksums. A node that still has the mark is cloned.
+The engine calls `prepare`, `reverse` and `compare` in turn. The node is marked as unverified,
+undoes its diverged transactions, and follows the primary to a common position without
+acknowledging. The mark is removed if the affected tables then have the primary's checksums. A node
+that still has the mark is cloned.
 """
 
 import asyncio
@@ -33,7 +34,10 @@ LOST = (Receiving.DIVERGED, Receiving.PURGED)
 
 
 class RewindActions(Protocol):
-    """The operations that a rewind needs from the local server."""
+    """The operations that a rewind needs from the local server.
+
+    `rest` stops replication, `shown` returns the server's status, and `table_sums` its checksums.
+    """
 
     async def rest(self) -> int: ...
 
@@ -70,9 +74,8 @@ class Rewinder:
         """Stop replication and plan the rewind. Raises `Conflict` if it is not possible."""
         await self._actions.rest()
         rewind = await asyncio.to_thread(self._read, found)
-        await self._actions.table_sums(
-            rewind.tables
-        )  # Fail early if they are too large to compare.
+        # Fail early if the tables are too large to compare.
+        await self._actions.table_sums(rewind.tables)
         return rewind
 
     async def reverse(self, rewind: Rewind) -> None:
@@ -112,6 +115,7 @@ class Rewinder:
         await self._actions.follow(primary, epoch)
 
     async def _reach(self, at: int) -> None:
+        """Wait until the record at index `at` is applied. Raises if replication fails or stalls."""
         reached, advanced_s = 0, self._clock.now_s()
         while True:
             shown = await self._actions.shown()

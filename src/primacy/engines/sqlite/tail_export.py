@@ -55,7 +55,7 @@ def beginning(folder: Path, log: LogReader, *, after: int) -> Iterator["TailExpo
 
 
 class TailExport:
-    """An export in progress."""
+    """An export in progress, from the log `source` to the new log `kept` and the file `sql`."""
 
     def __init__(
         self, folder: Path, source: LogReader, *, after: int, kept: Log, sql: TextIO
@@ -81,7 +81,7 @@ class TailExport:
             self._kept.append_received(data[:size_bytes])
 
     def end(self, message: str) -> None:
-        """Sync and install the files. The argument is the reason if the export ended early."""
+        """Sync and install the files. `message` says why the export ended early, or is empty."""
         if message:
             self._sql.write(f"\n-- It could not be read any further: {_one_line(message)}\n")
         self._sql.flush()
@@ -108,6 +108,7 @@ class TailExport:
 
 
 def _named(log: LogReader, point: Point) -> str:
+    """Name a point by its GTID, for the heading of the SQL file."""
     return str(log.gtid_of(point.index)) if point.index else "its beginning"
 
 

@@ -62,7 +62,11 @@ class TailSummary:
         return is_own
 
     def _add_part(self, header: Header, payload: bytes) -> None:
-        """Only the last part counts as a transaction: without it, the others have no effect."""
+        """Count one part of a large transaction.
+
+        All but the last part count as internal records, because they have no effect without it.
+        """
+        # `run` is the range of indexes that all parts of the transaction occupy.
         run = run_of(header, payload)
         if header.index == run[0]:
             self._part_tables.clear()

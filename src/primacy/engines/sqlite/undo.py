@@ -28,6 +28,7 @@ def rewind(log: Log, settings: StorageSettings, *, database_path: Path, to: int)
     """
     with closing(Applier(database_path, settings)) as applier:
         reached = applier.position.index
+        # First remove the records that were never applied, and so need no undoing.
         log.cut(max(reached, to))
         if reached > to:
             point = log.point(to)
@@ -38,12 +39,14 @@ def rewind(log: Log, settings: StorageSettings, *, database_path: Path, to: int)
                     hint="Clone the node.",
                 )
             applier.rewind(_tail(log, after=to), to=point)
+            # The database must be durable before the records that it no longer has are removed.
             sync_commits(database_path)
             log.cut(to)
     return log.end
 
 
 def _tail(log: Log, *, after: int) -> list[tuple[Header, bytes]]:
+    """Read all records after the index `after`, each as its header and its payload."""
     records: list[tuple[Header, bytes]] = []
     size_bytes = 0
     while after < log.end.index:

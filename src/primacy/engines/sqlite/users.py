@@ -15,12 +15,14 @@ from primacy.textfile import read_stream
 
 USERS_BYTES_MAX = 1 << 20
 CHANGES_FILE = "secrets/users.json"
-"""Below the node's state directory."""
+"""The file with the changes, relative to the node's state directory."""
 OUTDATED_FILE = "users-outdated"
-"""In the state directory, from the agent's start until it has read the users from the store."""
+"""A file in the state directory, from the agent's start until it has read the store's users."""
 
 
 class UserEntry(msgspec.Struct, frozen=True):
+    """A user as the file of changes has it, with the SCRAM verifiers as text."""
+
     verifier: str
     is_read_only: bool = False
     old_verifier: str = ""
@@ -52,7 +54,10 @@ def users_in(path: Path) -> dict[str, Verifier]:
 
 
 def mark_users_outdated(state_dir: Path) -> None:
-    """A user may have been removed while the node was away, or its files may be an older copy."""
+    """Keep the server from accepting passwords until the agent has read the users from the store.
+
+    A user may have been removed while the node was away, or its files may be an older copy.
+    """
     with suppress(OSError):  # A node whose disk is full or read-only must still start.
         (state_dir / OUTDATED_FILE).touch()
 
@@ -65,6 +70,7 @@ def read_changes(path: Path) -> UserChanges:
 
 
 def merged(from_file: dict[str, Verifier], changes: UserChanges) -> dict[str, User]:
+    """Return the users of the users file with the changes applied."""
     users = {name: User(each) for name, each in from_file.items() if name not in changes.users}
     for name, entry in changes.users.items():
         if entry is not None and (verifier := parse_verifier(entry.verifier)):
@@ -86,7 +92,9 @@ class UserTable:
 
     def reload(self) -> bool:
         """Read the changes if their file was replaced, and return whether it was."""
-        if self._path is not None and not self.is_current:  # First, as the agent removes it last.
+        # Look for the marker before reading the changes, because the agent removes it after it has
+        # written them.
+        if self._path is not None and not self.is_current:
             self.is_current = not (self._path.parent.parent / OUTDATED_FILE).exists()
         if self._path is None or not self._path.exists():
             return False

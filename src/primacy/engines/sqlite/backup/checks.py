@@ -18,7 +18,8 @@ from primacy.engines.sqlite.storage.images import quoted
 from primacy.errors import Corrupt
 
 _ALL_MESSAGES = (1 << 31) - 1
-"""One outdated index gives a message for each row, which must not hide the next index."""
+"""No limit on the messages. One outdated index gives one for each row, and would hide the next."""
+# Takes the index's name from a message such as `row 7 missing from index by_email`.
 _INDEX = re.compile(
     r"(?:row \d+ (?:missing from|values differ from)|wrong # of entries in|non-unique entry in)"
     r" index (.*)",
@@ -35,7 +36,7 @@ def find_faults(database: apsw.Connection) -> list[Fault]:
     database.execute("BEGIN")
     ordinary = ordinary_indexes(database)
     faults: dict[tuple[str, ...], Fault] = {}
-    others: dict[str, None] = {}
+    others: dict[str, None] = {}  # The remaining messages, as an ordered set.
     for (message,) in database.execute(f"PRAGMA integrity_check({_ALL_MESSAGES})"):
         if message.startswith(STRUCTURE):
             first = message.removeprefix(STRUCTURE).strip().partition("\n")[0]
@@ -51,6 +52,7 @@ def find_faults(database: apsw.Connection) -> list[Fault]:
                 faults[name,] = Fault((name,), text, repair, is_advice=name not in ordinary)
         elif message != "ok":
             others[message] = None
+    # Check each virtual table alone, to learn which of the remaining messages are about it.
     for name, sql in list(database.execute(_VIRTUAL_TABLES)) if others else ():
         messages = [each for (each,) in database.execute(f"PRAGMA integrity_check({quoted(name)})")]
         if messages != ["ok"]:

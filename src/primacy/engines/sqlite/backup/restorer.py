@@ -59,6 +59,7 @@ STATEMENTS_MAX = 10_000
 _LIMITS = LogLimits(file_bytes=16 << 20, cache_bytes=4 << 20)
 _VERBS = {images.Insert: "INSERT INTO", images.Update: "UPDATE", images.Delete: "DELETE FROM"}
 _FINISHING = "finishing"
+"""A file beside the output, written before primacy's tables and the position are removed."""
 _ERRORS_OF_HOST = (apsw.IOError, apsw.FullError, apsw.NoMemError, apsw.CantOpenError)
 _NEEDS_FUNCTION = re.compile(r"unknown function|no such (function|collation|module|tokenizer)")
 _HINT = "If the schema uses sqlite.functions or sqlite.extensions, add the cluster's --config."
@@ -77,7 +78,7 @@ class SqliteRestorer:
         base.copy(output, 0, base.size_bytes)
 
     def can_continue(self, output: Path) -> bool:
-        """The file records its position with every commit, until it is made a plain file."""
+        """Whether the file still has its position, from which an interrupted replay continues."""
         return not (output.parent / _FINISHING).exists()
 
     def replay(
@@ -125,6 +126,7 @@ class SqliteRestorer:
         return nullcontext(output)
 
     def _finish(self, output: Path) -> None:
+        """Remove primacy's tables, except those that a linked site or a shard needs."""
         make_plain(output, keep_site=True, keep_shard=True)
 
     def check(self, output: Path, report: Report) -> Checked:
@@ -144,7 +146,11 @@ class SqliteRestorer:
         return Checked(f"{count} table{'s' if count != 1 else ''} {outcome}", faults)
 
     def _failure(self, what: str, error: BaseException) -> PrimacyError:
-        """Blame the backup only for what neither this host nor a missing function explains."""
+        """Return the error for a failed replay or check.
+
+        It is `Corrupt`, which blames the backup, only if neither this host nor a missing function
+        explains the failure.
+        """
         causes = (error, error.__cause__)
         if any(isinstance(each, _ERRORS_OF_HOST) for each in causes):
             return Unavailable(what, hint="Check the disk and the free memory of this host.")
@@ -186,7 +192,11 @@ def _apply(applier: Applier, log: Log, batch: bytes) -> LogPoint | None:
 
 
 def _from_first_record(info: BaseInfo, chunks: Iterator[Chunk]) -> tuple[BaseInfo, Iterator[Chunk]]:
-    """If the log begins before the base backup, let its first record stand in for that."""
+    """Return a starting point for listing, and the chunks again.
+
+    A scratch log needs a point to begin at. That is normally the base backup's, but if the chunks
+    begin earlier, their first record stands in for it.
+    """
     if (first := next(chunks, None)) is None:
         return info, chunks
     data = first.data.read()
@@ -210,6 +220,7 @@ def _prepared(path: Path) -> set[str]:
 
 @contextmanager
 def _scratch_log(info: BaseInfo, parent: Path) -> Iterator[Log]:
+    """Yield an empty temporary log that begins at the base backup's position."""
     start = Point(info.position.epoch, info.position.sequence, int(info.details["chain"]))
     gtids = GtidSet.parse(info.details["gtids"])
     with (
@@ -220,6 +231,7 @@ def _scratch_log(info: BaseInfo, parent: Path) -> Iterator[Log]:
 
 
 def _records(chunks: Iterator[Chunk], after: int, target: Target) -> Iterator[bytes]:
+    """Yield the encoded records after the index `after`, up to the target."""
     last = math.inf if target.sequence is None else target.sequence
     for chunk in chunks:
         data = chunk.data.read()
@@ -252,7 +264,7 @@ def _statements(transaction: Transaction) -> tuple[str, ...]:
                 tables = step.maps
                 rows.update(f"{_VERBS[type(row)]} {tables[row.table].name}" for row in step.rows)
             elif isinstance(step, images.Ddl | images.Statement) and len(rows) < STATEMENTS_MAX:
-                rows[step.sql] += 0
+                rows[step.sql] += 0  # List it without a count of rows.
     return tuple(
         f"{text} ({count} row{'s' if count != 1 else ''})" if count else text
         for text, count in rows.items()

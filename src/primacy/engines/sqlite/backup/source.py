@@ -62,7 +62,11 @@ class SqliteSource:
         self._copier = LogCopier(self._log)
 
     def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
-        """Copy locally first, because the WAL cannot be reset while the database is being read."""
+        """Write a checked copy of the database file.
+
+        It is copied to `scratch` first, because the WAL cannot be reset while the database is being
+        read, and `out` may be slow.
+        """
         del archived
         copy = scratch / "copy"
         try:
@@ -84,6 +88,7 @@ class SqliteSource:
         """Do nothing, because `write_base` creates files only in the scratch directory."""
 
     def _copy(self, into: Path) -> Point:
+        """Copy one snapshot of the database, and return the log position that is stored in it."""
         path = database_in(self._settings.layout.data, self._settings.database)
         into.touch(mode=0o600)
         with closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as source:
@@ -101,8 +106,12 @@ class SqliteSource:
         return point
 
     def acknowledged(self) -> Position:
-        """A primary commits a transaction to its file only once it is acknowledged."""
+        """Return the primary's applied position, or that of its epoch's first record if later.
+
+        A primary commits a transaction to its file only once it is acknowledged.
+        """
         status = self._status()
+        # `row` is the index of the epoch's first record, or 0 until that is durable.
         if status.role is not RoleNow.PRIMARY or not status.row:
             raise Unavailable(f"{status.node} is not the primary", hint="Archiving resumes.")
         return max(status.applied.position, Position(status.epoch, status.row))
@@ -147,6 +156,7 @@ class SqliteSource:
         hold_for_archive(self._log, None if after is None else after.sequence)
 
     def _spans(self) -> list[Span]:
+        """Return the primary and first index of each epoch, from the server's GTID set."""
         status = self._status()
         return spans_of(GtidSet.parse(status.position_text), last=status.durable.index)
 

@@ -23,10 +23,12 @@ _PARTS: dict[str, Callable[[datetime], int]] = {
     "iso_year": lambda moment: moment.isocalendar()[0],
     "week": lambda moment: moment.isocalendar()[1],
     "iso_week_day": datetime.isoweekday,
-    "week_day": lambda moment: int(f"{moment:%w}") + 1,
+    "week_day": lambda moment: int(f"{moment:%w}") + 1,  # Sunday is 1.
 }
 _OPERATORS = {"+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.truediv}
+# Splits a zone such as `UTC+05:30` or `+0530` into a name, a sign, hours and minutes.
 _OFFSET = re.compile(r"(.*)([+-])(\d\d|\d(?=:)):?(\d\d)?")
+# The parts of a text such as `2024-05-17 09:30:00`.
 _DATE = slice(10)
 _TIME = slice(11, None)
 _WHOLE = slice(None)
@@ -80,6 +82,7 @@ def _difference(left: Any, right: Any) -> int | None:
 
 
 def _operand(value: Any) -> Any:
+    """Convert an integer to a duration, and text to a date or a timestamp."""
     if isinstance(value, int):
         return value * _MICROSECOND
     moment = _parse(value)

@@ -15,6 +15,7 @@ MATCH_WITHIN_S = 1.0
 
 @lru_cache(maxsize=64)
 def _compile(pattern: str) -> Any:
+    """Compile a pattern, unless that would take too much time or memory."""
     import regex  # Unlike `re`, it has a timeout and lets the server's other threads run.
 
     parse = re._parser.parse  # type: ignore[attr-defined]  # noqa: SLF001 - no public equivalent.
@@ -24,7 +25,10 @@ def _compile(pattern: str) -> Any:
 
 
 def _unrolled_size(node: Any) -> int:
-    """`regex` compiles `x{1000}` into a thousand copies of `x`."""
+    """Return the size of a parsed pattern once it is compiled.
+
+    `regex` compiles `x{1000}` into a thousand copies of `x`.
+    """
     match getattr(node, "data", node):
         case (operation, (int(minimum), _, repeated)) if "REPEAT" in str(operation):
             return max(1, minimum) * _unrolled_size(repeated)
@@ -45,6 +49,7 @@ def _repeat(text: str, count: int) -> str:
 
 
 def _padding(text: str, length: int, fill: str) -> str:
+    """Return as much of `fill`, repeated, as `text` lacks of `length`."""
     missing = max(0, length - len(text))
     return _repeat(fill, missing // max(1, len(fill)) + 1)[:missing]
 

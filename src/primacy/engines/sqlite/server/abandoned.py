@@ -1,5 +1,8 @@
 """Ends the sessions that a client has given up, and waits until their last writes are decided.
 
+A client that has lost its connection cannot tell whether its last write will still commit. On a new
+connection it asks the server to *settle* the old session, and can then look for the write.
+
 A session is known from its login until it has ended and the writer has answered its last request.
 One that is not known can therefore commit nothing any more. Call it from the event loop.
 """
@@ -11,13 +14,16 @@ from primacy.errors import Unavailable
 
 
 class OpenSessions:
-    """Each is named by the nonce of its greeting, which only its own client has seen."""
+    """The known sessions.
+
+    Each is named by the nonce of its greeting, which only its client has seen.
+    """
 
     def __init__(self) -> None:
         self._open: dict[bytes, tuple[Callable[[], None], asyncio.Event]] = {}
 
     def add(self, nonce: bytes, end: Callable[[], None]) -> None:
-        """`end` must lead to `remove`, at once or when the writer has answered."""
+        """Register a session. Calling `end` must lead to `remove`, once the writer has answered."""
         self._open[nonce] = end, asyncio.Event()
 
     def remove(self, nonce: bytes) -> None:
@@ -25,7 +31,10 @@ class OpenSessions:
             found[1].set()
 
     async def settle(self, nonces: Iterable[bytes], *, within_s: float) -> None:
-        """Raises `Unavailable` if a write is still undecided after `within_s`."""
+        """End these sessions, and wait until they are removed. Unknown ones are ignored.
+
+        Raises `Unavailable` if a write is still undecided after `within_s`.
+        """
         sessions = [self._open[each] for each in set(nonces) if each in self._open]
         for end, _ in sessions:
             end()

@@ -53,6 +53,7 @@ class ClientCalls:
         self._answers: SimpleQueue[Return | Exception] = SimpleQueue()
         """Passes the client's answer, or the reason for an abort, to the blocked thread."""
         self._awaited = 0
+        """The serial number of the call whose answer is awaited, or 0."""
         self._sent_s = self._waited_s = 0.0
         self._batch: list[Invocation] = []
         self._batch_bytes = 0
@@ -65,6 +66,7 @@ class ClientCalls:
         return self._waited_s + (self._clock.now_s() - self._sent_s if self._awaited else 0.0)
 
     def on_return(self, answer: Return) -> None:
+        """Pass the client's answer to the blocked thread, unless it is for an earlier call."""
         if self._awaited and answer.serial == self._awaited:
             self._waited_s = self.waited_s
             self._awaited = 0
@@ -77,6 +79,7 @@ class ClientCalls:
             self._answers.put(reason)
 
     def invoke(self, invocation: Invocation) -> Value:
+        """Call a client's function and return its result. An aggregate's step returns None."""
         if invocation.method == "call" and self.functions[invocation.function].is_deterministic:
             return self._invoke_once(invocation)
         self._batch.append(invocation)
@@ -87,6 +90,7 @@ class ClientCalls:
         return self._flush()
 
     def _invoke_once(self, invocation: Invocation) -> Value:
+        """Call a deterministic function, unless its result for these arguments is remembered."""
         key = msgspec.msgpack.encode(invocation)  # Unlike a tuple, it tells 1 from 1.0.
         if key in self._remembered:
             return self._remembered[key]

@@ -38,8 +38,9 @@ class ClientState:
         """`version` is that of the client's protocol."""
         self.state = self._reported = ConnectionState()
         self.temporary = EMPTY
+        """An image of the client's temporary database."""
         self.calls: ClientCalls | None = None
-        """Those of the latest request."""
+        """The calls to the client's functions that the latest request makes, if it has any."""
         self._server = server
         self._clock = clock
         self._send_call = send_call
@@ -47,8 +48,10 @@ class ClientState:
         self._serials = count(1)
         self._data_version = 0
         self._commits_seen = -1
+        """The server's count of commits that `_data_version` reflects, with this client's own."""
 
     def on_request(self, run: Run, *, is_in_transaction: bool) -> None:
+        """Take over the functions and the state that the driver has sent with a request."""
         self.calls = None
         if run.functions:
             self.calls = ClientCalls(run.functions, self._send_call, self._serials, self._clock)
@@ -62,6 +65,7 @@ class ClientState:
         """Give a job what the writer needs to act as the client's own connection."""
         job.state = self.state
         job.data_version = self.data_version
+        # COMMIT, ROLLBACK and the directives of sharding run none of the client's SQL.
         if type(job.request) is not Run or job.directive:
             return
         if self.calls is not None or self.temporary is not EMPTY:
@@ -107,6 +111,7 @@ class ClientState:
         return self._data_version
 
     def leave(self) -> None:
+        """Drop the temporary database and abort any function call, as the session has ended."""
         self.temporary = EMPTY
         if self.calls is not None:
             self.calls.abort(cancelled())

@@ -57,12 +57,15 @@ QUICK_BYTES_MAX = 256 << 10
 
 
 class State(Enum):
+    """Whether the pipeline takes writes, and why not if it has ended."""
+
     TAKING = "taking"
     CLOSED = "closed"
     """The primary was demoted, or the process is stopping."""
     IN_DOUBT = "in doubt"
     """Transactions were logged, but this node cannot determine their outcome."""
     BROKEN = "broken"
+    """The disk has failed or the file is damaged, and the process exits."""
 
 
 class InDoubt(OutcomeUnknown):
@@ -137,10 +140,14 @@ class Committer:
                     job.calls.abort(cancelled())
 
     async def call(self, work: Callable[[], T], *, is_quick: bool) -> T:
-        """Run it at once, or in the writer's thread. A hand-off costs more than a small write."""
+        """Run `work` on the event loop if `is_quick`, and otherwise in the writer's thread.
+
+        A hand-off to the thread costs more than a small write.
+        """
         return work() if is_quick else await self.worker.run(work)
 
     async def begin(self) -> None:
+        """Open a group's transaction, in the writer's thread if that has to wait."""
         if not self.writer.try_begin():
             await self.worker.run(self.writer.begin)
 
@@ -161,7 +168,10 @@ class Committer:
         await self._commit([entry], waits=waits, is_quick=True)
 
     async def commit_changes(self, changes: Sequence[Change], *, is_quick: bool) -> None:
-        """After `DiskFull` nothing was logged. After any other error the outcome is unknown."""
+        """Log and commit a group's changes, after the required acknowledgements.
+
+        After `DiskFull` nothing was logged. After any other error the outcome is unknown.
+        """
         now_us = self._now_us()
         entries = [Entry(c.kind, c.payload, c.schema_hash, now_us) for c in changes if not c.parts]
         if len(entries) == len(changes):
@@ -194,9 +204,10 @@ class Committer:
                 raise Unavailable(error.what, hint=error.hint) from error
             await self.worker.run(log.sync)
             raise
-        await self._commit([], waits=True, is_quick=False)
+        await self._commit([], waits=True, is_quick=False)  # All records are appended.
 
     async def _commit(self, entries: Sequence[Entry], *, waits: bool, is_quick: bool) -> None:
+        """Take steps 1 to 4. Without `waits`, acknowledgements and the lease are not checked."""
         log = self._log
         outside = self.outside
         after = self._log.end.index

@@ -2,6 +2,9 @@
 
 Every request gets a reply. One that does not fit the current role fails with `Conflict` and changes
 nothing. A request runs to completion even if the agent disconnects.
+
+`engines/sqlite/control.py` describes each request. `Roles.lead()` returns the primary role, and
+raises `Conflict` if the server is not the primary.
 """
 
 import asyncio
@@ -74,6 +77,7 @@ class ControlHandler:
             )
 
     async def _done(self, request: Request) -> Reply:
+        """Carry out a request and return its reply."""
         match request:
             case control.Observe():
                 return self._showing.shown()
@@ -97,6 +101,7 @@ class ControlHandler:
     async def _move(
         self, request: control.Rest | control.Drain | control.Cut | control.Rewind
     ) -> Done:
+        """Stop replication, or change how far the log or the database goes."""
         roles = self._roles
         match request:
             case control.Rest():

@@ -73,6 +73,7 @@ class ControlListener:
         self, path: Path, handler: ControlHandler, *, on_broken: Callable[[str], None], events: Sink
     ) -> None:
         self.lines: set[_Connection] = set()
+        """The open connections."""
         self._path = path
         self._handler = handler
         self._on_broken = on_broken
@@ -81,6 +82,7 @@ class ControlListener:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def take(self, line: _Connection, number: int, request: Request) -> None:
+        """Start a task that answers a request on the connection `line`, unless too many run."""
         if len(self._tasks) >= REQUESTS_MAX:
             what = f"{len(self._tasks)} requests are under way, which is the limit"
             line.reply(number, Failed(ErrorBranch.UNAVAILABLE, what, "Wait for their answers."))
@@ -90,6 +92,7 @@ class ControlListener:
         task.add_done_callback(self._on_done)
 
     def note(self, name: str, reason: str) -> None:
+        """Log an event with its reason."""
         self._events(Event(name, {"why": reason[:300]}))
 
     async def _answer(self, line: _Connection, number: int, request: Request) -> None:

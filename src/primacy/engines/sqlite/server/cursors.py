@@ -26,10 +26,12 @@ class Cursor:
         self._readers = readers
         self._limits = limits
         self._owner = object()
+        """Identifies this session to `Readers`, which may keep a connection for it."""
         self._last_number = 0
         self._pages: deque[list[Row]] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self._until_s = 0.0
+        """When the snapshot reaches its total time limit."""
 
     def take_reader(self) -> Reader:
         if self.reader is None:
@@ -38,11 +40,12 @@ class Cursor:
         return self.reader
 
     def open(self) -> None:
+        """Give the result a new number, unless it has one already."""
         if not self.number:
             self._last_number = self.number = self._last_number + 1
 
     def first_page_of(self, rows: list[Row]) -> list[Row]:
-        """Keep the rest of a result of the writer for `fetch`."""
+        """Return the first page of a result from the writer, and keep the rest for `fetch`."""
         first, *rest = pages_of(rows)
         if rest:
             self.open()
@@ -59,6 +62,7 @@ class Cursor:
         )
 
     def close(self, *, keep_snapshot: bool = False) -> None:
+        """Discard the open result, and release the reader unless `keep_snapshot` is set."""
         if self.number:
             self.number = 0
             self._pages.clear()
@@ -73,9 +77,10 @@ class Cursor:
         self._readers.forget(self._owner)
 
     def start_timer(self, on_expiry: Callable[[], None], *, is_deferred: bool) -> None:
-        """An idle snapshot must end, because it keeps the WAL from being checkpointed.
+        """Call `on_expiry` when the snapshot has been idle or open for too long.
 
-        A deferred transaction can renew its snapshot but not an open result, which gets more time.
+        A snapshot keeps the WAL from being checkpointed. A deferred transaction, which has only
+        read so far, can renew its snapshot but not an open result, so that gets more time.
         """
         self.stop_timer()
         extra_s = self._limits.read_total_s if is_deferred and self.number else 0.0

@@ -1,7 +1,8 @@
 """The snapshot of a transaction that has only read so far, and may still write.
 
-Such a transaction moves between the writer and a reader without seeing different data. Whether it
-may write after others have committed is decided by the driver, which knows what it has read.
+The server has one *writer* connection and many read-only *readers*. Such a transaction moves
+between the writer and a reader without seeing different data. Whether it may write after others
+have committed is decided by the driver, which knows what it has read.
 """
 
 from primacy.engines.sqlite.server.cursors import Cursor
@@ -19,9 +20,13 @@ class DeferredSnapshot:
         self._readers = readers
         self._state = state
         self._kept: tuple[Reader, int] | None = None
+        """The reader whose snapshot was set aside, and its `commit_count`."""
 
     def count_commits(self) -> None:
-        """Call this before a snapshot is opened, or while the transaction holds the writer."""
+        """Set `commit_count` to the server's present count.
+
+        Call this before a snapshot is opened, or while the transaction holds the writer.
+        """
         self.commit_count = self._state.data_commits
 
     def open(self) -> None:
@@ -53,6 +58,7 @@ class DeferredSnapshot:
     def is_current(self) -> bool:
         """Whether a snapshot that was opened now would certainly have the same data."""
         pipeline = self._state.pipeline
+        # There is no pipeline unless writes are enabled. A commit in progress is not yet counted.
         if pipeline is None or pipeline.is_committing:
             return False
         return self.commit_count == self._state.data_commits

@@ -29,7 +29,9 @@ class Arrivals:
     def __init__(self, delay_s: float) -> None:
         self._delay_s = delay_s
         self._noted: deque[tuple[float, int]] = deque()
+        """Samples of the time and the log's durable end, about `ARRIVALS_KEPT` for each delay."""
         self._waited = 0
+        """The last index that has been here for the whole delay."""
 
     def waited_out(self, durable: int, now_s: float) -> int:
         """Note the log's end, and return the last index that has been here for the whole delay."""

@@ -77,7 +77,10 @@ class FenceReader:
                 return False
 
     def require_support(self) -> None:
-        """An older primary would not hold back writes for a prepared transaction."""
+        """Raise unless all nodes support sharding.
+
+        An older primary would not hold back writes for a prepared transaction.
+        """
         if self._gate is not None:
             self._gate.require(Level.V3, "sharding")
 
@@ -96,7 +99,11 @@ def fence_arguments(run: Run) -> tuple[int, int]:
 
 
 def transaction_name(run: Run, *, is_in: Access) -> str:
-    """The argument of PREPARE, COMMIT, ROLLBACK or ABORT. Only the first is in a transaction."""
+    """Return the transaction's name in a PREPARE, COMMIT, ROLLBACK or ABORT directive.
+
+    PREPARE must come inside a write transaction, and the others outside any. Raises `Rejected`
+    otherwise.
+    """
     directive = run.statements[0]
     needs = {shards.PREPARE: Access.WRITE} | dict.fromkeys(
         (shards.COMMIT, shards.ROLLBACK, shards.ABORT), Access.NONE
@@ -111,13 +118,19 @@ def transaction_name(run: Run, *, is_in: Access) -> str:
 
 
 def check_alone(run: Run, *, is_in: Access) -> None:
-    """A directive of the commit barrier is a request of its own, outside a transaction."""
+    """Raise `Rejected` unless a directive is a request of its own, outside a transaction.
+
+    This applies to the directives with which a client takes matching snapshots (`gate.py`).
+    """
     if len(run.statements) > 1 or run.key or Access.NONE is not run.begin or is_in is not run.begin:
         raise _malformed(run)
 
 
 def open_snapshot(connection: apsw.Connection) -> list[Row]:
-    """Begin a transaction, and return the names of those that are prepared in it. It is quick."""
+    """Open a snapshot, and return the names of the transactions that are prepared in it.
+
+    This is quick enough for the event loop.
+    """
     connection.execute("BEGIN; SELECT 1 FROM sqlite_schema LIMIT 0")
     try:
         return list(connection.execute(f"SELECT DISTINCT id FROM {shards.PREPARED_TABLE}"))

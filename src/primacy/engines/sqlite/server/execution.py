@@ -35,7 +35,11 @@ _SIZED = (str, bytes)
 
 
 def is_quick(writer: Writer, job: Job) -> bool:
-    """Whether a request is small enough for the event loop, and gives the same if run again."""
+    """Whether a request may run on the event loop.
+
+    It must be small, use nothing that is private to its connection, and give the same result if it
+    is run again.
+    """
     run, pragmas = job.request, job.state.pragmas
     if type(run) is not Run or run.describe or job.directive or writer.client.overrides:
         return False
@@ -68,6 +72,7 @@ def is_vacuum(job: Job) -> bool:
 
 
 def enter_client(writer: Writer, job: Job, *, is_in_transaction: bool) -> None:
+    """Give the writer the pragmas, counters and functions of the job's client."""
     writer.temporary.refusal = job.temporary_refusal
     writer.client.enter(
         job.state, job.data_version(), job.calls, is_in_transaction=is_in_transaction
@@ -129,12 +134,15 @@ def done_of(
     token: str,
     is_in_transaction: bool = False,
 ) -> Done:
-    """Build a response with all rows. The session splits them into pages."""
+    """Build a response with all rows. The session splits them into pages.
+
+    `number` is the request's, and `token` names the log position that the client has now seen.
+    """
     return Done(
         number,
         answer.columns,
         answer.rows,
-        0,
+        0,  # No cursor yet.
         answer.rows_affected,
         answer.last_rowid,
         token,

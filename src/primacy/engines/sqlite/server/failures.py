@@ -32,7 +32,12 @@ class DamageErrors:
 
 
 def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = False) -> Failure:
+    """Return the response to the request `number` that has raised `error`.
+
+    Its *branch* is the class of error that the driver raises, which says whether a retry is safe.
+    """
     match error:
+        # The shared transaction was rolled back. The client gets the error that caused that.
         case GroupLost(__cause__=BaseException() as cause):
             return failure_of(cause, number, is_in_transaction=is_in_transaction)
         case apsw.TooBigError():
@@ -73,7 +78,7 @@ def cancelled() -> Unavailable:
 
 
 class SlowClient(Conflict):
-    """It ends the whole transaction, as being idle for that long would."""
+    """A client's functions have taken too long. This ends its transaction, as idleness would."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -92,7 +97,7 @@ def timed_out(limit_s: float) -> Rejected:
 
 def _of_sqlite(error: apsw.Error, number: int, *, is_in_transaction: bool) -> Failure:
     code = int(getattr(error, "extendedresult", 0) or 0)
-    hint = _TRANSIENT.get(code & 0xFF)
+    hint = _TRANSIENT.get(code & 0xFF)  # The low byte is the primary result code.
     return Failure(
         number,
         Branch.REJECTED if hint is None else Branch.UNAVAILABLE,
@@ -123,6 +128,7 @@ def _branch_of(error: PrimacyError) -> Branch:
 
 
 def _made(number: int, what: str, is_in_transaction: bool, *, kind: Kind) -> Failure:  # noqa: FBT001 - a message field.
+    """Return the response to a mistake in a statement or its parameters."""
     hint = "Change the statement or its parameters."
     return Failure(
         number, Branch.REJECTED, what, hint, kind=kind, is_in_transaction=is_in_transaction

@@ -50,7 +50,10 @@ BATCH_BYTES = 512 << 10
 
 _OWN_BYTES = OWN.encode()
 _PUBLISHED_TAG = images.Published.__struct_config__.tag
-"""The second byte of such a step. Comparing it saves decoding the rows of the others."""
+"""Identifies a step with messages for linked sites.
+
+It is the second byte of the encoded step, so other steps need not be decoded.
+"""
 _raw_steps = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _published = msgspec.msgpack.Decoder(images.Published).decode
 
@@ -74,6 +77,7 @@ class FeedServer:
         request = _request_in(run)
         state = self._state
         epoch, until = state.epoch, state.applied.index
+        # A reader that has everything waits for the next record.
         if request.wait_s and _is_at(request.after, _before_markers(self._log, until)):
             with suppress(Unavailable):
                 following = f"{token_prefix(state.node, epoch)}{until + 1}"
@@ -116,6 +120,7 @@ def _request_in(run: Run) -> Request:
 
 
 def _is_at(text: str, index: int) -> bool:
+    """Whether the position in `text` is exactly the end of the record at `index`."""
     if text in (OLDEST, NOW):
         return False
     position = parse_position(text)
@@ -147,6 +152,7 @@ def _before_markers(log: LogReader, index: int) -> int:
 
 
 def _position_at(log: LogReader, index: int) -> str:
+    """Format the position of a record: its GTID, and the high 32 bits of its chain hash."""
     point = log.point(index)
     if point is None:
         raise Purged(after=index, first=log.first)
@@ -154,6 +160,7 @@ def _position_at(log: LogReader, index: int) -> str:
 
 
 def _page(log: LogReader, after: int, until: int) -> Page:
+    """Collect about `PAGE_BYTES` of row changes for an application."""
     pieces: list[Piece] = []
     size_bytes = 0
     epoch = 0
@@ -180,6 +187,7 @@ def _page(log: LogReader, after: int, until: int) -> Page:
 
 
 def _batch(log: LogReader, known: Positions, after: int, until: int) -> Batch:
+    """Collect the messages for a linked site, leaving out those that `known` covers."""
     messages: list[tuple[int, bytes]] = []
     size_bytes = 0
     time_us = 0
@@ -217,6 +225,7 @@ def _records(log: LogReader, after: int, until: int) -> Iterator[tuple[Header, H
 
 
 def _without_internal(payload: bytes) -> bytes:
+    """Remove the changes to primacy's own tables from a record's payload."""
     if _OWN_BYTES not in payload:
         return payload
     steps = images.decode(payload)

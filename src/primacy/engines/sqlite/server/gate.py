@@ -24,12 +24,13 @@ class Gate:
         self._holders: dict[object, asyncio.TimerHandle] = {}
         self._waiting_holders: dict[object, tuple[Callable[[bool], None], asyncio.TimerHandle]] = {}
         self.stamp = secrets.randbits(62)
-        """It changes whenever a commit passes, and differs from that of any other gate."""
+        """A number that changes with each commit, and differs from that of any other gate."""
         self._commits = 0
+        """The number of commits that have entered and not yet left."""
         self._waiting_commits: list[Callable[[], None]] = []
 
     def lock(self, owner: object, answer: Callable[[bool], None]) -> None:
-        """Call `answer` with whether `owner` got the gate in time. It loses it after a while."""
+        """Call `answer` with whether `owner` has got the gate within `GATE_WAIT_S`."""
         self.unlock(owner)
         if self._commits or self._waiting_commits:
             timer = asyncio.get_running_loop().call_later(GATE_WAIT_S, self.unlock, owner)
@@ -66,6 +67,7 @@ class Gate:
             self._admit_commits()
 
     def _admit_commits(self) -> bool:
+        """Start all waiting commits, and return whether there were any."""
         waiting, self._waiting_commits = self._waiting_commits, []
         self._commits += len(waiting)
         self.stamp += len(waiting)
@@ -74,6 +76,7 @@ class Gate:
         return bool(waiting)
 
     def _admit_holders(self) -> bool:
+        """Grant the gate to all waiting holders, and return whether there were any."""
         waiting, self._waiting_holders = self._waiting_holders, {}
         for owner, (answer, timer) in waiting.items():
             timer.cancel()

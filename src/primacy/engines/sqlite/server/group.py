@@ -19,7 +19,10 @@ from primacy.runtime.files import DiskFull
 from primacy.sqlwire.protocol import Branch, Done, End, Failure
 
 GROUP_BYTES_MAX = 8 << 20
-"""Syncing much more at once could take so long that the disk would count as hung."""
+"""The size limit of a group.
+
+Syncing much more at once could take so long that the disk would count as hung.
+"""
 
 COLLECT_S = 0.02
 """For how long a group keeps taking requests that are already waiting."""
@@ -42,7 +45,7 @@ class Group:
         self.size_bytes = 0
         self.changes: list[Change] = []
         self.answers: list[tuple[Job, Answer, int]] = []
-        """Each with the number of changes up to and including its own."""
+        """Each job and its answer, with the number of changes up to and including its own."""
 
     @property
     def is_due(self) -> bool:
@@ -61,6 +64,7 @@ class Group:
         self.opened_s = self._committer.clock.now_s()
 
     def add(self, job: Job, answer: Answer, change: Change | None) -> None:
+        """Add a job that has run, with its answer and the change to log, if it has made one."""
         if change is not None:
             self.changes.append(change)
             self.size_bytes += len(change.payload)
@@ -76,6 +80,8 @@ class Group:
         answers = self.answers
         changes = self.changes
         is_quick = self.is_quick and self.size_bytes <= QUICK_BYTES_MAX
+        # A change is one record, or several if it is large. `indexes[n]` is the log's end after the
+        # first n changes.
         counts = (1 if each.parts is None else each.parts.part_count for each in changes)
         indexes = list(accumulate(counts, initial=committer.end_index))
         self._reset()

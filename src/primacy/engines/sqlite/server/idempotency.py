@@ -46,7 +46,10 @@ _EXISTS = "SELECT 1 FROM sqlite_schema WHERE name = '_primacy_requests'"
 _FIND = "SELECT fingerprint, answer FROM _primacy_requests WHERE key = ?"
 _KEEP = "INSERT INTO _primacy_requests VALUES (?, ?, ?)"
 _GAPS = "~gaps"
-"""It sorts after all keys, and so never expires. It needs feature level 5."""
+"""The key of the row of gaps.
+
+It sorts after all other keys, and so never expires. It needs feature level 5.
+"""
 _SET = (
     "INSERT INTO _primacy_requests VALUES (?, x'', ?) "
     "ON CONFLICT (key) DO UPDATE SET answer = excluded.answer"
@@ -90,6 +93,7 @@ class IdempotencyTable:
         return not self._has_table
 
     def prepare(self, writer: Writer) -> None:
+        """Create the table unless it exists."""
         if not writer.execute_own(_EXISTS, ()).rows:
             writer.execute_own(_CREATE, ())
 
@@ -118,10 +122,12 @@ class IdempotencyTable:
         return None
 
     def _is_new(self, writer: Writer, created_ms: int) -> bool:
+        """Whether a key from before the horizon is known not to have been used."""
         is_recent = created_ms > self._now_ms() - self._keep_s * 1000
         return is_recent and is_in_gap(_gaps(writer), created_ms)
 
     def keep(self, writer: Writer, run: Run, answer: StoredAnswer) -> None:
+        """Store a request's result under its key."""
         raw = _encode(answer)
         if len(raw) > ANSWER_BYTES_MAX:
             raise Rejected(
@@ -190,6 +196,7 @@ def _fitting(old: list[Row]) -> int:
 
 
 def _same(run: Run, row: Row) -> StoredAnswer:
+    """Return the stored result. Raises `Conflict` if the key was used for other statements."""
     fingerprint, raw = row
     if fingerprint != _fingerprint(run):
         raise Conflict(

@@ -1,10 +1,11 @@
 """A transaction that a client runs statement by statement, holding the only writer.
 
-It may start on top of a group that has not been committed yet, and then shares that commit. This
-lasts only while it promptly sends small writes that succeed and return no rows except those that
-they insert. Otherwise it steps aside: it is undone, the group commits, and its statements run
-again. It keeps the writer meanwhile, so they give the same results. Thus it never reads
-unacknowledged rows, and a slow client cannot delay the commits before it.
+A *group* is one SQLite transaction that holds the work of several clients, which is committed
+together. This transaction may start on top of a group that has not been committed yet, and then
+shares that commit. This lasts only while it promptly sends small writes that succeed and return no
+rows except those that they insert. Otherwise it steps aside: it is undone, the group commits, and
+its statements run again. It keeps the writer meanwhile, so they give the same results. Thus it
+never reads unacknowledged rows, and a slow client cannot delay the commits before it.
 
 Only its row counts and rowids can depend on unacknowledged transactions, and it cannot commit
 without them.
@@ -59,10 +60,15 @@ class InteractiveTransaction:
         self._shared: list[tuple[Job, Run, Answer]] = []
         """What it has run on top of other transactions."""
         self.is_prepared = False
+        """It has ended with PREPARE, the first step of a commit across shards."""
         self._damage: BaseException | None = None
+        """An error that shows the file to be damaged, and ends the pipeline."""
 
     async def run(self, first: Job) -> None:
-        """The group must be open. Errors that end the pipeline are raised."""
+        """Run the client's requests, from `first` until the transaction ends.
+
+        The group must be open. Errors that end the pipeline are raised.
+        """
         self._scope.__enter__()
         job: Job | None = first
         count = 0
@@ -72,6 +78,8 @@ class InteractiveTransaction:
             answer = await self._request(job, job.request)
             job.answer(answer)
             on_release = job.on_release
+            # A deferred transaction can give the writer up and continue on a snapshot, either at
+            # its own request or because its functions were too slow.
             keeps_writer = answer.is_in_transaction and job.request.begin is not Access.READ
             keeps_writer &= type(answer) is not Failure or answer.what != LOCK_RELEASED
             job = await self._next(first.owner) if keeps_writer else None
@@ -110,8 +118,10 @@ class InteractiveTransaction:
         return await self._committer.worker.run(partial(self._execute_watched, job, run))
 
     async def _next(self, owner: object) -> Job | None:
-        """The client's next request. None if the transaction has to end, which the client learns
-        from its next request."""
+        """Wait for the client's next request, and let the group commit if that takes too long.
+
+        Returns None if the transaction has to end, which the client learns from its next request.
+        """
         inbox = self._inbox
         group = self._group
         now_s = self._committer.clock.now_s
@@ -157,6 +167,7 @@ class InteractiveTransaction:
         return all(self._execute(job, run) == answer for job, run, answer in shared)
 
     def _execute_watched(self, job: Job, run: Run) -> Answer:
+        """Run a request in the writer's thread, where it can be interrupted."""
         self._committer.runs(job)
         try:
             if job.is_withdrawn and run.is_read:  # SQLite has missed that interruption.
@@ -188,6 +199,7 @@ class InteractiveTransaction:
         return done
 
     async def _commit(self, job: Job) -> None:
+        """End the transaction and add it to the group, or prepare it if the job says so."""
         group = self._group
         close = partial(self._scope.__exit__, None, None, None)
         if job.directive:
@@ -204,6 +216,7 @@ class InteractiveTransaction:
 
     async def _undo(self) -> None:
         if self._writer.is_in_group:
+            # Leaving the scope with any exception rolls it back.
             undo = partial(self._scope.__exit__, GroupLost, None, None)
             await self._committer.call(undo, is_quick=self._group.is_quick)
 
@@ -221,4 +234,5 @@ def expired(number: int) -> Failure:
 
 
 def _ended(job: Job) -> Done:
+    """The response to COMMIT or ROLLBACK: no rows, no cursor and no count of rows."""
     return Done(job.request.number, None, [], 0, -1, 0, "", is_in_transaction=False)

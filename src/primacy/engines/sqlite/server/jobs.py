@@ -41,6 +41,7 @@ class Job(msgspec.Struct, eq=False):
     """The job was cancelled. Set by the event loop and checked before the job starts."""
     state: ConnectionState = ConnectionState()
     data_version: Callable[[], int] = int
+    """Returns the client's value of `PRAGMA data_version`. The default returns 0."""
     has_written: bool = False
     """Its transaction changed the database. Set before the answer."""
     has_timed_out: bool = False
@@ -112,7 +113,7 @@ class Inbox:
         return any(not job.is_withdrawn for job in self._waiting)
 
     def put(self, job: Job) -> bool:
-        """Returns False if the queue is full or refusing."""
+        """Queue a job. Returns False if the queue is full or refusing."""
         if self.is_refusing or len(self._waiting) >= self._waiting_max:
             return False
         if job.directive:  # The others may be waiting for it.
@@ -139,7 +140,7 @@ class Inbox:
         return not self.is_closed
 
     def withdraw(self, own: Own) -> bool:
-        """Returns False if it has started, in which case it will be answered."""
+        """Remove an internal request. Returns False if it has started, and so will be answered."""
         if own not in self.own:
             return False
         self.own.remove(own)
@@ -206,6 +207,7 @@ class Inbox:
             next_wakeup.set_result(None)
 
     def pause(self, reason: str) -> None:
+        """Refuse the waiting jobs and all new ones."""
         self.is_refusing = True
         jobs, self._waiting = self._waiting, deque()
         refuse(jobs, reason)
@@ -218,10 +220,12 @@ class Inbox:
         self.wake()
 
     def resume(self) -> None:
+        """Undo `pause` and `abort`, unless the queue is closed."""
         self.is_refusing = self.is_aborting = self.is_closed
 
 
 def refuse(jobs: Iterable[Job], reason: str) -> None:
+    """Answer the jobs with an error that makes their drivers look for the primary."""
     for job in jobs:
         what = f"the request was not started: {reason}"
         job.answer(Failure(job.request.number, Branch.NOT_PRIMARY, what, AGAIN))

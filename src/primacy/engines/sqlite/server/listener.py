@@ -141,6 +141,7 @@ class Connection(asyncio.Protocol):
             if timer is not None:
                 timer.cancel()
         self._listener.tickets.pop(self._ticket, None)
+        # The session ends with its first connection, which has the ticket, or with the one in use.
         if self._session is not None and (self._ticket or self._session.client is self):
             self._session.leave()
             if self._twin is not None:
@@ -224,7 +225,11 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def end(self, branch: Branch, what: str, hint: str) -> None:
-        """Close the session's connections with an error, at shutdown or demotion."""
+        """Close the session's connections with an error, at shutdown or demotion.
+
+        `branch` is the class of the error. A `Failure` with the number 0 concerns the whole
+        connection.
+        """
         session = self._session
         if session is None or branch is not Branch.NOT_PRIMARY:
             self._refuse(branch, what, hint)
@@ -242,6 +247,8 @@ class Connection(asyncio.Protocol):
             return data
         self._head += data
         if not self._is_proxied:
+            # This is the client's address and the header's length, or None if more bytes are
+            # needed.
             header = header_in(self._head)
             if header is None:
                 return b""
@@ -328,6 +335,8 @@ class Connection(asyncio.Protocol):
         self._listener.check_login(login)
         verifier = self._listener.verifier_of(login.user)
         holder = identity_of(self._transport) if self._transport else None
+        # No password is needed if the server has no users, or if a client whose certificate is not
+        # a user's gives no user name.
         if verifier is None or (holder and holder.kind is not Kind.USER and not login.user):
             self._welcome(b"")
             return
@@ -460,6 +469,7 @@ class SqlListener:
 
     def greeting(self) -> Greeting:
         state = self.context.state
+        # `may_answer` checks that a primary's lease has not run out.
         is_open = state.role is ServerRole.PRIMARY and state.may_answer()
         return Greeting(
             VERSIONS.oldest,

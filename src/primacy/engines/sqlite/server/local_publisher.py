@@ -3,9 +3,13 @@
 A *local reader* is a driver that opens this node's database file itself. It checks the status's
 generation before and after each query, and reopens the database when that changes.
 
-A replica normally applies records in batches. A reader whose token is ahead of the status therefore
-touches `data/read-waiting`, at most five times a second. For the next second, the replica then
-receives and applies each record at once.
+The status has a *token*, the GTID of the last applied record, and the time as of which the file is
+known to be current, by which a reader judges whether it is fresh enough.
+
+A replica normally
+applies records in batches. A reader whose token is ahead of the status therefore touches
+`data/read-waiting`, at most five times a second. For the next second, the replica then receives and
+applies each record at once.
 """
 
 import asyncio
@@ -24,15 +28,20 @@ PUBLISH_AFTER_S = 0.005
 
 
 class LocalPublisher:
-    """A status that cannot be written merely grows old, and readers then use the network."""
+    """Writes the status file, and watches the file with which readers ask for haste.
+
+    Errors are ignored. A status that cannot be written merely grows old, and readers then use the
+    network.
+    """
 
     def __init__(self, directory: Path, cluster: str, state: ServerState) -> None:
         self._cluster = cluster
         self._state = state
         self._boot = boot_id()
         self._timer: asyncio.TimerHandle | None = None
-        self._file = self._waiting_file = -1
+        self._file = self._waiting_file = -1  # Not open.
         self._waited_at_ns = 0
+        """The modification time of the waiting file when it was last looked at."""
         with suppress(OSError):
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
             self._file = os.open(directory / STATUS_FILE, flags, 0o644)
@@ -41,19 +50,26 @@ class LocalPublisher:
         self.withdraw()
 
     def withdraw(self) -> None:
-        """Stop local reads until this node is known to be current again."""
+        """Stop local reads until this node is known to be current again.
+
+        The status gets a new generation and no token.
+        """
         self._generation = secrets.randbits(63)
-        self._as_of_s = -math.inf
+        self._as_of_s = -math.inf  # The data is not known to have been current at any time.
         self._write("")
 
     def publish_soon(self) -> None:
+        """Publish after a short delay, so that a burst of commits costs one write."""
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(PUBLISH_AFTER_S, self.publish)
 
     def publish(self) -> None:
+        """Write the last applied record, and the time as of which the data is current."""
         self._timer = None
         state = self._state
         now_s = time.monotonic()  # noqa: TID251 - other processes compare it with the system's.
+        # Only a primary that accepts writes has a pipeline, and `may_answer` checks its lease. Its
+        # data is current now. A replica's is as old as its staleness, if that is known.
         if state.pipeline is not None and state.may_answer():
             self._as_of_s = now_s
         elif state.staleness_s is not None and (age_s := state.staleness_s()) is not None:

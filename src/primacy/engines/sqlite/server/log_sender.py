@@ -28,9 +28,11 @@ class LogSender:
         self._pull_server.offer(data, after=after, end=end)
 
     def acknowledged(self, point: Point) -> Waiter:
-        """Completes when the policy holds for a point that is durable here, or fails with
-        `Conflict` if the epoch ends first. With `acks = 0` it is complete at once: a later change
-        of policy writes its marker after this point."""
+        """Return a future that completes when enough replicas have `point`, which is durable here.
+
+        It fails with `Conflict` if the epoch ends first. With `acks = 0` it is complete at once.
+        That is safe because a later change of the policy writes its marker after this point.
+        """
         waiter: Waiter = self._loop.create_future()
         self._acks.persisted(point.index)
         asked = self._acks.requirement
@@ -61,12 +63,13 @@ class LogSender:
         self._choose_needed()
 
     def _choose_needed(self) -> None:
-        """The replicas that acknowledged the last commit first get the next one at once.
+        """Choose the replicas that get each record at once. The others get batches.
 
-        If one of them is late, another acknowledges its next batch, and so takes its place.
+        They are those that acknowledged the last commit first. If one of them is late, another
+        acknowledges its next batch, and so takes its place.
         """
         if (first := self._acks.first_to_receive()) is None:
-            self._pull_server.needed = None
+            self._pull_server.needed = None  # All of them.
         elif first[0] > self._received:
             self._received, self._pull_server.needed = first
 
@@ -79,6 +82,7 @@ class LogSender:
         self._pull_server.admit(node)
 
     def require(self, to: Requirement, *, may_release: bool) -> None:
+        """Set how many acknowledgements a commit needs. See `Acks.require` for `may_release`."""
         self._acks.require(to, may_release=may_release)
         self._pull_server.needed = None
         self._pull_server.awaits_applied = to.acks > 0 and to.ack_on == "applied"
@@ -112,6 +116,7 @@ class LogSender:
 
 
 def _finish(waiters: Iterable[Waiter]) -> None:
+    """Complete the futures of the commits that have been released."""
     for waiter in waiters:
         if not waiter.done():
             waiter.set_result(None)

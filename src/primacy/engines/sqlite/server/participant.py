@@ -1,9 +1,13 @@
 """The writer's part in sharding: the fence check and prepared transactions.
 
-PREPARE undoes the client's transaction and commits its changes as rows of a private table instead.
-They replicate and survive a failover like any rows, while readers, backups and the change feed see
-the user's tables unchanged. No other client may write until COMMIT replays the changes or ROLLBACK
-deletes them, so they still fit when they are replayed.
+The *fence* is a row with the oldest version of the shard map that this shard serves. PREPARE,
+COMMIT, ROLLBACK and ABORT are *directives*, the steps of a commit across shards.
+
+PREPARE undoes
+the client's transaction and commits its changes as rows of a private table instead. They replicate
+and survive a failover like any rows, while readers, backups and the change feed see the user's
+tables unchanged. No other client may write until COMMIT replays the changes or ROLLBACK deletes
+them, so they still fit when they are replayed.
 """
 
 from typing import cast
@@ -28,11 +32,14 @@ _ABORT = (
     f"INSERT INTO {shards.DECISIONS_TABLE} VALUES (?, 0, ?)"
     " ON CONFLICT (id) DO UPDATE SET decided_s = decided_s + 1 RETURNING committed"
 )
-"""It changes a row in either case, so its answer waits until replicas have the decision."""
+"""Records that a transaction is aborted unless it is already decided, and returns the decision.
+
+It changes a row in either case, so its answer waits until replicas have the decision.
+"""
 
 
 def fence_failure(writer: Writer, job: Job) -> Failure | None:
-    """The answer to a job whose map is outdated."""
+    """Return the failure for a job whose shard map is outdated, or None if it is current."""
     rows = writer.shard.read(shards.FENCE_TABLE, READ_FENCE)
     is_current = bool(rows) and type(fence := rows[0][0]) is int and fence <= job.map_version
     return None if is_current else stale_map(job.request.number)
@@ -44,6 +51,7 @@ def has_prepared(writer: Writer) -> bool:
 
 def prepare(writer: Writer, name: str, transaction_bytes_max: int) -> None:
     """End the open transaction, and leave the change that saves it for `writer.change`."""
+    # This rolls the transaction back and returns its changes, or None if it has made none.
     change = writer.withdraw()
     if change is None:
         return
@@ -82,6 +90,7 @@ def resolve(writer: Writer, job: Job, now_s: float) -> StoredAnswer:
     """Run the directive COMMIT, ROLLBACK or ABORT as a transaction. Each is safe to repeat."""
     rows: list[Row] = []
     name = job.transaction
+    # Run with default pragmas instead of the client's. The 0 is the unused `data_version`.
     writer.client.enter(ConnectionState(), 0, is_in_transaction=False)
     try:
         with writer.transaction():

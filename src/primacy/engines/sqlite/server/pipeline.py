@@ -69,6 +69,7 @@ class Pipeline:
         self.held_since_s = 0.0
         self._writer = committer.writer
         self.is_prepared = False
+        """A transaction across shards is prepared here, so no other client may write."""
         self._group = Group(committer, self.inbox)
         self._kept = IdempotencyTable(
             keep_s=committer.limits.requests_keep_s,
@@ -260,6 +261,7 @@ class Pipeline:
         return True
 
     def _refusal(self, job: Job, now_s: float) -> Failure | None:
+        """Return the failure for a job that is cancelled, late or has an outdated shard map."""
         if job.map_version and (stale := participant.fence_failure(self._writer, job)):
             return stale
         return rejection_of(job, now_s)
@@ -284,6 +286,7 @@ class Pipeline:
             job.answer(failure)
             return True
         await self._group.open()
+        # A response without rows. The record makes the replicas run VACUUM too.
         done = Done(job.request.number, None, [], 0, -1, 0, "", is_in_transaction=False)
         self._group.add(job, done, Change(Kind.CHECKPOINT, b"", self._writer.schema_hash))
         return True
@@ -295,6 +298,7 @@ class Pipeline:
         try:
             await self.committer.call(partial(self._execute, jobs, quick=quick), is_quick=quick)
         except (GroupLost, apsw.Error) as error:
+            # These jobs have no answer yet. The first of them has caused the error.
             left = jobs[len(group.answers) - before :]
             if not self.inbox.is_aborting:
                 culprit = left.pop(0)
@@ -307,6 +311,7 @@ class Pipeline:
             self.inbox.put_back(jobs[len(group.answers) - before :])
 
     def _execute(self, jobs: list[Job], *, quick: bool) -> None:
+        """Run jobs and add them to the group, until it is full. The rest are left unanswered."""
         committer, group = self.committer, self._group
         now_s = committer.clock.now_s()
         try:

@@ -124,6 +124,7 @@ class PrimaryRole:
         if self.why:
             return
         self.why = reason or "it was ended"
+        # The sessions have the pipeline only while writes are enabled.
         was_open = self._state.pipeline is not None
         self._state.pipeline = None
         self.write_access = WriteAccess.CLOSED
@@ -203,6 +204,7 @@ class PrimaryRole:
         self.write_access = WriteAccess.CLOSING
         self._state.pipeline = None
         self.pipeline.pause(WRITES_DISABLED, grace_s=min(GRACE_S, within_s / 4))
+        # This writes nothing, and is answered once all earlier work has finished.
         own, done = self._put_own(None)
         try:
             async with asyncio.timeout(within_s):
@@ -266,7 +268,10 @@ class PrimaryRole:
     # Internal records
 
     async def marker(self) -> int:
-        """See `control.Marker`."""
+        """Write a record without data, and return its index without waiting for replicas.
+
+        If a commit or an open transaction is in the way, the log's last index is returned instead.
+        """
         self._check_not_ended()
         if self.log_sender is not None and self.log_sender.waiting_count:
             return self._log.end.index
@@ -299,6 +304,7 @@ class PrimaryRole:
         return number
 
     def _put_own(self, kind: Kind | None) -> tuple[Own, asyncio.Future[int]]:
+        """Queue a record of the server's own. The future gets the log's last index after it."""
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
         def answer(result: int | PrimacyError) -> None:
@@ -330,6 +336,7 @@ class PrimaryRole:
     # Helpers
 
     def _outside(self, permits: Permits) -> Outside:
+        """Return the callbacks through which the committer reaches the rest of the server."""
         state, log_sender = self._state, self.log_sender
         return Outside(
             appended=None if log_sender is None else log_sender.appended,

@@ -112,6 +112,7 @@ class SqliteServer:
             secret = read_secret(Path(spec.pull.secret_path))
             listener = self._pull_server(spec.pull, secret, log, roles)
             roles.pull_server = await keep.enter_async_context(listener)
+        # A server that runs without an agent is the primary from the start.
         if spec.epoch:
             await roles.become_primary(Epoch(spec.epoch))
             roles.lead().require(Requirement(acks=0))
@@ -196,7 +197,10 @@ class SqliteServer:
             writer.close()
 
     def _permits(self) -> Callable[[int], bool]:
-        """Open the deadline page. Each thread needs its own reader, which is not thread-safe."""
+        """Return a function that says whether the lease allows a response in a given epoch.
+
+        It reads the deadline page. Each thread needs its own, because it is not thread-safe.
+        """
         if not self.spec.page_path:
             return lambda _epoch: True
         page = PageReader(Path(self.spec.page_path))

@@ -77,7 +77,7 @@ class Reader:
         self.client = ClientContext(self.connection, self._rules, settings, is_reader=True)
         self._cursor: apsw.Cursor | None = None
         self.work: Future[Page] | None = None
-        """What is queued or running in a thread."""
+        """The query that is queued or running in a thread, if any."""
         self.busy_since_s = 0.0
         self.stopped_by: Exception | None = None
         """Why the work is being interrupted. SQLite misses an interruption that comes before the
@@ -146,6 +146,7 @@ class Reader:
         self.connection.execute(_CHECK_SCHEMA)
 
     def more(self, rows_max: int = PAGE_ROWS_MAX) -> Page:
+        """Return the next page of the open result."""
         rows: list[Row] = []
         size = 0
         rows_max = min(rows_max, PAGE_ROWS_MAX)
@@ -272,6 +273,7 @@ class Readers:
         """
         loop = asyncio.get_running_loop()
         finished = asyncio.Event()
+        # A query that may call its client's functions uses the connection's own thread.
         future = ((reader.calls and reader.own_thread) or self._threads).submit(work)
         reader.begin_work(future, loop.time())
         future.add_done_callback(lambda _: loop.call_soon_threadsafe(finished.set))
@@ -333,6 +335,7 @@ class Readers:
                 reader.stopped_by is not None or now_s - reader.busy_since_s > limit_s
             ):
                 reader.interrupt(reader.stopped_by or timed_out(limit_s))
+        # Keep `count` free connections, and close at most as many of the rest.
         for reader in self._free[: -self._count][: self._count]:
             self._free.remove(reader)
             self._discard(reader)

@@ -1,12 +1,12 @@
 """Keeps the database file and the log consistent with each other.
 
 The file's position must lie within the log and on the same history. A new primary applies the
-records after it. A replica waits until a primary has confirmed them. Purging keeps every record
-that the file could lose in a power failure.
+records after it. A replica applies them only once its upstream has confirmed that their logs agree.
+Purging keeps every record that the file could lose in a power failure.
 
 If the file and the log do not match, the server exits with 2 at its start. Log files beyond
-`log_keep_bytes` are purged once they are applied and no replica needs them. If less than that is
-free, the replicas' needs no longer count.
+`log_keep_bytes` are purged once they are applied and no replica needs them. If the disk has less
+free space than that, files are purged even though a replica needs them.
 """
 
 from collections.abc import Iterable
@@ -34,7 +34,7 @@ class Replay:
     def __init__(self, path: Path, log: Log, settings: StorageSettings) -> None:
         log.sync()  # Records must be durable before they are applied.
         self.heartbeat = 0
-        """The number of the newest applied heartbeat."""
+        """The log index of the newest applied heartbeat, or 0."""
         self._log = log
         with opening(path):
             self._applier = Applier(path, settings)

@@ -208,12 +208,12 @@ class Replica:
             if applier is not None:  # The thread finishes its current batch first.
                 await self._thread.run(applier.close)
                 self._applied = applier.position
-                # Or applied records could be truncated from the log.
+                # Report the last batch too, or its records could be truncated from the log.
                 self._on_applied(self._applied)
             self._thread.close()
 
     def more(self, _durable: Point) -> None:
-        """The log has more durable records."""
+        """Schedule the applying of new durable records: at once if awaited, or else in a batch."""
         now_s = self._clock.now_s()
         is_awaited = now_s < self._prompt_until_s or self.receiver.is_apply_awaited
         if is_awaited or now_s >= self._next_apply_s:
@@ -223,7 +223,7 @@ class Replica:
             self._apply_timer = loop.call_later(self._next_apply_s - now_s, self._apply_now)
 
     def apply_promptly(self) -> None:
-        """A read is waiting for a record."""
+        """Receive and apply records without delay for a while, because a read is waiting."""
         self._prompt_until_s = self._clock.now_s() + PROMPT_APPLY_S
         self.receiver.hurry(self._prompt_until_s)
         self._apply_now()
@@ -285,7 +285,7 @@ class Replica:
                 await self._give_up(error)
 
     def set_delay(self, delay_s: int) -> None:
-        """Records that were due but are not applied yet wait for the new delay too."""
+        """Change the apply delay. Records that were due but are not yet applied wait for it too."""
         self._delay_s = delay_s
         self._due, self._arrivals = 0, None
         self._is_more.set()

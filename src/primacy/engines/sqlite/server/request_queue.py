@@ -23,14 +23,14 @@ class RequestQueue:
         """The numbers of cancelled requests. A cancellation may arrive before its request."""
 
     def admit_at_once(self, request: Request) -> bool:
-        """Returns False if the request has to be queued."""
+        """Accept a request that can start now. Returns False if it has to be queued with `put`."""
         if self.current or self.pending or self.is_suspended or self._cancelled or self.is_closed:
             return False
         self.newest_number = request.number
         return True
 
     def put(self, request: Request) -> bool:
-        """Returns False if the queue is full."""
+        """Queue a request. Returns False if the queue is full."""
         if len(self.pending) >= WAITING_MAX:
             return False
         self.newest_number = max(self.newest_number, request.number)
@@ -58,7 +58,8 @@ class RequestQueue:
     def check_wanted(self, number: int) -> None:
         """Raise `Unavailable` if the request has been cancelled.
 
-        Call this just before a query too, since SQLite ignores earlier interrupts.
+        Cancellations up to this number are then forgotten. Call this just before a query too, since
+        SQLite ignores earlier interrupts.
         """
         if self._cancelled:
             is_cancelled = number in self._cancelled

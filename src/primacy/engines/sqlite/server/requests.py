@@ -23,6 +23,7 @@ from primacy.sqlwire.protocol import (
 
 
 def framed(answer: FromServer) -> bytes:
+    """Encode a response, or an error in its place if it is too large."""
     try:
         return frame_of(answer)
     except Rejected as error:  # A row with several large values can exceed the frame limit.
@@ -89,15 +90,18 @@ def quick_answer(run: Run, readers: Readers, state: ServerState) -> Done | None:
         statements = statements[1:]
     if len(statements) != 1 or len(statements[0].rows) != 1 or run.state or run.functions:
         return None
+    # The query must see the position `after`, and data no older than `fresh_ms`.
     token = state.token()
     if run.after != token and run.after and not state.has_applied(run.after):
         return None
     if run.fresh_ms is not None and not state.is_fresh(run.fresh_ms):
         return None
     rows = readers.quick.rows(statements[0].sql, statements[0].rows[0])
+    # `may_answer` checks that a primary's lease has not run out.
     if rows is None or not state.may_answer():
         return None
     query = readers.quick.query
+    # The numbers mean no cursor, no count of changed rows and no inserted rowid.
     return Done(run.number, query.columns, rows, 0, -1, 0, token, False, None, query.types)  # noqa: FBT003 - keywords are slower.
 
 
@@ -114,6 +118,7 @@ def not_primary(state: ServerState, number: int) -> Failure:
 
 
 def not_queued(state: ServerState, inbox: Inbox, number: int) -> Failure:
+    """The response to a write that the writer's queue has not accepted."""
     if inbox.is_refusing:
         return not_primary(state, number)
     what = f"{inbox.waiting_count} requests are already waiting for the writer"

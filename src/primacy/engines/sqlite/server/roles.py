@@ -5,8 +5,8 @@
        +------------------- demote or abdicate -------------------+
 
 One change runs at a time, and completes even if its caller is cancelled. A call that does not fit
-the role raises `Conflict` and changes nothing. The agent must have persisted its sealed epoch
-first.
+the role raises `Conflict` and changes nothing. Before it asks for a role in an epoch, the agent
+must have recorded durably that the node refuses earlier ones.
 """
 
 import asyncio

@@ -10,6 +10,10 @@ change between the two (`deferred.py`). A request ends in `_answer`, which start
 
 A *directive* is a pseudo-statement of a sharded client, such as `PRIMACY PREPARE`. Its *fence*
 refuses an outdated shard map, and its *gate* holds back commits across shards during a snapshot.
+
+`state.pipeline` is None unless this server is a primary that accepts writes, and
+`state.may_answer()` checks a primary's lease. In a `Done`, the arguments `0, -1, 0` mean that there
+is no cursor, no count of changed rows and no inserted rowid.
 """
 
 import asyncio
@@ -223,7 +227,7 @@ class Session:
             self._begin(request)
 
     def _read_quickly(self, run: Run) -> bool:
-        """Returns False if the query needs a reader."""
+        """Answer a short query on the event loop. Returns False if it needs a reader."""
         if self._is_in is not _NONE or run.begin is not _NONE or self._cursor.number:
             return False
         if affects_queries(self._own.state):
@@ -387,7 +391,10 @@ class Session:
     # Deferred transactions
 
     def _run_deferred(self, run: Run) -> bool:
-        """Returns True if the request moves its transaction to or from the writer."""
+        """Handle a request of a deferred transaction, if it moves that to or from the writer.
+
+        Returns False for any other request, which the caller then runs as usual.
+        """
         if not run.is_deferred:
             if self._is_in is _READ:
                 raise Conflict(LOCK_RELEASED, hint="Take it, and check the earlier reads.")
@@ -406,7 +413,10 @@ class Session:
         return True
 
     def _release_writer(self, last: Run) -> None:
-        """Continue on a snapshot where any other transaction would be rolled back."""
+        """Move a deferred transaction that has lost the writer to a snapshot.
+
+        Any other transaction would be rolled back. `last` is its last request on the writer.
+        """
         if self._deferred is None or self._is_in is not _WRITE or self._job is not None:
             return
         self._is_in, self._pipeline = _READ, None
@@ -424,7 +434,10 @@ class Session:
             self._cursor.start_timer(self._expire_read, is_deferred=True)
 
     def _deferred_answer(self, deferred: DeferredSnapshot, answer: Answer) -> Answer:
-        """A transaction that has not got the writer stays on its snapshot."""
+        """Update a deferred transaction for an answer, and return the answer to send.
+
+        One that has asked for the writer in vain stays on its snapshot.
+        """
         wanted_writer = isinstance(self._queue.current, Run) and self._queue.current.begin is _WRITE
         is_turned_away = isinstance(answer, Failure) and answer.branch is Branch.UNAVAILABLE
         if wanted_writer and is_turned_away and self._is_in is _NONE and deferred.restore():
@@ -446,6 +459,7 @@ class Session:
     # Writes
 
     def _submit(self, request: Run | End, directive: str = "", name: str = "") -> None:
+        """Queue a request for the writer. `name` is the transaction that a directive concerns."""
         if self._is_read_only:
             raise Rejected("this user is read-only", hint="Connect as a user that may write.")
         self._cursor.close()
@@ -455,6 +469,7 @@ class Session:
             self._abandon_transaction()
             self._answer(not_primary(self._context.state, request.number))
             return
+        # COMMIT and ROLLBACK have no time limit of their own.
         within_s = request.within_ms / 1000 if isinstance(request, Run) else 86_400.0
         deadline_s = self._context.clock.now_s() + within_s
         job = Job(request, deadline_s, self._answered, self)
@@ -514,6 +529,7 @@ class Session:
     async def _carry(
         self, work: Coroutine[Any, Any, None]
     ) -> None:  # Any: as in `SessionContext.spawn`.
+        """Await the work of a read, and turn its error into the response."""
         try:
             await work
         except ERRORS as error:
@@ -609,6 +625,7 @@ class Session:
             self.client.cut("the primary's lease may have expired")
             return
         self.client.send(framed(self._own.reported_in(answer)))
+        # The number 0 marks an error that ends the connection.
         if answer.number == 0:
             self.client.close()
             return
@@ -618,6 +635,7 @@ class Session:
             asyncio.get_running_loop().call_soon(self._next)
 
     def _send_interim(self, frame: bytes) -> None:
+        """Send a message that is not a response, such as progress or a call of a function."""
         if self._context.state.may_answer():
             self.client.send(frame)
         else:

@@ -103,6 +103,7 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
         return StorageSettings(
             logging=self.logging,
             state_dir=state_dir,
+            # The storage layer needs -1 for none, since it compares epochs with `<=`.
             overruled_epoch=self.overruled_epoch or -1,
             transaction_bytes_max=self.limits.transaction_bytes_max,
             reserve_bytes=self.limits.reserve_bytes,

@@ -17,12 +17,15 @@ from primacy.sqlwire.protocol import ServerRole
 from primacy.sqlwire.tokens import NO_TOKEN, Token, token_in
 
 Permits = Callable[[int], bool]
+"""Says whether the deadline page allows a primary of the given epoch to respond now."""
 
 SHARED_FOR_S = 0.1
 """After requests from two connections, both count as active for this long."""
 
 
 class ServerState:
+    """Use it from the event loop. The server sets the callbacks as it starts or changes role."""
+
     def __init__(
         self,
         node: NodeId,
@@ -34,6 +37,7 @@ class ServerState:
     ) -> None:
         self.node = node
         self.leader = ""
+        """The primary's address as HOST:PORT, to which writers are redirected, or ""."""
         self.pipeline: Pipeline | None = None
         """Set only while writes are enabled."""
         self.epoch = Epoch(0)
@@ -78,10 +82,14 @@ class ServerState:
         self._shared_until_s = self._clock.now_s() + SHARED_FOR_S
 
     def has_one_client(self) -> bool:
+        """Whether all requests of the last `SHARED_FOR_S` have come from one session."""
         return self._clock.now_s() >= self._shared_until_s
 
     def on_applied(self, point: Point, *, has_data: bool = True) -> None:
-        """Readers see everything up to here. Sessions count the primary's own commits."""
+        """Record that readers see everything up to `point`, and wake those that wait for it.
+
+        The primary passes `has_data=False`, because its sessions count their own commits.
+        """
         self.data_commits += has_data and point != self.applied
         self.applied = point
         self.after_applying()
@@ -118,6 +126,7 @@ class ServerState:
         token = token_in(after)
         if token == NO_TOKEN:
             return
+        # `place` is the index of the token's record.
         if token.place > self.applied.index:
             await self._until(token, deadline_s)
         logged = str(self._gtid_of(token.place))

@@ -23,7 +23,7 @@ from primacy.replication.pull.server import PullServer
 
 
 class StatusReporter:
-    """Also tracks for how long the log's disk has been unresponsive."""
+    """Builds `Shown` messages, and tracks for how long the log's disk has been unresponsive."""
 
     def __init__(self, spec: Spec, roles: Roles, state: ServerState, *, clock: Clock) -> None:
         self._spec = spec
@@ -31,6 +31,7 @@ class StatusReporter:
         self._state = state
         self._clock = clock
         self._at_disk: dict[object, float] = {}
+        """When each of the log's pending disk operations was first seen."""
 
     def shown(self) -> Shown:
         roles = self._roles
@@ -89,6 +90,7 @@ class StatusReporter:
 
 
 def _reason(primary_role: PrimaryRole | None) -> str:
+    """Return why a primary's writes have ended in doubt or by a failure, or ""."""
     is_over = primary_role is not None and primary_role.writes in (Writes.IN_DOUBT, Writes.BROKEN)
     return primary_role.why if primary_role is not None and is_over else ""
 

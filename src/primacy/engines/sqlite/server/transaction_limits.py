@@ -25,6 +25,8 @@ def deadline_s(
 
     `blocking_since_s` is when it first kept another client waiting, or None if none waits now.
     From then on it has at least `BLOCKING_IDLE_S` to finish, however old it is.
+
+    A client can raise each limit with `PRAGMA time_limit_s`, which `raised_limit_s` applies.
     """
 
     def end_s(since_s: float, configured_s: float | None, blocking_s: float) -> float:

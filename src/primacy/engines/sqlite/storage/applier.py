@@ -91,7 +91,7 @@ class Applier:
         self._settings = settings
         self._directory = path.parent
         self._has_failed = False
-        """Another program may have written to the file."""
+        """The last check for another program's writes has failed, and must be repeated."""
         self._connection = open_applier(path, settings, vfs=self._time.name)
         self._rng.register(self._connection)
         checkpointer = Checkpointer(self._connection, pages_min=settings.checkpoint_pages)
@@ -112,6 +112,7 @@ class Applier:
         self._suspect: tuple[Header, TableSql, Row] | None = None
         """The current row in row-by-row mode."""
         self._at: Header
+        """The record that is being applied."""
         self._refresh_schema()
         self._for_rows()
 
@@ -155,8 +156,10 @@ class Applier:
                 self._check_schema()
 
     def skip_to(self, point: Point) -> None:
-        """Pass over the parts of an unfinished transaction. Should it be completed after all,
-        `advance` reads them again."""
+        """Move the position to `point`, past the parts of an unfinished transaction.
+
+        Should the transaction be completed after all, `advance` reads them again.
+        """
         with self._committing(point):
             pass
 
@@ -182,6 +185,7 @@ class Applier:
         except ChangedByOthers:
             raise
         except ApplyFailed:
+            # Run the batch again row by row, which fails with an error that names the row.
             self._is_row_by_row = True
             try:
                 self._apply_group(todo, steps)
@@ -206,6 +210,7 @@ class Applier:
                     self._take_back(step)
 
     def _take_back(self, step: Step) -> None:
+        """Apply one step of an inverse transaction, without changing AUTOINCREMENT counters."""
         if not isinstance(step, Rows):
             self._apply_record([step])
             return
@@ -235,6 +240,7 @@ class Applier:
 
     @contextmanager
     def _committing(self, reached: Point) -> Iterator[None]:
+        """Run the block in one transaction, which also stores `reached` as the position."""
         self._cursor.execute("BEGIN IMMEDIATE")
         try:
             self._check_alone()
@@ -259,6 +265,7 @@ class Applier:
         self._has_failed = False
 
     def _apply_record(self, steps: list[Step]) -> None:
+        """Apply a record's steps. Its schema hash is that after a schema change, or else before."""
         at = self._at
         is_ddl = at.kind is Kind.DDL
         if not is_ddl:
@@ -360,6 +367,7 @@ class Applier:
         pending.clear()
 
     def _missing(self, *, changed: int) -> ApplyFailed:
+        """Return the error for a change that has found no row, or a row with other values."""
         if self._suspect is not None:
             _, table, row = self._suspect
             key = table.key(row.rowid, None if isinstance(row, Insert) else row.old)
@@ -393,11 +401,12 @@ class Applier:
     # Replayed statements
 
     def _repeat(self, step: Statement) -> None:
+        """Run a logged statement with the primary's time and seed, and compare what it changes."""
         self._flush()
         if not self._is_repeating:
             self._for_statements()
         capture = self._recording.capture
-        capture.cut(0)
+        capture.cut(0)  # Forget all rows captured so far.
         self._time.now_ms = step.now_ms
         self._rng.reseed(step.seed)
         self._connection.set_last_insert_rowid(step.last_insert_rowid)
@@ -438,7 +447,10 @@ class Applier:
 
     @contextmanager
     def _pragmas_of(self, step: Statement | Ddl) -> Iterator[None]:
-        """Turning `defer_foreign_keys` off again also clears the violations that it counted."""
+        """Set the pragmas with which a step ran on the primary, and restore them afterwards.
+
+        Turning `defer_foreign_keys` off again also clears the violations that it counted.
+        """
         wanted = step.pragmas if isinstance(step, StatementWithPragmas | DdlWithPragmas) else {}
         before = {name: self._connection.pragma(name) for name in wanted}
         try:
@@ -452,6 +464,7 @@ class Applier:
     # Switching between row and statement mode
 
     def _for_rows(self) -> None:
+        """Turn triggers, constraints and the capture of changes off."""
         self._recording.capture.stop()
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 0)
@@ -473,6 +486,7 @@ class Applier:
         self._numbered = {}
 
     def _give_up(self) -> None:
+        """Roll back, and discard the queued changes and all that is cached about the schema."""
         if self._connection.in_transaction:
             self._cursor.execute("ROLLBACK")
         self._pending.clear()

@@ -25,7 +25,11 @@ class Caller(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One call to the authorizer. `inside` is the trigger or view responsible, if any."""
+    """One call to the authorizer.
+
+    `first` and `second` depend on `code`, and are often a table and a column. `inside` is the
+    trigger or view responsible, if any.
+    """
 
     code: int
     first: str
@@ -40,6 +44,7 @@ class Refusal:
     hint: str
 
 
+# The pragmas that a client may read, and below those that take an argument but change nothing.
 PRAGMAS_READ = frozenset(
     re.findall(
         r"\w+",
@@ -59,6 +64,7 @@ PRAGMAS_WITH_ARGUMENT = frozenset(
     )
 )
 
+# The modules of virtual tables that keep all their data in shadow tables, and so replicate.
 MODULES = frozenset(
     re.findall(
         r"\w+",
@@ -68,6 +74,8 @@ MODULES = frozenset(
 
 _NEVER_TEMPORARY = frozenset({apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_VTABLE})
 
+# A receipt is a row that a client inserts in its transaction, to learn later whether that
+# committed. Clients may do the following to the table of receipts, although its name is reserved.
 _RECEIPTS = {
     (apsw.SQLITE_CREATE_TABLE, receipts.TABLE),
     (apsw.SQLITE_CREATE_INDEX, f"sqlite_autoindex_{receipts.TABLE}_1"),

@@ -38,6 +38,7 @@ def joined(units: Iterable[Unit]) -> Iterator[Unit]:
 def _schema_and_tables(unit: Unit) -> tuple[int, tuple[msgspec.Raw, ...]] | None:
     """The key by which records are merged, or None if this one does more than change rows."""
     header, steps = unit
+    # A linked site's record also has a `Published` step, which replicas ignore.
     is_alone = len(steps) == 1 or (len(steps) == 2 and type(steps[1]) is Published)
     if is_alone and type(steps[0]) is Rows:
         return header.schema_hash, steps[0].tables

@@ -63,6 +63,7 @@ class Capture:
         self.on_cut: Callable[[int], None] | None = None
         self._directory = Path(connection.filename).parent
         self._is_lost = False
+        """A write to the spool has failed, so only a complete rollback can follow."""
         self._tables: Mapping[str, Table] = {}
         self._numbers: dict[str, int] = {}
         """The numbers of the tables whose rows the hook can read."""
@@ -95,7 +96,7 @@ class Capture:
         return len(self.events) + (0 if self.spool is None else self.spool.event_count)
 
     def events_since(self, mark: int) -> Iterable[Event]:
-        """Events that are added during the iteration are not included."""
+        """Return the events after `mark`. Those added during the iteration are not included."""
         if self.spool is None:
             return self.events[mark:]
         newer = self.events[max(0, mark - self.spool.event_count) :]
@@ -103,6 +104,7 @@ class Capture:
         return chain(older, newer)
 
     def rows_since(self, mark: int) -> Iterator[RowTuple]:
+        """Like `events_since`, but only the changes of rows."""
         return (each for each in self.events_since(mark) if type(each) is tuple)
 
     def cut(self, mark: int) -> None:
@@ -126,7 +128,7 @@ class Capture:
         self.blobs.clear()
 
     def add(self, event: Event) -> None:
-        """Raises `TooLarge`, after which the whole transaction has to be undone."""
+        """Record a change. Raises `TooLarge`, after which the whole transaction must be undone."""
         self.events.append(event)
         self.size_bytes += len(encode(event))
         if self.size_bytes > PART_BYTES:
@@ -206,6 +208,7 @@ class Capture:
             self.blobs.remove(blob)
 
     def _note_unseen(self, row: apsw.PreUpdate) -> None:
+        """Record a change to an opaque table, without its values."""
         table = self._tables.get(row.table_name)
         if table is None:
             return  # Statistics and counters are logged by other events.

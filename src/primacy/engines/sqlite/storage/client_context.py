@@ -129,6 +129,7 @@ class ClientContext:
     def _apply(self, wanted: dict[str, int]) -> None:
         """Make `wanted` the client's pragmas, and set the flags that change on the connection."""
         overrides = {
+            # Flags are 0 or 1, so an override is the opposite of the default.
             name: 1 - default
             for name, default in self._defaults.items()
             if bool(wanted.get(name, default)) != default
@@ -151,6 +152,7 @@ class ClientContext:
                 self._connection.execute("PRAGMA writable_schema = RESET", can_cache=False)
 
     def _running_total(self, *_nothing: object) -> int:
+        """Implement `total_changes()`: the client's earlier changes and this statement's so far."""
         return self.total_changes + self._connection.total_changes() - self.total_at_start
 
     def prepare_for(self, sql: str) -> None:

@@ -60,6 +60,7 @@ class StorageSettings:
         }
 
 
+# primacy's own pragmas, each with the option of SQLite that it turns off.
 _OPTIONS_TURNED_OFF = {
     "skip_triggers": apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER,
     "skip_views": apsw.SQLITE_DBCONFIG_ENABLE_VIEW,
@@ -84,6 +85,7 @@ STATEMENTS_CACHED = 512
 def open_writer(
     path: Path, settings: StorageSettings, *, rules: Authorizer, vfs: str
 ) -> apsw.Connection:
+    """Open the primary's connection for clients' writes. `vfs` supplies its clock."""
     connection = _open(path, settings, vfs=vfs)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(settings.foreign_keys))
@@ -96,6 +98,7 @@ def open_writer(
 
 
 def open_applier(path: Path, settings: StorageSettings, *, vfs: str) -> apsw.Connection:
+    """Open a replica's connection, which starts with triggers and foreign keys off."""
     connection = _open(path, settings, vfs=vfs)
     connection.pragma("recursive_triggers", settings.recursive_triggers)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 0)
@@ -155,6 +158,7 @@ def open_reader(path: Path, settings: StorageSettings, *, rules: Authorizer) -> 
 
 
 def open_own_reader(path: Path, settings: StorageSettings) -> apsw.Connection:
+    """Open a read-only connection for primacy itself, without the restrictions on clients."""
     connection = _open(path, settings, vfs=None)
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     connection.pragma("query_only", True)  # noqa: FBT003  # The value of a pragma.
@@ -162,6 +166,7 @@ def open_own_reader(path: Path, settings: StorageSettings) -> apsw.Connection:
 
 
 def open_copy(path: Path) -> apsw.Connection:
+    """Open a private copy, without a journal or syncs. The caller makes it durable."""
     connection = apsw.Connection(str(path))
     register_functions(connection)
     connection.pragma("journal_mode", "off")
@@ -175,7 +180,7 @@ def _open(path: Path, settings: StorageSettings, *, vfs: str | None) -> apsw.Con
     connection.set_busy_timeout(settings.busy_timeout_ms)
     connection.pragma("journal_mode", "wal")
     connection.pragma("synchronous", "normal")
-    connection.pragma("cache_size", -settings.cache_kib)
+    connection.pragma("cache_size", -settings.cache_kib)  # A negative size is in KiB.
     connection.pragma("journal_size_limit", WAL_KEPT_BYTES)
     connection.wal_autocheckpoint(settings.checkpoint_pages)
     return connection

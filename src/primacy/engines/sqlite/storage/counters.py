@@ -18,7 +18,10 @@ def read(connection: apsw.Connection) -> State:
 
 
 def moved(before: State, after: State) -> Counters | None:
-    """Types are compared too, since SQLite stores 1 and 1.0 differently."""
+    """Return the step that turns `before` into `after`, or None if they are equal.
+
+    Types are compared too, since SQLite stores 1 and 1.0 differently.
+    """
     rowids = [
         rowid
         for rowid, new in after.items()

@@ -44,6 +44,7 @@ def define(
     mark = recording.capture.count
     before = recording.schema
     capture = recording.capture
+    # During a DROP TABLE, capture the rows that foreign keys change in the other tables.
     if plan.dropped:
         capture.start({name: each for name, each in before.tables.items() if name != plan.dropped})
     else:
@@ -64,6 +65,7 @@ def define(
             hint="To keep those rows, run PRAGMA foreign_keys = OFF first. Otherwise delete the "
             "table's rows before dropping it.",
         )
+    # The second field of a captured row is its table's number.
     changed = {row[1] for row in capture.rows_since(mark)}
     with rules.as_caller(Caller.OWN):
         recording.load_schema(after=step.sql)
@@ -87,7 +89,10 @@ def _run_within(
     rules: Authorizer,
     run: Callable[[], None],
 ) -> None:
-    """The hook does not see CREATE TABLE ... AS, so limit the file's growth while it runs."""
+    """Run a CREATE TABLE ... AS under a limit on the file's growth.
+
+    The preupdate hook, which normally enforces the size limit, does not see its rows.
+    """
     directory = Path(connection.filename).parent
     allowed_bytes = FILE_GROWTH_FACTOR * limit.bytes_max
     spare_bytes = free_bytes(directory) // 2

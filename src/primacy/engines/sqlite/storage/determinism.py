@@ -89,6 +89,7 @@ class Determinism:
         return self.time.now_ms
 
     def next_statement(self, *, reads_time: bool, draws: bool) -> None:
+        """Read the clock if the statement `reads_time`, and choose a seed if it `draws` numbers."""
         if reads_time:
             self.time.now_ms = self._now_ms()
         if draws:

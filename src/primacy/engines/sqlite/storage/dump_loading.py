@@ -18,6 +18,9 @@ from primacy.errors import Rejected
 from primacy.sqlwire.keywords import SQLITE, blanks_end, is_blank
 
 _TEXT = SQLITE.string
+# Matches the two statements as a dump writes them: `INSERT INTO sqlite_schema(...) VALUES('table',
+# 't', 't', 0, 'CREATE VIRTUAL TABLE ...')` and `CREATE TABLE IF NOT EXISTS
+# sqlite_sequence(name,seq)`.
 _LOADS = re.compile(
     rf"""INSERT \s+ INTO \s+ sqlite_(?:schema|master) \s*
          \(type,\s*name,\s*tbl_name,\s*rootpage,\s*sql\) \s* VALUES \s*
@@ -25,6 +28,7 @@ _LOADS = re.compile(
        | CREATE \s+ TABLE \s+ IF \s+ NOT \s+ EXISTS \s+ sqlite_sequence \s* \(name,\s*seq\)""",
     re.I | re.X,
 )
+# SQLite creates `sqlite_sequence` with the first AUTOINCREMENT table, and never drops it.
 _CREATE_SEQUENCE = (
     f"CREATE TABLE {OWN}load(n INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE {OWN}load;"
 )
@@ -33,6 +37,7 @@ _NEW_SCHEMA_VERSION = f"CREATE VIEW {OWN}load AS SELECT 1; DROP VIEW {OWN}load;"
 
 
 def loads_schema(sql: str) -> bool:
+    """Whether the SQL is exactly one of those two statements."""
     match = _LOADS.match(sql, blanks_end(sql))
     return match is not None and is_blank(sql[match.end() :])
 
@@ -63,7 +68,10 @@ def script_for(connection: apsw.Connection, rules: Authorizer, sql: str) -> str:
 
 
 def refuse_schema_edit(error: apsw.SQLError) -> None:
-    """Explain this error to a client that has turned the pragma on, and so does not expect it."""
+    """Raise `Rejected` with an explanation if the error is SQLite's refusal to edit the schema.
+
+    A client that has turned `writable_schema` on does not expect that refusal.
+    """
     if "sqlite_master may not be modified" in str(error):
         raise Rejected(
             f"{error}: editing the schema with PRAGMA writable_schema is not supported",

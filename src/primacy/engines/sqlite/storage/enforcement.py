@@ -22,6 +22,7 @@ def suspended(connection: apsw.Connection, keywords: Collection[str]) -> Iterato
     with ExitStack() as restore:
         for keyword, option in _OPTIONS.items():
             if keyword in keywords:
+                # With -1, `config` only returns the present value.
                 restore.callback(connection.config, option, connection.config(option, -1))
                 connection.config(option, 0)
         if "check" in keywords:

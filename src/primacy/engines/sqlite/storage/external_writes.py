@@ -15,8 +15,12 @@ from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.failures import RECLONE, ChangedByOthers
 from primacy.replication.log.record import Point
 
+# The WAL's header begins with a magic number, a version, the page size, a count of checkpoints and
+# the salts.
 _HEAD = struct.Struct(">IIII8s")
 _HEAD_BYTES = 32
+# A frame's header begins with its page, the file's size in pages if it is a commit or else 0, and
+# the salts.
 _FRAME = struct.Struct(">II8s")
 _FRAME_BYTES = 24
 

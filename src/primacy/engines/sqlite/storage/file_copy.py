@@ -77,6 +77,7 @@ def discard(path: Path) -> None:
 
 @contextmanager
 def _discarding(log: Log, into: Path) -> Iterator[None]:
+    """If the block fails, delete the copy, release its log hold and translate the error."""
     try:
         yield
     except BaseException as error:

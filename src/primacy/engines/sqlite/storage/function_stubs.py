@@ -36,7 +36,7 @@ class Callbacks(Protocol):
 
 
 class FunctionStubs:
-    """Not thread-safe: use it from the thread that uses the connection."""
+    """The stubs on one connection. Use it only from the thread that uses that connection."""
 
     def __init__(
         self, connection: apsw.Connection, rules: Authorizer, is_in_schema: Callable[[str], bool]
@@ -91,7 +91,10 @@ class FunctionStubs:
         self.replace_with(self.functions)
 
     def protect_schema(self, *, will_use_like: bool = False) -> None:
-        """Call this before a schema change. See `like.py`."""
+        """Keep LIKE marked as deterministic if the schema uses it, or is about to.
+
+        Call this before a schema change. `like.py` explains why.
+        """
         if not self.like.stays_deterministic and (will_use_like or self._is_in_schema("like")):
             with self._changing():
                 self.like.keep_deterministic()
@@ -142,6 +145,7 @@ class FunctionStubs:
                 self._install(index, name, function)
 
     def _install_operator(self, index: int, name: str, argument_count: int) -> None:
+        """Replace the function behind LIKE or REGEXP. An `argument_count` of -1 means any."""
         call = partial(self._invoke, index, "call", 0)
         for each in OPERATORS[name]:
             if argument_count in (-1, each):
@@ -172,6 +176,7 @@ class FunctionStubs:
         return next(self._instances), *(partial(self._invoke, index, each) for each in methods)
 
     def _invoke(self, index: int, method: Method, instance: int, *arguments: Value) -> Value:
+        """Call the client. `instance` numbers the groups of an aggregate, and is 0 for a scalar."""
         if self.callbacks is None:  # Closing a cursor finalizes its aggregates.
             return None
         return self.callbacks.invoke(Invocation(index, method, arguments, instance))

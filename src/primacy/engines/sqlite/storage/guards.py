@@ -1,6 +1,7 @@
 """Refuses statements that use a table whose rows are on another shard.
 
-Such a table has a trigger whose name starts with `GUARD_PREFIX`. See `primacy.sharding.guards`.
+Such a table is *guarded*: it has a trigger whose name starts with `GUARD_PREFIX`. See
+`primacy.sharding.guards`.
 """
 
 import re
@@ -25,6 +26,7 @@ def check_guards(facts: Facts, plan: Plan, schema: Schema) -> None:
     """Check a statement of the writer. Schema changes and foreign keys may use any table."""
     if not schema.guarded or plan.form not in (Form.READ, Form.WRITE):
         return
+    # A write may use a guarded table inside the triggers of guarded tables.
     exempt = schema.guarded_triggers if plan.form is Form.WRITE else frozenset()
     for action in facts.actions:
         table = action.first.lower()
@@ -54,6 +56,7 @@ class GuardedTables:
         self._names = frozenset[str]()
 
     def __call__(self) -> frozenset[str]:
+        """Return the guarded tables in lower case, reading them again after a schema change."""
         with self._lock:
             connection = self._connection = self._connection or self._connect()
             if (version := connection.execute("PRAGMA schema_version").get) != self._version:

@@ -195,6 +195,7 @@ def decode_events(payload: bytes) -> list[Event]:
     """The inverse of `encode_events`, except that a row's values come back as lists."""
     events: list[Event] = []
     for step in msgspec.msgpack.decode(payload):
+        # A step is an array that begins with its tag. `Rows` is `[0, tables, rows]`.
         if step[0] == 0:
             events += map(tuple, step[2])
         else:
@@ -203,6 +204,7 @@ def decode_events(payload: bytes) -> list[Event]:
 
 
 def kind_of(events: Iterable[Event]) -> record.Kind:
+    """Return the kind of record for these events: DDL, or else STATEMENT, or else ROWS."""
     types = set(map(type, events))
     if types <= {tuple, Published}:
         return record.Kind.ROWS
@@ -213,6 +215,7 @@ def kind_of(events: Iterable[Event]) -> record.Kind:
 
 
 def _rows_step(rows: list[RowTuple], tables: Mapping[int, msgspec.Raw]) -> object:
+    """Build a `Rows` step as a plain tuple, with the maps of the tables that it uses."""
     maps = {row[1]: tables[row[1]] for row in rows}  # type: ignore[index]  # Row[1] is a number.
     return (0, tuple(maps.values()), rows)
 

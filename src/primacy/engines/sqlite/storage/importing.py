@@ -41,6 +41,7 @@ DEFINITION_SHOWN_BYTES = 200
 _OBJECTS = """
 SELECT type, name, rootpage FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'"""
 _COLUMNS = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = ?"
+# A table without a root page is a virtual table.
 _WITH_ACTIONS = """
 SELECT DISTINCT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name)
 WHERE t.type = 'table' AND t.rootpage AND (
@@ -119,6 +120,7 @@ def _copy(source: Path, target: Path, settings: StorageSettings, report: Report)
 
 
 def _problems(copy: apsw.Connection, rules: Authorizer, report: Report) -> Iterator[str]:
+    """Yield everything in the file that a cluster could not use."""
     objects = list(copy.execute(_OBJECTS))
     is_from_cluster = any(copy.table_exists("main", each) for each in (schema.LOCAL, schema.SITE))
     for kind, name, root_page in objects:
@@ -187,13 +189,14 @@ def _check_table(copy: apsw.Connection, rules: Authorizer, name: str) -> str:
         f"DELETE FROM {table}",
     ):
         check_program(copy, rules, sql, ())
-    deque(copy.execute(f"SELECT * FROM {table}"), maxlen=0)
+    deque(copy.execute(f"SELECT * FROM {table}"), maxlen=0)  # Read and discard the rows.
     check_constraints(copy, are_checked=False)  # A violation is no damage, and gets a warning.
     verdict = copy.execute(f"PRAGMA quick_check({table})").fetchall()[0][0]
     return "" if verdict == "ok" else f"PRAGMA quick_check reports: {verdict}"
 
 
 def _check_virtual(copy: apsw.Connection, name: str) -> str:
+    """Return why a virtual table cannot be replicated, or "". FTS4 keeps `automerge` in `_stat`."""
     copy.execute(_COLUMNS, (name, _ORDINARY)).fetchall()  # Loads its module.
     settings = f"{name}_stat"
     if copy.execute("SELECT type FROM pragma_table_list(?)", (settings,)).get != "shadow":
@@ -231,6 +234,7 @@ def _violated_checks(copy: apsw.Connection) -> Iterator[str]:
 
 
 def _warnings(copy: apsw.Connection) -> Iterator[str]:
+    """Warn of views that do not compile, VIRTUAL columns and violated foreign keys."""
     enforced = "foreign keys are enforced unless a client runs PRAGMA foreign_keys = OFF"
     for kind, name, root_page in list(copy.execute(_OBJECTS)):
         try:

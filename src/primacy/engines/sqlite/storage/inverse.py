@@ -37,7 +37,7 @@ def _reversed_step(step: Step) -> Step:
             turned = (Counter(each.rowid, each.new, each.old) for each in step.counters)
             return Counters(list(turned))
         case Published():
-            return Published([], [])
+            return Published([], [])  # Messages for linked sites change no rows.
         case Statement():
             raise NotInvertible(
                 f"a statement was logged without its rows: {step.sql[:80]!r}", hint=_CLONE

@@ -14,15 +14,20 @@ _QUERIES = {2: "SELECT like(?, ?)", 3: "SELECT like(?, ?, ?)"}
 
 
 class LikeOperator:
-    """No statement may be running when it is changed, and the authorizer must allow pragmas."""
+    """The LIKE of one connection.
+
+    No statement may be running when it is changed, and the authorizer must allow pragmas.
+    """
 
     def __init__(self, connection: apsw.Connection) -> None:
         self.is_case_sensitive = False
         self.is_replaced = False
         self._connection = connection
         self._evaluator: apsw.Connection | None = None
+        """A second connection whose own LIKE does the work of the slower function."""
 
     def install(self, *, is_case_sensitive: bool) -> None:
+        """Give LIKE the wanted meaning, with the pragma or through the slower function."""
         self.is_case_sensitive = is_case_sensitive
         self.is_replaced = True
         evaluator = self._evaluator
@@ -46,7 +51,10 @@ class LikeOperator:
         return self._evaluator is not None
 
     def keep_deterministic(self) -> None:
-        """This cannot be undone, because a rollback may bring back a dropped index."""
+        """Use the slower function for all later switches.
+
+        This cannot be undone, because a rollback may bring back a dropped index.
+        """
         self._evaluator = apsw.Connection(":memory:")
         limit = apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH
         self._evaluator.limit(limit, self._connection.limit(limit))

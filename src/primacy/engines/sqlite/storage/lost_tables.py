@@ -23,7 +23,9 @@ from primacy.sqlwire.keywords import code_tokens, first_word, name_of
 from primacy.sqlwire.protocol import TEMPORARY_LOST
 
 _MISSING = f"{OWN}lost_"
+# SQLite's error for the use of a placeholder, which has the lost name in hexadecimal.
 _ERROR = re.compile(rf"no such table: (?:\w+\.)?{_MISSING}((?:[0-9a-f]{{2}})*)$")
+# Its errors for statements that need a table, and find the placeholder's view.
 _NOT_A_TABLE = re.compile(r"may not be (?:altered|indexed)$|to a view$|(?:of|from) view ")
 # These two match a statement's tokens, joined by spaces, up to the object's name. The number of
 # spaces in the match is therefore the name's index among the tokens.
@@ -39,6 +41,7 @@ def image_of_lost(names: tuple[str, ...]) -> Image:
     """Build a temporary database with placeholders for the names that a client has presented."""
     try:
         with closing(apsw.Connection(":memory:")) as scratch:
+            # Some of the names are *notes* of things other than tables, which can be recreated.
             for script in filter(None, map(temporary_notes.script_of, names)):
                 scratch.execute(script)
             for name in names:

@@ -56,6 +56,7 @@ class Reply(NamedTuple):
     rows: tuple[tuple[Value, ...], ...] = ()
 
 
+# Pragmas that do nothing here, each with the result that a client gets.
 NO_EFFECT = {
     "default_cache_size": Reply(),
     "incremental_vacuum": Reply(),
@@ -81,6 +82,7 @@ def reply_with(name: str, value: Value) -> Reply:
 
 
 def columns_of(name: str, argument: str | None) -> tuple[str, ...]:
+    """Return the result columns of a per-client pragma, without running it."""
     if name in NO_EFFECT:
         return NO_EFFECT[name].columns
     return reply_with(name, 0).columns if argument is None or name in ECHOED else ()

@@ -119,6 +119,7 @@ def check_program(connection: apsw.Connection, rules: Authorizer, sql: str, para
     """Raise `Rejected` if a conflict could roll back the group, which other clients share."""
     with rules.as_caller(Caller.OWN):
         program = list(connection.execute(sql, params, explain=1, can_cache=False))
+    # In a halting instruction, P1 is the error code, or 0 for success, and P2 the conflict action.
     for _, opcode, p1, p2, *_ in program:
         if opcode in _HALTING and p1 != 0 and p2 == _OE_ROLLBACK:
             raise Rejected(

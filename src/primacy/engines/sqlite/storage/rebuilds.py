@@ -22,8 +22,11 @@ class RebuildGuard:
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._copies: set[tuple[str, str]] = set()
+        """The source and the destination of each statement that has copied rows between tables."""
         self.drops: list[tuple[int, str, set[str]]] = []
-        """Of the open transaction: the DROP's event index, its table, and the tables it changed."""
+        """Each DROP of the open transaction: its place among the transaction's changes, its table,
+        and the other tables that it has changed.
+        """
 
     def note_copies(self, copies: Iterable[tuple[str, str]]) -> None:
         self._copies.update(copies)
@@ -44,6 +47,7 @@ class RebuildGuard:
         self.drops.append((index, name, changed))
 
     def roll_back_to(self, index: int) -> None:
+        """Forget the DROPs from the place `index` on, which have been rolled back."""
         self.drops = [each for each in self.drops if each[0] < index]
 
     def check_commit(self, schema: Schema) -> None:

@@ -13,6 +13,9 @@ log record has:
   TABLE changes precede the DROP.
 
 Work that was rolled back is not logged, and neither is an update from 0.0 to -0.0.
+
+`capture` holds the changes, or *events*. A changed row is a tuple that begins with its kind, its
+table's number and its rowid (`RowTuple` in `images.py`). `since` is an earlier count of events.
 """
 
 from typing import Protocol
@@ -128,6 +131,7 @@ class ChangeRecorder:
         )
 
     def _sets_automerge(self, row: images.RowTuple) -> bool:
+        """Whether an inserted row sets `automerge` to anything but 0 in an FTS `_stat` table."""
         if row[2] != AUTOMERGE_ROWID or row[3] in ((AUTOMERGE_ROWID, 0), [AUTOMERGE_ROWID, 0]):
             return False
         name = self.names[row[1]].lower()  # type: ignore[index]  # A number.
@@ -223,6 +227,7 @@ class ChangeRecorder:
         return images.digest(rows, self.names)
 
     def _shown(self, row: images.RowTuple) -> images.RowTuple:
+        """Return an opaque row's event with the row's current values added."""
         table = self.schema.tables[self.names[row[1]]]  # type: ignore[index]  # A number.
         if table.is_keyed:
             return row  # It has no rowid by which to look it up.
@@ -255,6 +260,7 @@ class ChangeRecorder:
         kind = _ROWS
         if len(events) == 1 and type(first) is tuple:  # Fast path for a single row.
             number: int = first[1]  # type: ignore[assignment]  # A table's.
+            # One `Rows` step, whose tag is 0.
             payload = images.encode(((0, (self._raws[number],), events),))
         else:
             payload = images.encode_events(events, self._raws)
@@ -268,6 +274,7 @@ class ChangeRecorder:
         return Change(kind, payload, self.schema.hash)
 
     def _take_spooled(self) -> Change:
+        """End a transaction whose changes are in the spool. They become one record if they fit."""
         spool = self.capture.spill()
         self.capture.cut(0)
         if spool.size_bytes > PAYLOAD_BYTES_MAX:
@@ -276,4 +283,5 @@ class ChangeRecorder:
 
 
 def _adds(row: images.RowTuple) -> bool:
+    """Whether a captured row is an insert."""
     return row[0] == images.INSERT or (row[0] == images.OPAQUE and row[4] == apsw.SQLITE_INSERT)

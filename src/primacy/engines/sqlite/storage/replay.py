@@ -47,7 +47,7 @@ class ShardStorage:
         return self._connection.execute(sql).fetchall() if self.has_table(table) else []
 
     def replay(self, payloads: Iterable[bytes]) -> None:
-        """Call it inside a transaction, with the default pragmas."""
+        """Apply the saved changes. Call it inside a transaction, with the default pragmas."""
         schema = self._recorder.schema
         if schema is not self._schema:
             self._schema = schema
@@ -76,7 +76,10 @@ class ShardStorage:
             raise self._recorder.capture.problem
 
     def _apply_rows(self, step: images.Rows) -> None:
-        """The rows include the effects of triggers and cascades, and have passed their checks."""
+        """Write rows with triggers and constraints off, and shadow tables unlocked.
+
+        The rows include the effects of triggers and cascades, and have passed their checks.
+        """
         connection, schema = self._connection, self._recorder.schema
         tables = {number: self._table(table.name) for number, table in step.maps.items()}
         with enforcement.suspended(connection, schema.enforced), ExitStack() as restore:
@@ -94,6 +97,7 @@ class ShardStorage:
         return self._tables[name]
 
     def _repeat(self, step: images.Statement) -> None:
+        """Run a saved statement with its time and seed, and log it in place of its rows."""
         connection, capture = self._connection, self._recorder.capture
         mark = capture.count
         self._determinism.time.now_ms = step.now_ms

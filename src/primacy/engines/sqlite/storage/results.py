@@ -30,6 +30,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
 def all_rows(
     connection: apsw.Connection, sql: str, params: Params, rows_max: int
 ) -> list[tuple[Value, ...]]:
+    """Run a statement and return its rows. Raises `Rejected` if they exceed a limit."""
     cursor = connection.cursor()
     rows: list[tuple[Value, ...]] = []
     size_bytes = 0
@@ -56,7 +57,7 @@ def is_explanation(sql: str) -> bool:
 
 def weight_of(row: tuple[Value, ...]) -> int:
     """The approximate size of a row in a response, in bytes."""
-    size_bytes = 9 * len(row)
+    size_bytes = 9 * len(row)  # MessagePack needs at most nine bytes for a number.
     for value in row:
         if type(value) is str:  # `isascii` takes constant time.
             size_bytes += len(value) if value.isascii() else len(value.encode())

@@ -184,6 +184,7 @@ class Runner:
     def carry_out(self, plan: Plan, sql: str, params: Params, *, rows_max: int) -> Result:
         """Run a client's statement, and update the client's counters as SQLite would."""
         connection, client = self._connection, self.client
+        # Make `changes()` return this client's count, by rewriting an internal row that often.
         if plan.reads_changes and connection.changes() != client.changes:
             with self._rules.as_caller(Caller.OWN):
                 position.rewrite(connection, times=client.changes)
@@ -248,6 +249,7 @@ class Runner:
                 return self._define(plan, sql, params)
 
     def _write_temporary(self, plan: Plan, sql: str, params: Params, rows_max: int) -> Result:
+        """Run a statement that changes the client's temporary database, which is not logged."""
         self.client.temporary.begin_change()
         try:
             if plan.form is Form.WRITE:
@@ -266,6 +268,7 @@ class Runner:
         if temporary.refusal:
             raise Rejected(temporary.refusal, hint="Use an ordinary table, or WITH in the query.")
         self.forget_plans()
+        # A placeholder stands for a temporary table that was lost with an earlier connection.
         if lost := replaced_placeholders(sql, temporary):
             for name in lost:
                 self._connection.execute(f"DROP VIEW temp.{quoted(name)}")
@@ -323,6 +326,7 @@ class Runner:
         return bool(self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
     def _write(self, plan: Plan, sql: str, params: Params, rows_max: int) -> Result:
+        """Run a write, and leave either its rows or the statement among the captured changes."""
         connection, mark = self._connection, self._recording.capture.count
         self._freeze(plan)
         if plan.is_opaque:
@@ -375,6 +379,7 @@ class Runner:
             raise _unloggable(error) from error
 
     def _freeze(self, plan: Plan) -> None:
+        """Fix the time and the random seed for the next statement, as far as it uses them."""
         self._determinism.next_statement(reads_time=plan.reads_time, draws=plan.draws)
 
     def check_captured(self, plan: Plan | None = None) -> None:
@@ -386,6 +391,7 @@ class Runner:
         raise problem if isinstance(problem, Rejected) else _unloggable(problem) from problem
 
     def _check_opaque(self, plan: Plan, params: Params) -> None:
+        """Raise `Rejected` unless a write to an opaque table can be repeated on replicas."""
         reason = plan.why_not_replayable
         if not reason and plan.reads_time and zone_in(params):
             reason = "it uses the time zone of the host"
@@ -435,6 +441,7 @@ class Runner:
         )
 
     def _is_logged_as_statement(self, plan: Plan, mark: int) -> bool:
+        """Decide, after a repeatable write has run, whether to log it in place of its rows."""
         if plan.is_opaque:
             self._check_replayed(mark)
             return True
@@ -453,6 +460,7 @@ class Runner:
         return DdlWithPragmas(sql, {"legacy_alter_table": 1, "foreign_keys": flags["foreign_keys"]})
 
     def _define(self, plan: Plan, sql: str, params: Params) -> Result:
+        """Run a schema change, or another statement that is logged as its SQL."""
         self._freeze(plan)
         rows: list[tuple[Value, ...]] = []
 

@@ -61,6 +61,7 @@ SELECT count(*) FROM pragma_index_list(?, 'main') WHERE origin = 'pk'"""
 
 _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 
+# The patterns below are searched for in SQL text, without parsing it.
 _CHANGES = re.compile(r"\b(?:alter|drop)\b", re.I)
 _CONFLICTS = re.compile(r"\b(?:rollback|fail|ignore|replace)\b", re.I)
 _DEFERRED = re.compile(r"\bdeferrable\b", re.I)
@@ -161,6 +162,7 @@ def load(connection: apsw.Connection, known: Schema | None = None, *, after: str
     known = known or Schema()
     count, last_rowid = connection.execute(_EXTENT).get
     extent = count, last_rowid or 0
+    # Rows were only appended if their count has risen by as much as the largest rowid.
     is_addition = (
         first_word(after, "sqlite") == "CREATE"
         and _CHANGES.search(after) is None
@@ -194,6 +196,7 @@ def _extended(
     virtual = {name for name, sql in table_sql.items() if sql[:14].upper() == "CREATE VIRTUAL"}
     stored = {name: sql for name, sql in table_sql.items() if name not in virtual}
     tables, next_number = _with_tables(connection, base, stored, reusable)
+    # The entries that count for the hash.
     counted = [each for each in entries if not each[2].startswith(OWN) and each[1] != SEQUENCE]
     hashed = base.hashed.copy() or counted
     for entry in counted if base.hashed else ():
@@ -244,6 +247,7 @@ def _with_tables(
         if not (name in tables or name.lower().startswith("sqlite_") or name == LOCAL)
     }
     number = base.next_number
+    # Query each table by name, or all at once, which None stands for.
     for asked in wanted if len(wanted) <= _SINGLE_QUERIES_MAX else [None]:
         query = _COLUMNS if asked is not None else _COLUMNS.replace("(?)", "")
         rows: list[_ColumnRow] = list(connection.execute(query, () if asked is None else (asked,)))

@@ -42,10 +42,12 @@ class SiteRunner(Runner):
             self._attach()
 
     def is_quick(self, sql: str, params: Params) -> bool:
+        """As in `Runner`, except that `SITE_CALL` is never quick."""
         known = self._quick.get(sql)
         return sql != SITE_CALL and super().is_quick(sql, params) if known is None else known
 
     def carry_out(self, plan: Plan, sql: str, params: Params, *, rows_max: int) -> Result:
+        """Run a statement as `Runner` does, and at a linked site also generate keys and publish."""
         if plan is _CALL_PLAN:
             return self._call(params)
         linked = self._linked
@@ -73,6 +75,7 @@ class SiteRunner(Runner):
                 result = run(plan, plan.rewritten or sql, params, rows_max=rows_max)
         else:
             result = run(plan, plan.rewritten or sql, params, rows_max=rows_max)
+        # A column's merge rule may refuse or adjust a value, which must happen in this statement.
         if plan.has_rules:
             linked.flush()
         return result
@@ -93,6 +96,7 @@ class SiteRunner(Runner):
         return _CALL_PLAN if sql == SITE_CALL else super()._new_plan(sql, params)
 
     def _plan_of(self, facts: Facts) -> Plan:
+        """Plan a statement as `Runner` does, and adapt a write for a linked site."""
         plan = super()._plan_of(facts)
         linked = self._linked
         if linked is not None and linked.is_enabled and plan.form is Form.WRITE:
@@ -101,6 +105,7 @@ class SiteRunner(Runner):
         return plan
 
     def _attach(self) -> "LinkedWriter":
+        """Create the `LinkedWriter`, which from now on observes every transaction."""
         from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
 
         linked = self._linked = LinkedWriter(
@@ -117,6 +122,7 @@ class SiteRunner(Runner):
         return linked
 
     def _call(self, params: Params) -> Result:
+        """Carry out a `SITE_CALL`, and return its reply as one row."""
         from primacy.engines.sqlite.storage.merge.requests import handle
 
         if self._gate is not None and SITE not in self._recording.schema.tables:

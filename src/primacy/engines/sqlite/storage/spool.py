@@ -39,13 +39,16 @@ class SizeLimit:
         return configured if self._allows_parts() else min(configured, PAYLOAD_BYTES_MAX)
 
     def check(self, size_bytes: int, row_count: int, *, is_logged: bool = True) -> None:
-        """`is_logged` is False for rows that a statement will replace in the log."""
+        """Raise `TooLarge` if a transaction of this size is not allowed.
+
+        `is_logged` is False for rows that a statement will replace in the log.
+        """
         bytes_max = self.bytes_max if is_logged else self._settings.transaction_bytes_max
         if size_bytes > bytes_max or (row_count > LEVEL_1_ROWS_MAX and not self._allows_parts()):
             raise self.error()
 
     def check_space(self, size_bytes: int, directory: Path) -> None:
-        """The commit writes the changes twice more: to the log and to the database file."""
+        """Raise `TooLarge` unless the disk has room for the changes in the log and the file."""
         if free_bytes(directory) < 2 * size_bytes + self._settings.reserve_bytes:
             raise no_space(directory)
 
@@ -101,6 +104,7 @@ class Spool:
 
     @property
     def kind(self) -> Kind:
+        """The record's kind for all parts together. DDL outranks STATEMENT, which outranks ROWS."""
         return max(part.kind for part in self._parts)
 
     def push(self, events: Sequence[Event], tables: Mapping[int, msgspec.Raw]) -> None:

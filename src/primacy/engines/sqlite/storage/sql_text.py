@@ -38,7 +38,7 @@ def sql_of(payload: bytes) -> Iterator[str]:
 
 
 def sql_of_record(header: Header, payload: bytes) -> Iterator[str]:
-    """The same for any record. The parts of a large transaction get BEGIN and COMMIT."""
+    """Like `sql_of`, for any record. The parts of a large transaction get BEGIN and COMMIT."""
     if header.kind in DATA:
         yield from sql_of(payload)
     elif header.kind is Kind.PART:
@@ -116,6 +116,7 @@ def _row(row: Row, table: TableMap) -> str:
 
 
 def _was(row: Update, table: TableMap) -> str:
+    """Return a comment with the old values of the changed columns, if the log has them."""
     if row.old is None:
         return ""
     old = (f"{table.columns[at]} {literal(row.old[at])}" for at in row.columns)
@@ -123,6 +124,7 @@ def _was(row: Update, table: TableMap) -> str:
 
 
 def _key(rowid: int, old: tuple[Cell, ...] | None, table: TableMap) -> str:
+    """Return the condition that identifies a row: its primary key, or else its rowid."""
     if table.key and old is not None:
         parts = (f"{quoted(table.columns[at])} = {literal(old[at])}" for at in table.key)
         return " AND ".join(parts)

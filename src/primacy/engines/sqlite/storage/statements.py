@@ -153,7 +153,10 @@ _TOKENS = re.compile(rf"{SQLITE.not_code}|[A-Za-z_][A-Za-z_0-9$]*", re.S)
 _SINGLE_ROW = re.compile(
     r"\s*INSERT\s+INTO\s+[\w\"]+\s*(?:\([\w\", ]+\)\s*)?VALUES\s*\([\w\s?:@$,.'+]*\)\s*;?\s*", re.I
 )
-"""Allows only parameters, numbers and simple strings, and nothing that turns bytes into text."""
+"""Matches an insert of one row, such as `INSERT INTO t (a, b) VALUES (?, 'x')`.
+
+It allows only parameters, numbers and simple strings, and nothing that turns bytes into text.
+"""
 
 _RANDOM_FUNCTIONS = re.compile(r"\brandom(?:blob)?\W*\(", re.I)
 _OF_ONE_CONNECTION = re.compile(r"\b(?:total_)?changes\W*\(\W*\)", re.I)
@@ -166,6 +169,7 @@ _ZONE_IN_SQL = re.compile(r"""['"](?:localtime|utc)['"]""", re.I)
 _OF_ONE_FILE = ("sqlite_", "pragma_", "dbstat")
 """The name prefixes of tables that describe the local file or connection."""
 
+# The message and the hint for statements that cannot run inside a group's transaction.
 _NO_PLACE_HERE = {
     "VACUUM": (
         "VACUUM is not supported in a transaction or batch, or with INTO",
@@ -235,7 +239,10 @@ def _plan_by_form(facts: Facts, schema: Schema) -> Plan:
 
 
 def _writes_temporary(facts: Facts, words: list[str]) -> bool:
-    """A temporary table has no triggers, so a statement writes to only one of the databases."""
+    """Whether a statement changes the temporary database.
+
+    A temporary table has no triggers, so a statement writes to only one of the databases.
+    """
     if words[0] in ("ANALYZE", "REINDEX"):
         codes = (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX)
         if any(each.code in codes and each.database == "main" for each in facts.actions):
@@ -315,8 +322,8 @@ def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
     is_opaque = any(table.is_opaque for table in tables)
     is_counting = SEQUENCE in written or any(table.has_counter for table in tables)
     is_virtual = any(name.lower() in schema.virtual for name in written)
-    asks = facts.columns or not functions.isdisjoint(_TIME | _RANDOM | {"changes"})
-    is_simple = not (is_opaque or is_counting or is_virtual or asks)
+    needs_more_than_rows = facts.columns or not functions.isdisjoint(_TIME | _RANDOM | {"changes"})
+    is_simple = not (is_opaque or is_counting or is_virtual or needs_more_than_rows)
     return Plan(
         form=Form.WRITE,
         columns=facts.columns,
@@ -342,7 +349,10 @@ def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
 
 
 def _only_inserts(facts: Facts, words: list[str]) -> bool:
-    """The words count too, because the authorizer does not report a subquery that uses an index."""
+    """Whether a write only inserts given values.
+
+    The words are checked too, because the authorizer does not report a subquery that uses an index.
+    """
     codes = {each.code for each in facts.actions}
     return codes <= {apsw.SQLITE_INSERT, apsw.SQLITE_READ} and {"SELECT", "IN"}.isdisjoint(words)
 

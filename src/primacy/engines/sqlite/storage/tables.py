@@ -29,6 +29,7 @@ class TableSql:
         columns = table.map.columns
         self._quoted = [quoted(name) for name in columns]
         self._written = [at for at in range(len(columns)) if at not in table.map.stored]
+        # The table is *whole* if it has no generated column, so that every logged value is written.
         self._is_whole = len(self._written) == len(columns)
         self._where = _where(table)
         self.is_as_logged = self._is_whole and (table.is_keyed or table.map.alias is not None)
@@ -74,11 +75,13 @@ class TableSql:
         return sql.replace("OR ABORT", "OR IGNORE", 1), binding
 
     def key(self, rowid: int, old: Binding | None) -> Binding:
+        """Return the parameters that identify a row: its rowid, or its key from the old values."""
         if not self.table.is_keyed:
             return (rowid,)
         return tuple(map((old or ()).__getitem__, self.table.map.key))
 
     def _make_inserted(self) -> Callable[[Insert], Binding]:
+        """Return a function that gives the parameters of `insert` for a logged row."""
         written = self._written
         if self._is_whole:
             if self._has_rowid_column:

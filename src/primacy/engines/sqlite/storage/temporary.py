@@ -36,9 +36,11 @@ class Image:
 
     data: bytes = field(repr=False)
     names: tuple[str, ...]
-    """Those of its tables and views, in lower case, and its `temporary_notes`."""
+    """The names of its tables and views in lower case, and notes of its other objects
+    (`temporary_notes.py`).
+    """
     reported_losses: set[str] = field(default_factory=set)
-    """See `lost_tables.py`."""
+    """The tables that were lost with an earlier connection, and of whose loss the client knows."""
 
     def __post_init__(self) -> None:
         _image_sizes[id(self)] = len(self.data)
@@ -69,6 +71,7 @@ class TemporaryDatabase:
         self._rules = rules
 
     def holds(self, image: Image) -> bool:
+        """Whether the database has exactly the contents of `image`, which then needs no loading."""
         return image is self.image and not self.is_changed
 
     def load(self, image: Image) -> None:
@@ -87,6 +90,7 @@ class TemporaryDatabase:
         self.is_in_use = image is not EMPTY
 
     def begin_change(self) -> None:
+        """Mark the database as changed and as a client's, and set its size limit."""
         if not self.is_in_use:
             page_count = CONNECTION_BYTES_MAX // _PAGE_BYTES
             with self._rules.as_caller(Caller.OWN):
@@ -156,7 +160,7 @@ class TemporaryDatabase:
 
 
 def drop_temporary_triggers(connection: apsw.Connection) -> None:
-    """Only a linked site has any, and it creates them again when it needs them."""
+    """Drop all temporary triggers. Only a linked site has any, and it recreates them as needed."""
     query = "SELECT name FROM sqlite_temp_schema WHERE type = 'trigger'"
     for (name,) in list(connection.execute(query)):
         connection.execute(f"DROP TRIGGER temp.{quoted(name)}")

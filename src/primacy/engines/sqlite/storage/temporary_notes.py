@@ -1,8 +1,9 @@
 """Describes what a temporary database has besides tables and views. No I/O.
 
-Each note travels in the connection's state like the name of a table, so that the next server can
-keep these names from reaching permanent objects too. A server of release 0.5.0 takes a note for a
-lost table that nobody uses.
+A *note* is a short text such as `table sqlite_sequence`, `pragma user_version = 3` or `index DIGEST
+on DIGEST`. Each note travels in the connection's state like the name of a table, so that the next
+server can keep these names from reaching permanent objects too. A server of release 0.5.0 takes a
+note for a lost table that nobody uses.
 """
 
 import hashlib
@@ -38,12 +39,12 @@ def table_suffix(table: str) -> str:
 
 
 def script_of(note: str) -> str | None:
-    """What restores the noted thing in an empty database, or None if it is lost."""
+    """Return the SQL that recreates what a note describes, or None for an index or a table name."""
     if _HEADER.fullmatch(note):
         return note
     return OWN_TABLES.get(note.removeprefix("table ")) if note.startswith("table ") else None
 
 
 def _digest(name: str) -> str:
-    """Two names together could exceed the limit for one."""
+    """Shorten a name, since a note with two whole names could exceed the limit for one."""
     return hashlib.sha256(name.encode(errors="replace")).hexdigest()[:16]

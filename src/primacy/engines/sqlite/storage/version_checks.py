@@ -53,7 +53,7 @@ _FORMATS_NUMBERS = re.compile(r"\b(?:round|printf|format|quote)\s*\(", re.I)
 
 
 class Digest(NamedTuple):
-    """Of a result's rows, in any order."""
+    """Digests of a result's rows in any order: exact, and with numbers rounded."""
 
     exact: int
     rounded: int
@@ -64,7 +64,7 @@ class Baseline:
     """What the file gave before the import."""
 
     version: str
-    """Of the SQLite that last wrote the file."""
+    """The version of the SQLite that last wrote the file."""
     results: dict[str, tuple[str, Digest]] = field(default_factory=dict)
     """A query and its result, by the name of the view or column."""
     too_slow: list[str] = field(default_factory=list)
@@ -82,6 +82,7 @@ class Baseline:
 def baseline_of(source: Path, copy: Path, report: Report) -> Baseline:
     """Read the copy with Python's sqlite3. Call it before the server's SQLite opens the copy."""
     with source.open("rb") as file:
+        # The file's header ends with the version that last wrote it, such as 3045001 for 3.45.1.
         number = int.from_bytes(file.read(100)[96:])
     baseline = Baseline(f"{number // 1_000_000}.{number // 1000 % 1000}.{number % 1000}")
     if baseline.is_current:
@@ -123,6 +124,7 @@ def _varies(old: sqlite3.Connection, view: str, texts: dict[str, str]) -> bool:
     used = {view}
 
     def note(_code: int, *names: str | None) -> int:
+        # The authorizer's last argument is the view inside which an access happens.
         used.add(names[-1] or view)
         return sqlite3.SQLITE_OK
 

@@ -48,7 +48,10 @@ class Checkpointer:
         self._commits_to_skip = 0
 
     def on_commit(self, connection: apsw.Connection, _name: str, pages: int) -> int:
-        """A WAL hook. After an error, a later commit tries again."""
+        """Checkpoint if the WAL has enough `pages`, and in steps if it is large.
+
+        This is a WAL hook. After an error, a later commit tries again.
+        """
         with suppress(apsw.Error, OSError):
             if pages < self._large_pages:
                 self._commits_to_skip = 0
@@ -89,6 +92,8 @@ class _SteppedFile(apsw.VFSFile):
 
 
 class _SteppedVfs(apsw.VFS):
+    """The default VFS, except that it opens its files as `_SteppedFile`."""
+
     name = "primacy-stepped"
 
     def __init__(self) -> None:

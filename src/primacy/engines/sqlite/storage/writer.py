@@ -135,11 +135,13 @@ class Writer:
         self._had_violations = False
         self._simple = self._runner.simple
         self._start: Mark | None = None
+        """Where the open client transaction began, or None if there is none."""
         self._savepoints: list[tuple[str, Mark]] = []
         self._change: Change | None = None
         self._is_broken = False
         self._settings = settings
         self._wal_pages = 0
+        """The size of the WAL after the last commit, or 0 if that is not known."""
         self._checkpointer = Checkpointer(self._connection, pages_min=settings.checkpoint_pages)
         self._connection.set_wal_hook(self._note_wal_size)
 
@@ -209,6 +211,7 @@ class Writer:
         return True
 
     def _check_alone(self) -> None:
+        """Raise `ChangedByOthers` if another program has written to the file."""
         try:
             external_writes.check(self._connection, self.position)
         except ChangedByOthers:
@@ -256,6 +259,7 @@ class Writer:
 
     def run(self, sql: str, params: Params = (), *, rows_max: int = ROWS_MAX) -> Result:
         """Run one statement as a transaction, with one savepoint. Call `change()` afterwards."""
+        # True for a known single-row insert, False for another simple statement, and else None.
         is_single_row = self._simple.get(sql)
         if is_single_row:
             return self._insert_single(sql, params)
@@ -332,7 +336,7 @@ class Writer:
         return self._part(lambda: self._runner.carry_out(plan, sql, params, rows_max=rows_max))
 
     def _insert_inside(self, sql: str, params: Params) -> Result:
-        """A single-row INSERT needs no savepoint, because SQLite undoes it when it fails."""
+        """Insert one row in the open transaction, without a savepoint, as in `_insert_single`."""
         capture = self._recording.capture
         mark = capture.count
         try:
@@ -400,6 +404,7 @@ class Writer:
         )
 
     def _close(self) -> None:
+        """End the open client transaction well, and keep its changes for `change`."""
         try:
             self._check_deferred_keys()
             if self._runner.rebuilds.drops:
@@ -459,6 +464,7 @@ class Writer:
         return names.index(_REQUEST) if _REQUEST in names else -1
 
     def _part(self, action: Callable[[], Result]) -> Result:
+        """Run one writing statement in its own savepoint, and undo it if it fails."""
         if self._start is None:
             raise Rejected("no transaction is open", hint="Enter transaction() first.")
         mark = self._recording.mark()
@@ -496,7 +502,10 @@ class Writer:
             ) from error
 
     def _check_deferred_keys(self) -> None:
-        """Check now, or the group's COMMIT would fail after its records are durable."""
+        """Raise `KeysViolated` if a deferred foreign key is violated.
+
+        This is checked now, because the group's COMMIT would fail after its records are durable.
+        """
         if self._runner.has_violations():
             raise KeysViolated(
                 "FOREIGN KEY constraint failed at commit, and the transaction was rolled back",

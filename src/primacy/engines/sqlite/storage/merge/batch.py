@@ -124,11 +124,19 @@ class Batch:
             ) from error
 
     def _settle(self) -> None:
-        """Call it before the schema changes, while the operations still fit their tables."""
+        """Decide which rows are withheld for breaking a constraint, and record any orphans.
+
+        Call it before the schema changes, while the operations still fit their tables.
+        """
         self._rows.orphans.record(self._concurrent, self._visibility.settle())
         self._concurrent.clear()
 
     def _check_order(self, message: Message) -> None:
+        """Raise `MergeStopped` unless the message can follow what has been merged.
+
+        It cannot if its site has lost changes that it had sent, or if it depends on changes that
+        have not arrived here.
+        """
         positions = self._metadata.positions
         origin = origin_of(message.stamp)
         if message.seen.get(origin, 0) < positions.get(origin, 0):
@@ -151,11 +159,12 @@ class Batch:
         return f"origin {origin}" if site is None else f"site {site}"
 
     def _merge_row(self, operation: RowOperation, message: Message) -> bool:
-        """Returns False if the row's table has been dropped."""
+        """Merge a row operation under this site's names. Returns False if its table was dropped."""
         table = self._schema.renames.table_of(operation.table, message)
         if table is None:
             if not isinstance(operation, PinRow):
                 drop = self._schema.renames.unseen(None, operation.table, message)[-1]
+                # Any key columns beyond those of the dropped definition are named 1, 2 and so on.
                 names = chain(key_columns(drop.definition), map(str, count(1)))
                 key = dict(zip(names, operation.key, strict=False))
                 lost = {} if isinstance(operation, DeleteRow) else operation.values
@@ -172,6 +181,7 @@ class Batch:
     def _rename_columns(
         self, table: LinkedTable, row: InsertRow | UpdateRow, message: Message
     ) -> None:
+        """Give a row's columns their present names, and record dropped ones' values as lost."""
         names = {
             each: self._schema.renames.current_name(table.name, each, message)
             for each in row.values

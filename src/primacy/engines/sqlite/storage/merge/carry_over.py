@@ -38,6 +38,7 @@ class CarryOver:
         self._copies: dict[str, _Copy] = {}
 
     def note_copy(self, source_name: str, target_name: str, sql: str) -> None:
+        """Remember an INSERT ... SELECT, as a query that converts one row of its source."""
         source, target = map(self._metadata.table, (source_name, target_name))
         if source is None or target is None or source.name not in self._metadata.withholding:
             return
@@ -51,6 +52,7 @@ class CarryOver:
         query = (
             f"WITH {quoted(source.name)}({', '.join(map(quoted, source.spelling))}) "
             f"AS (VALUES({', '.join('?' * len(source.spelling))})) "
+            # Two rows are enough to tell that there is more than one.
             f"SELECT * FROM ({sql[tokens[0].start : tokens[-1].end]}) LIMIT 2"
         )
         self._copies[source.name] = _Copy(source, target.name, columns, query)
@@ -70,7 +72,7 @@ class CarryOver:
                 yield key, table.with_defaults(row)
 
     def _copied(self, copy: _Copy, key: Key, values: Values) -> Values | None:
-        """None if the statement does not turn this row into one other row."""
+        """Return what the copying statement makes of a row, or None unless that is one row."""
         old = copy.source.whole(key, values)
         try:
             cells = tuple(map(old.get, copy.source.spelling))

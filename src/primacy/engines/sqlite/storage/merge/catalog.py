@@ -67,6 +67,7 @@ class LinkedTable:
         name = quoted(table.name)
         names = [quoted(each) for each in self.columns.values()]
         self.where = " AND ".join(f"{quoted(each)} = ?" for each in self.key_names)
+        # The constant keeps the query valid for a table that has only key columns.
         self.select = f"SELECT {', '.join([*names, '1'])} FROM {name} WHERE {self.where}"
         self.delete = f"DELETE FROM {name} WHERE {self.where}"
         names = [*map(quoted, self.key_names), *names]
@@ -137,9 +138,11 @@ class LinkedTable:
         return dict(zip(self.key_names, key, strict=True))
 
     def whole(self, key: Key, values: Values) -> Values:
+        """Return a row's key and values together, by folded name."""
         return dict(zip(map(fold, self.key_names), key, strict=True)) | values
 
     def spelled(self, values: Values) -> Values:
+        """Return the values under their columns' declared names."""
         return {self.spelling.get(name, name): value for name, value in values.items()}
 
     def type_needed(self, column: str, rule: str) -> str:
@@ -159,6 +162,7 @@ def _update_sql(table: str, columns: tuple[str, ...], where: str) -> str:
 
 
 def _affinity(declared: str) -> str:
+    """Return the affinity of a declared type by SQLite's rules, or "" if none of them matches."""
     marks = {"INTEGER": "INT", "TEXT": "CHAR CLOB TEXT", "BLOB": "BLOB", "REAL": "REAL FLOA DOUB"}
     for affinity, parts in marks.items():
         if any(part in declared.upper() for part in parts.split()):
@@ -203,7 +207,10 @@ def has_secondary_key(connection: apsw.Connection, objects: set[SchemaObject]) -
 
 
 def _trigger_problems(sql: str) -> Iterator[str]:
-    """Key generation replaces a trigger's insert, which these two functions would not notice."""
+    """Yield a problem if a trigger calls last_insert_rowid() or changes() after an insert.
+
+    Key generation replaces a trigger's insert, which these two functions would not notice.
+    """
     words = normalized(sql)
     if "into" not in words:
         return

@@ -1,4 +1,8 @@
-"""Checksums for comparing sites. They ignore rowids and the order of columns, which may differ."""
+"""Checksums for comparing sites. They ignore rowids and the order of columns, which may differ.
+
+A *site* is one of several linked clusters. `query` runs SQL with parameters at one of them. A
+*withheld* row is one that a merge has kept out of its table.
+"""
 
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -1,7 +1,8 @@
 """Holds the values that rules store in place of those a client wrote, such as a sorted set.
 
-They can be applied only after all changes of a statement have been stamped. A statement may change
-any number of rows, so they wait in a temporary database, which moves to disk when it grows.
+They can be applied only after all changes of a statement have been *stamped*, that is, turned into
+operations for the other sites. A statement may change any number of rows, so they wait in a
+temporary database, which moves to disk when it grows.
 """
 
 from collections.abc import Iterator
@@ -38,6 +39,7 @@ class Corrections:
         self._execute("INSERT INTO pending VALUES(?, ?)", row, data)
 
     def pop(self, table: str, key: Key) -> Values:
+        """Remove and return a row's pending values, which are empty if it has none."""
         if not self.written_bytes:
             return {}
         found = self._execute(
@@ -55,6 +57,6 @@ class Corrections:
 
     def _execute(self, sql: str, *parameters: bytes) -> apsw.Cursor:
         if self._connection is None:
-            self._connection = apsw.Connection("")
+            self._connection = apsw.Connection("")  # An empty name gives a temporary database.
             self._connection.execute(_CREATE).fetchall()
         return self._connection.execute(sql, parameters)

@@ -27,7 +27,7 @@ _CREATES = [["create", kind] for kind in ("index", "view", "trigger")]
 
 
 def fold(name: str) -> str:
-    """SQLite ignores the case of ASCII letters only."""
+    """Lower-case a name as SQLite does, which ignores the case of ASCII letters only."""
     return name.encode().lower().decode()
 
 
@@ -78,7 +78,7 @@ def items_of(sql: str, group: Token) -> list[list[Token]]:
 
 
 def normalized(sql: str) -> list[str]:
-    """The same for texts that differ only in spacing, comments, case and identifier quotes."""
+    """Return the tokens of a text without spacing, comments, case and identifier quotes."""
     texts = (found[0] for found in _TOKEN.finditer(sql) if not found["blank"])
     return [each if each[0] == "'" else Token(fold(each), 0, 0).name for each in texts]
 
@@ -103,6 +103,7 @@ def parse_table(sql: str) -> TableDefinition:
 
 
 def is_same_column(first: str, second: str) -> bool:
+    """Whether two column definitions are equal apart from the column's name."""
     return normalized(first)[1:] == normalized(second)[1:]
 
 
@@ -156,6 +157,7 @@ def index_terms(sql: str) -> tuple[list[str], str]:
         if words[0].word[0] == "'" and [each.word for each in words[1:2]] in ([], ["collate"]):
             text = quoted(words[0].name) + sql[words[0].end : words[-1].end]  # It names a column.
         terms.append(text)
+    # The condition follows the terms and the word WHERE. "1" stands for none.
     rest = [each for each in tokens[at + 2 :] if each.word != ";"]
     return terms, sql[rest[0].start : rest[-1].end] if rest else "1"
 

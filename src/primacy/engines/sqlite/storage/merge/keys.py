@@ -54,6 +54,7 @@ class KeyGenerator:
         )
 
     def load(self, origin: int) -> None:
+        """Continue after the last key of this origin, or start at the beginning of its range."""
         stored = self._execute(f"SELECT last_key FROM {ORIGINS} WHERE origin = ?", (origin,)).get
         if self.last >> RANGE_BITS != origin:
             self.last = origin << RANGE_BITS
@@ -63,6 +64,7 @@ class KeyGenerator:
         """Implement `primacy_key(table)`: return the range's next key that the table lacks."""
         self._refresh()
         table = self._metadata.table(str(names[0]))
+        # The remainder is 0 once the range is used up.
         while table is not None and (self.last + 1) % (1 << RANGE_BITS):
             self.last += 1
             if not self._execute(table.select, (self.last,)).fetchall():
@@ -88,7 +90,10 @@ class KeyGenerator:
             self._in_triggers = False
 
     def drop_triggers(self) -> None:
-        """Call it before a schema change, because the triggers list their table's columns."""
+        """Drop the temporary triggers.
+
+        They list their table's columns, so a schema change needs this.
+        """
         drop_temporary_triggers(self._metadata.connection)
 
 
@@ -149,6 +154,7 @@ def parts_of_insert(sql: str) -> tuple[Token | None, list[Token]]:
     """The column list, if there is one, and the tokens that produce the rows."""
     tokens = tokens_of(sql)
     words = [*(each.word for each in tokens), ";"]
+    # Pass INTO and the table's name, with any schema and alias.
     start = words.index("into") + 2
     while words[start] in (".", "as"):
         start += 2

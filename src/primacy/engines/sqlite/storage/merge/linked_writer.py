@@ -92,6 +92,7 @@ class LinkedWriter:
         self.lineage: str | None = None
         """Identifies the cluster and its last loss of writes, if the agent has recorded that."""
         self._is_stale = True
+        """The cached metadata must be read again."""
         self._spare_origin = 0
         self._handled = [0]
         """The counts of captured events up to which the open transaction has been stamped."""
@@ -134,6 +135,7 @@ class LinkedWriter:
 
     @property
     def is_enabled(self) -> bool:
+        """Whether this database is a linked site now."""
         return SITE in self._recording.schema.tables
 
     def adapt(self, plan: Plan, facts: Facts) -> Plan:
@@ -200,6 +202,7 @@ class LinkedWriter:
                 )
 
     def _take_over_rows(self, old_name: str, name: str) -> None:
+        """Carry the withheld rows of a dropped table over to the one that has got its name."""
         metadata = self.metadata
         table = self.metadata.table(name)
         if table is None:
@@ -214,7 +217,10 @@ class LinkedWriter:
 
     @contextmanager
     def own_writes(self) -> Iterator[None]:
-        """What is written inside is logged, but not stamped as a client's change."""
+        """Let the block write as primacy itself.
+
+        That is logged, but not stamped as a client's change.
+        """
         self.flush()
         with self.rules.as_caller(_OWN):
             try:
@@ -238,6 +244,7 @@ class LinkedWriter:
         self._is_stale = False
 
     def unused_origin(self) -> int:
+        """Choose a random origin that no known site has used. It is kept until it is taken."""
         if not self._spare_origin or self._spare_origin in self.metadata.sites:
             free = [each for each in range(1, ORIGIN_MAX + 1) if each not in self.metadata.sites]
             if not free:
@@ -287,6 +294,7 @@ class LinkedWriter:
             yield change
 
     def _stamp_rows(self) -> None:
+        """Turn the newly captured rows into messages of about `MESSAGE_BYTES`."""
         operations: list[msgspec.Raw] = []
         size_bytes = 0
         stamp = 0
@@ -331,7 +339,7 @@ class LinkedWriter:
         self._handled.append(self._capture.count)
 
     def _define_remote(self, sql: str) -> None:
-        """Another site's statement has the rights and the restrictions of a client's."""
+        """Run another site's schema change, with the rights and the restrictions of a client."""
         connection = self.metadata.connection
         if self._recording.schema.has_counters:
             self._recording.note_counters()

@@ -33,7 +33,10 @@ RowChange = tuple[LinkedTable, Key, Values | None, Values | None]
 
 
 def changes_of(events: Iterable[Cell], metadata: Metadata) -> Iterator[RowChange]:
-    """A REPLACE becomes an update of all columns, and a changed key a delete and an insert."""
+    """Convert captured events to the changes of the application's rows.
+
+    A REPLACE becomes an update of all columns, and a changed key a delete and an insert.
+    """
     names = metadata.recording.names
     deleted: RowChange | None = None
     for event in events:
@@ -41,7 +44,10 @@ def changes_of(events: Iterable[Cell], metadata: Metadata) -> Iterator[RowChange
         if table is None:
             continue
         kind = event[0]
+        # An event is `(INSERT, table, rowid, values)`, `(DELETE, table, rowid, old)` or `(UPDATE,
+        # table, rowid, new rowid, old, columns, values)`.
         key, values = table.split(event[3] if kind in (INSERT, DELETE) else event[4])
+        # A delete is held back for one event, since an insert of the same key makes it a REPLACE.
         replaced = None
         if deleted is not None:
             if kind == INSERT and deleted[:2] == (table, key):
@@ -109,6 +115,7 @@ class LocalRows:
         return operation
 
     def correct(self) -> None:
+        """Write the pending corrections to their rows, without triggers or constraints."""
         metadata = self._metadata
         with enforcement.suspended(metadata.connection, metadata.recording.schema.enforced):
             for name, key, values in self.corrections:
@@ -118,7 +125,10 @@ class LocalRows:
 
 
 def _remaining_nulls(state: RowState, columns: list[str], new: Values) -> Values:
-    """Increments that cancel out leave an assigned NULL as it was."""
+    """Return None for the counters that merge to NULL although the client has written 0.
+
+    Increments that cancel out leave an assigned NULL as it was.
+    """
     return {it: None for it in columns if new[it] == 0 and state.value_of(it, lambda *_: 0) is None}
 
 

@@ -9,6 +9,10 @@ The classes form three groups:
   may have an *edit* for a column, which says how to merge it (see `rows.py`).
 - A `Request` asks the site's own writer to do something, and gets a `Reply` (see `requests.py`).
 - A `ConflictRecord` is stored for the operator.
+
+A *stamp* is a write's logical time, an *origin* is the number under which a site writes, and its
+*positions* are the latest stamp that it has from each origin. Each insert creates an *instance* of
+its row. A *withheld* row is kept out of its table because it breaks a constraint.
 """
 
 from typing import Literal
@@ -55,6 +59,8 @@ class Assign(Packed, tag=0):
 
 
 class Increment(Packed, tag=1):
+    """Adds to a counter in the instance that was inserted with the stamp `instance`."""
+
     instance: int
     amount: int
 
@@ -151,6 +157,8 @@ class Message(Packed):
 
 
 class Enable(Packed, tag=20):
+    """Makes this cluster a linked site. Without `origin`, an unused one is chosen."""
+
     name: str
     origin: int | None
     lineage: str
@@ -161,6 +169,8 @@ class Disable(Packed, tag=21):
 
 
 class Apply(Packed, tag=22):
+    """Merges encoded messages. `cursor` is a link's name and its progress, stored with them."""
+
     messages: list[bytes]
     max_skew_s: float
     cursor: tuple[str, str] | None = None
@@ -173,11 +183,15 @@ class ClearConflicts(Packed, tag=23):
 
 
 class Restore(Packed, tag=24):
+    """Puts the withheld row of a conflict record back, with these values changed."""
+
     conflict: int
     values: Values
 
 
 class Discard(Packed, tag=25):
+    """Deletes the withheld row of a conflict record."""
+
     conflict: int
 
 

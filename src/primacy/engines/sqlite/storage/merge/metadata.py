@@ -110,6 +110,7 @@ class Metadata:
         self.load_rules()
         self.withholding.clear()
         name = ""
+        # Find the distinct tables with one index lookup each.
         following = f"SELECT min(tbl) FROM {WITHHELD} WHERE tbl > +?"
         while self.has_withheld_table and (name := self.execute(following, (name,)).get):
             self.withholding.add(name)
@@ -191,7 +192,10 @@ class Metadata:
         self.connection.executemany(sql, enumerate(map(encode, self.renames)))
 
     def take_instances(self, table: str, key: Key) -> list[Instance]:
-        """Read the state of an existing row. The caller must save it again."""
+        """Read the state of an existing row, which the caller must save again.
+
+        A state in several parts is deleted here, so that a shorter one leaves no part behind.
+        """
         parts = list(self.execute(_LOAD, (table, encode(key))))
         if len(parts) == 1:
             return _decode_instances(parts[0][0])
@@ -205,6 +209,7 @@ class Metadata:
         return _decode_instances(data) if data else [Instance(0)]
 
     def save_instances(self, table: str, key: Key, instances: list[Instance]) -> None:
+        """Store a row's state. An empty list removes it."""
         if not instances:
             self.execute(_FORGET, (table, encode(key)))
         elif len(data := encode(instances)) <= PART_BYTES:

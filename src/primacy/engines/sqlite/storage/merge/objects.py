@@ -80,7 +80,10 @@ class Objects:
         return ("", _USES_DROPPED) if sql is None else (sql, "")
 
     def _create(self, sql: str, table: LinkedTable | None) -> str:
-        """Returns the reason if the object cannot be created. `table` is that of an index."""
+        """Create an object, and return "" or the reason why that failed.
+
+        `table` is that of an index.
+        """
         try:
             self._define(sql)
         except ROW_ERRORS as error:
@@ -168,6 +171,7 @@ class Objects:
         return objects_of(self._metadata.connection.execute)
 
     def _stamp_of(self, kind: str, name: str) -> int:
+        """Return the stamp of the latest definition or drop of an object, or 0 if there is none."""
         find = f"SELECT stamp FROM {SETTINGS} WHERE kind = ? AND name = ?"
         return self._metadata.execute(find, (kind, name)).get or 0
 
@@ -184,6 +188,7 @@ class Objects:
 
 
 def _is_blamed(found: SchemaObject, error: apsw.SQLError) -> bool:
+    """Whether SQLite's error names this view or trigger as invalid."""
     start = f"error in {found.kind} {found.name}"
     is_optional = found.kind in ("view", "trigger")
     return is_optional and str(error).startswith((f"{start}:", f"{start} after "))

@@ -32,14 +32,21 @@ class Orphans:
         """Values to which children may refer, and which their parent may no longer have."""
 
     def note_parent(self, table: LinkedTable, key: Key, values: Values) -> None:
-        """Call it before a row changes to which others may refer by its other columns."""
+        """Remember the values by which children may refer to a row, other than its primary key.
+
+        Call it before the row changes.
+        """
         row = table.whole(key, values)
         for each in self._metadata.references.by_parent[table.name]:
             if not each.is_to_key:
                 self._former.append((each, tuple(map(row.get, each.columns))))
 
     def record(self, concurrent: list[RowOperation], decided: dict[RowId, Values | None]) -> None:
-        """Check the rows that concurrent operations and `Visibility.settle` may have orphaned."""
+        """Check the rows that concurrent operations and `Visibility.settle` may have orphaned.
+
+        `decided` has the rows that were withheld, each with its values, and those that have
+        returned, each with None.
+        """
         if concurrent or decided:
             for (name, key), references in self._suspects(concurrent, decided).items():
                 if (table := self._metadata.table(name)) is not None:
@@ -69,6 +76,7 @@ class Orphans:
         return suspects
 
     def _check(self, table: LinkedTable, key: Key, references: list[Reference]) -> None:
+        """Record a conflict if the row lacks its parent under one of these foreign keys."""
         execute = self._metadata.execute
         for each in references:
             if execute(each.orphan_sql(table), key).fetchall():
@@ -85,6 +93,7 @@ class Orphans:
 
 
 def _writes(operation: RowOperation, reference: Reference) -> bool:
+    """Whether an operation writes the columns of a foreign key."""
     if isinstance(operation, UpdateRow):
         return not operation.values.keys().isdisjoint(reference.columns.values())
     return isinstance(operation, InsertRow)

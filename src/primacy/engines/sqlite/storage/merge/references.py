@@ -64,9 +64,11 @@ class References:
                 self.with_other_keys.add(each.parent)
 
     def parents(self, name: str) -> list[str]:
+        """The tables to whose primary keys this table refers."""
         return [each.parent for each in self.by_child[name] if each.is_to_key]
 
     def to_key_of(self, name: str) -> list[Reference]:
+        """The foreign keys that refer to this table's primary key."""
         return [each for each in self.by_parent[name] if each.is_to_key]
 
     def parent_rows(self, name: str, row: Values) -> Iterator[tuple[str, Key]]:
@@ -93,7 +95,7 @@ class References:
 
 
 def _read(connection: apsw.Connection) -> Iterator[Reference]:
-    """Foreign keys whose parent table or columns do not exist are left out."""
+    """Yield all foreign keys, except those whose parent table or columns do not exist."""
     for (child, _, parent), group in groupby(connection.execute(_REFERENCES), lambda row: row[:3]):
         key, existing = (
             [fold(name) for (name,) in connection.execute(sql, (parent,))]

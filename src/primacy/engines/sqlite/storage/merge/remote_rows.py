@@ -78,6 +78,7 @@ class RemoteRows:
             self._visibility.touch(table, key)
 
     def _load(self, table: LinkedTable, key: Key) -> RowState:
+        """Return a row's state, with no instances if it does not exist, and set `_is_withheld`."""
         values = table.read(self._execute, key)
         self._is_withheld = values is None
         if values is None and (values := self._withheld.values_of(table, key)) is None:
@@ -146,6 +147,7 @@ class RemoteRows:
             self._execute(table.delete, key)
 
     def _write(self, table: LinkedTable, key: Key, state: RowState, values: Values) -> None:
+        """Update the row in its table, or withhold it if it is withheld already or does not fit."""
         if not self._is_withheld:
             try:
                 if values:
@@ -176,7 +178,11 @@ class RemoteRows:
         return {column: state.value_of(column, resolve) for column in columns}
 
     def _resolve(self, table: LinkedTable, key: Key, column: str, versions: list[Version]) -> Cell:
-        """A missing answer does not affect any state, so one pass can collect all questions."""
+        """Return the callback's answer for a column's concurrent versions, or note the question.
+
+        Without an answer, the latest value stands in. That does not affect any state, so one pass
+        can collect all questions.
+        """
         if all(each.value == versions[-1].value for each in versions):
             return versions[-1].value
         site_of = self._metadata.site_of

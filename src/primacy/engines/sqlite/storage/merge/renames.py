@@ -22,7 +22,10 @@ COPY_AGAIN = "Replace one of the two sites with a new copy of the other."
 
 
 class Renames:
-    """In all methods, `parent` is the current name of a column's table, and None for a table."""
+    """The site's past renames.
+
+    `parent` is the present name of a column's table, or None for a table.
+    """
 
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
@@ -63,7 +66,11 @@ class Renames:
     def claim(
         self, parent: str | None, name: str, message: Message, fits: Callable[[str], bool]
     ) -> str | None:
-        """The name for a new object. It shares the fate of an equal one that had this name here."""
+        """Return the name here for an object that the message creates, or None if it is dropped.
+
+        If an object of that name was renamed or dropped here and `fits` its definition, the new one
+        is taken to be the same object. Otherwise it keeps its name.
+        """
         while (path := self.unseen(parent, name, message)) and not fits(path[0].definition):
             self.detach(path[:1], message)
         for past in [] if path else self.all_unseen(parent, message):
@@ -87,7 +94,10 @@ class Renames:
         return renamings
 
     def _changed_names(self, parent: str | None, message: Message) -> dict[str, str | None]:
-        """None also stands for the names that an object got without the writer's knowledge."""
+        """Map the names that have changed unseen by the writer to the present ones.
+
+        A dropped object maps to None, and so does a name that an object has got unseen.
+        """
         names: dict[str, str | None] = {}
         for past in self.all_unseen(parent, message):
             if past.old not in names:
@@ -98,7 +108,10 @@ class Renames:
         return names
 
     def with_current_parents(self, sql: str, message: Message) -> str:
-        """Foreign keys follow renames, and keep the name of a table that is dropped."""
+        """Rewrite the foreign keys in a definition for unseen renames.
+
+        A reference to a dropped table keeps that table's last name.
+        """
         edits = []
         for parent, columns in referenced_names(sql) if self._metadata.renames else ():
             name = parent.name

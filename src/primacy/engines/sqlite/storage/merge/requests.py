@@ -109,6 +109,7 @@ def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
 
 
 def _apply(writer: LinkedWriter, request: Apply) -> Reply:
+    """Merge a batch, and roll it back if it has stopped or has questions for callbacks."""
     metadata = writer.metadata
     mark = metadata.recording.mark()
     metadata.execute("SAVEPOINT _primacy_m")
@@ -131,9 +132,13 @@ def _restore(writer: LinkedWriter, request: Restore) -> Reply:
 
 
 def _clear_conflicts(metadata: Metadata, through_id: int) -> int:
-    """The records of withheld rows remain, because they hold the rows."""
+    """Delete the conflict records up to an id, and return their number.
+
+    The records of withheld rows remain, because they hold the rows.
+    """
     if not metadata.has_withheld_table:
         return metadata.delete_conflicts("id <= ?", through_id)
+    # The withheld rows of dropped tables are kept under a reserved name, and may go.
     dropped = f"DELETE FROM {WITHHELD} WHERE conflict <= ? AND tbl GLOB '{OWN}*'"
     metadata.execute(dropped, (through_id,))
     where = f"id <= ? AND id NOT IN (SELECT conflict FROM {WITHHELD})"
@@ -141,6 +146,7 @@ def _clear_conflicts(metadata: Metadata, through_id: int) -> int:
 
 
 def _note_peer(writer: LinkedWriter, request: NotePeer) -> None:
+    """Record whether another site runs a release that cannot withhold rows."""
     metadata = writer.metadata
     writer.visibility.withheld.create_table()
     if request.is_older:
@@ -204,7 +210,7 @@ def _check_contents(metadata: Metadata) -> str:
             query = f"SELECT * FROM {quoted(table.name)} WHERE {' OR '.join(odd)}"
             with closing(connection.execute(query)) as rows:
                 for row in rows:
-                    table.split(row)
+                    table.split(row)  # It raises `Rejected` for a key that sites could not share.
     if connection.pragma("page_count") * connection.pragma("page_size") > COMPARED_BYTES_MAX:
         return secrets.token_hex(8)
     texts = sorted(normalized(each.sql) for each in objects)

@@ -36,8 +36,10 @@ def restore(writer: LinkedWriter, conflict: int, changes: Values) -> int:
         problem = "is a key or is generated" if column in table.spelling else "does not exist"
         hint = f"These can be changed: {', '.join(table.columns.values()) or 'none'}."
         raise Rejected(f"column {table.table.name}.{column} {problem}", hint=hint)
+    # With -1, `config` only returns whether foreign keys are on for this client.
     checks_parents = bool(metadata.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1))
     enforced = metadata.recording.schema.enforced
+    # Changed values must pass the CHECK constraints. Triggers and foreign keys stay off.
     unchecked = enforced - {"check"} if changes else enforced
     with enforcement.suspended(metadata.connection, unchecked), _undone_if_refused(metadata):
         _put_back(writer, table, key, changes, checks_parents=checks_parents)
@@ -58,7 +60,7 @@ def discard(writer: LinkedWriter, conflict: int) -> None:
     """Delete a withheld row at all sites. The rows that refer to it remain withheld."""
     table, key = _find(writer, conflict)
     writer.visibility.withheld.remove(table.name, key)
-    writer.stamp_own((table, key, {}, None))
+    writer.stamp_own((table, key, {}, None))  # Publishes a delete.
     writer.visibility.touch(table, key)
     writer.settle()
 

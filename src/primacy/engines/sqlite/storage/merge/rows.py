@@ -90,7 +90,10 @@ class Register(Packed):
 
 
 class Instance(Packed):
+    """What one insert of a row has created, with all later writes to it."""
+
     inserted: int
+    """The stamp of the insert, which identifies the instance."""
     columns: dict[str, int | Register] = {}  # noqa: RUF012 - msgspec copies it.
     """A bare stamp abbreviates a single plain version whose value is in the table. A column that
     is left out has the stamp of the insert."""
@@ -118,6 +121,7 @@ def new_instance(stamp: int, values: Values, column_rules: dict[str, str]) -> In
 
 
 def pin(instances: list[Instance], before: int) -> None:
+    """Keep the row withheld until it has a write with a stamp of at least `before`."""
     for each in instances:
         each.pinned_before = max(each.pinned_before, before)
 
@@ -152,6 +156,7 @@ class RowState:
         self.instances = sorted([*self.instances, instance], key=lambda each: each.inserted)
 
     def observed(self, seen: Positions) -> list[Instance]:
+        """The instances whose inserts the writer had seen."""
         return [each for each in self.instances if has_seen(seen, each.inserted)]
 
     def unseen_update(self, seen: Positions) -> int:
@@ -230,7 +235,10 @@ class RowState:
         return [found[stamp] for stamp in sorted(found)]
 
     def value_of(self, column: str, resolve: Resolver) -> Cell:
-        """The latest version's rule decides, so sites agree even while a rule is changing."""
+        """Compute a column's value from its concurrent versions and increments.
+
+        The latest version's rule decides, so sites agree even while a rule is changing.
+        """
         versions = self.versions_of(column)
         rule = versions[-1].rule
         if rule == rules.SET:
@@ -269,6 +277,7 @@ class RowState:
 
 
 def _expand(instance: Instance, column: str, value: Cell) -> Register:
+    """Return a column's register, making one from a bare stamp and the table's `value`."""
     register = instance.columns.get(column, instance.inserted)
     if isinstance(register, int):
         register = instance.columns[column] = Register([Version(register, value)])

@@ -28,7 +28,7 @@ _to_json = json.JSONEncoder(
 
 
 def wrapped(number: int) -> int:
-    """Counters wrap at 64 bits, because an overflow error would depend on the delivery order."""
+    """Wrap a counter at 64 bits, because an overflow error would depend on the delivery order."""
     return (number + (1 << 63)) % (1 << 64) - (1 << 63)
 
 

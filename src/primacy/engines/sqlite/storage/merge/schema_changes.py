@@ -123,7 +123,10 @@ class SchemaChanges:
         self._note_effect(operation)
 
     def _note_effect(self, operation: SchemaOperation) -> None:
-        """A change to any table can change the order of the tables, and so of withheld rows."""
+        """Note the tables whose withheld rows must be decided again after an operation.
+
+        A change to any table can change the order of the tables, and so of withheld rows.
+        """
         if isinstance(operation, CreateTable | AddColumn | Rename):
             self._visibility.due_tables |= self._metadata.withholding
         elif isinstance(operation, Define) and operation.kind == "index":
@@ -176,6 +179,7 @@ class SchemaChanges:
         self._metadata.keep_loss(table, key, lost, message.stamp, _DROPPED)
 
     def _create_table(self, create: CreateTable, message: Message) -> None:
+        """Create another site's table, or add its columns to a compatible one of the same name."""
         theirs = parse_table(create.sql)
         name = self.renames.claim(
             None, create.table, message, lambda sql: are_compatible(parse_table(sql), theirs)
@@ -324,7 +328,10 @@ class SchemaChanges:
     def _take_later_name(
         self, ours: PastRename, table: LinkedTable, new: str, message: Message
     ) -> None:
-        """Writes to the losing name follow the winning one, as if it had been renamed."""
+        """Settle two concurrent renames of one object in favour of the later.
+
+        Writes to the losing name follow the winning one, as if it had been renamed.
+        """
         metadata = self._metadata
         current = ours.new or ""
         (loser, lost), _ = sorted([(ours.stamps[0], current), (message.stamp, fold(new))])
@@ -342,6 +349,7 @@ class SchemaChanges:
         )
 
     def _record_rename(self, rename: Rename, stamp: int, definition: str) -> None:
+        """Move the metadata of a table or column to its new name, and remember the rename."""
         metadata = self._metadata
         table = rename.table
         column = rename.column

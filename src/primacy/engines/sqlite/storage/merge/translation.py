@@ -63,7 +63,10 @@ def translated(
 def translated_column(
     connection: apsw.Connection, table: str, sql: str, renaming: Renaming | None
 ) -> str | None:
-    """The same for a column's definition, whose CHECK constraints may name other columns."""
+    """Like `translated`, for a column's definition, whose CHECK may name other columns.
+
+    Each CHECK is translated as the condition of a view.
+    """
     tokens = tokens_of(sql)
     for keyword, group in reversed(list(pairwise(tokens))):
         if renaming is None or keyword.word != "check":
@@ -94,6 +97,7 @@ def _imitate(
             scratch.create_scalar_function(name, lambda *_: None, deterministic=True)
     kinds = "SELECT name, type FROM sqlite_schema WHERE type IN ('table', 'view')"
     existing = {fold(name): kind for name, kind in connection.execute(kinds)}
+    # `head` begins with CREATE, the kind of object and its name.
     head = [each for each in words[:4] if each != "unique"]
     own_name = [] if head[1:2] == ["trigger"] else head[2:3]  # It may replace a view of that name.
     for name in set(words):
@@ -118,7 +122,10 @@ def _imitate_one(
 
 
 def _rename(scratch: apsw.Connection, renamings: Mapping[str, Renaming]) -> None:
-    """Names may have been swapped, so everything gets an interim name first."""
+    """Carry the renames out in the scratch database, so that SQLite rewrites the object.
+
+    Names may have been swapped, so everything gets an interim name first.
+    """
     first, second = [f"ALTER TABLE {_INTERIM} RENAME a TO b"], []  # This one only validates.
     for number, (old, (new, columns)) in enumerate(sorted(renamings.items())):
         if new is None:

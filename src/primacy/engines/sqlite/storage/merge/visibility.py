@@ -47,7 +47,7 @@ class _Later(NamedTuple):
     key: Key
     values: Values
     verdict: Verdict
-    """On the earlier row, if that is pinned."""
+    """The verdict on the earlier row, which is needed if that is pinned and so stays out."""
 
 
 def is_collision(error: Exception) -> bool:
@@ -64,7 +64,7 @@ class Visibility:
         self.due: set[RowId] = set()
         """The rows that have to be decided again."""
         self.due_tables: set[str] = set()
-        """The tables in which that holds for all withheld rows."""
+        """The tables all of whose withheld rows have to be decided again."""
         self._taken_out: set[RowId] = set()
 
     def forget(self) -> None:
@@ -73,7 +73,10 @@ class Visibility:
         self.due_tables.clear()
 
     def touch(self, table: LinkedTable, key: Key) -> None:
-        """A row has been written or deleted. Needed only while some rows are withheld."""
+        """Note the rows that a write or delete of this one may affect.
+
+        This is needed only while some rows are withheld.
+        """
         withholding = self._metadata.withholding
         if table.name in withholding:
             self.due.update(self.withheld.dependents(table.name, key))
@@ -126,7 +129,7 @@ class Visibility:
         self._taken_out.clear()
 
     def note_return(self, table: LinkedTable, key: Key) -> None:
-        """A withheld row has been inserted into its table."""
+        """Record that a withheld row has been inserted into its table."""
         self.withheld.remove(table.name, key)
         self.due.update(self.withheld.dependents(table.name, key))
 
@@ -227,6 +230,7 @@ class Visibility:
             return None
         (other,) = self._execute(table.find_collision, cells).fetchall()
         theirs = table.read(self._execute, other) or {}
+        # SQLite's message is like `UNIQUE constraint failed: t.a, t.b`.
         named = {fold(each) for each in reason.partition(": ")[2].split(", ")}
         columns = [each for each in values if f"{table.name}.{each}" in named]
         sites = (self._writer_of(table, each, columns) for each in (key, other))
@@ -241,6 +245,7 @@ class Visibility:
         return self._metadata.site_of(last_write(instances, columns))
 
     def _keep_out(self, table: LinkedTable, key: Key, values: Values, verdict: Verdict) -> None:
+        """Store the verdict on a withheld row, and have its children decided again."""
         self.withheld.put(table, key, values, verdict)
         for reference in self._metadata.references.to_key_of(table.name):
             if (child := self._metadata.table(reference.child)) is not None:

@@ -25,6 +25,7 @@ RowId = tuple[str, Key]
 
 _DEFINITION = f"""CREATE TABLE {WITHHELD}(conflict INTEGER PRIMARY KEY, tbl, key,
 cause_tbl, cause_key, UNIQUE(tbl, key), UNIQUE(cause_tbl, cause_key, conflict))"""
+# The plus signs keep SQLite from compiling these queries again for each new parameter.
 _FIND = f"SELECT conflict FROM {WITHHELD} WHERE tbl = +? AND key = +?"
 _DEPENDENTS = f"SELECT tbl, key FROM {WITHHELD} WHERE cause_tbl = +? AND cause_key = +?"
 _SAVE = f"""INSERT INTO {WITHHELD} VALUES(?1, ?2, ?3, ?4, ?5)
@@ -45,7 +46,10 @@ class Verdict(NamedTuple):
 
 
 class WithheldRows:
-    """`define` runs and logs a statement. The caller must be `Caller.OWN`."""
+    """Access to the table of withheld rows. The caller must be `Caller.OWN`.
+
+    `define` runs and logs a statement.
+    """
 
     def __init__(self, metadata: Metadata, define: Callable[[str], None]) -> None:
         self._metadata = metadata
@@ -128,7 +132,10 @@ class WithheldRows:
         self._metadata.keep_conflict(record)
 
     def rename_table(self, old: str, new: str | None) -> None:
-        """The rows of a dropped table wait under `dropped_name`, in case it is being rebuilt."""
+        """Move the withheld rows to a table's new name, which is None for a drop.
+
+        The rows of a dropped table wait under `dropped_name`, in case it is being rebuilt.
+        """
         if old not in self._metadata.withholding:
             return
         if new is None:
