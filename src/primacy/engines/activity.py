@@ -10,7 +10,10 @@ LISTED_MAX = 10
 
 
 class OpenTransaction(msgspec.Struct, frozen=True):
-    """It has no SQL text, which could reveal data to the holder of a read-only token."""
+    """A client's open transaction.
+
+    Its SQL text is left out, because that could reveal data to the holder of a read-only token.
+    """
 
     age_s: float
     session: str = ""
@@ -19,9 +22,11 @@ class OpenTransaction(msgspec.Struct, frozen=True):
 
 
 class Activity(msgspec.Struct, frozen=True, kw_only=True):
+    """A server's version, its number of clients and their long transactions."""
+
     version: str
     connections: int
-    """Those of applications, without replicas and the agent."""
+    """The number of applications' connections, without those of replicas and the agent."""
     long_transactions: tuple[OpenTransaction, ...] = ()
     """The oldest first."""
     id_ages: dict[str, int] = {}

@@ -11,6 +11,10 @@ server that does not answer in time is HUNG.
 Methods raise `Unavailable` if a retry may succeed, `Conflict` if the server is in the wrong state,
 and `Rejected` if an operator must act. `tests/conformance/engine` checks every engine against this
 interface.
+
+The *epoch row* is the first record that a new primary writes to its log, and marks where its epoch
+begins. A *marker* is a record without data, by which the agent can tell when a replica has
+everything before it. *Errant* transactions were written directly on a replica.
 """
 
 import asyncio
@@ -103,7 +107,11 @@ class Sending:
     waits_at: int = 0
     """The sequence of the oldest waiting commit, or 0 if the server does not report it."""
     acknowledged_commits: int | None = None
-    """What MariaDB and MySQL report instead. Their logs can grow behind a waiting commit."""
+    """The number of commits acknowledged so far.
+
+    MariaDB and MySQL report it in place of `waits_at`, because their logs can grow behind a waiting
+    commit.
+    """
 
     def has_released(self, earlier: "Sending") -> bool | None:
         """Whether a commit has stopped waiting since `earlier`. None if only the log can tell."""
@@ -180,7 +188,10 @@ class Observation:
     bin_dir: str = ""
     replacement: Replacement | None = None
     collations: tuple[Collation, ...] = ()
-    """These five are as in `NodeStatus`."""
+    """The five fields above describe the running and the installed programs.
+
+    They are published in `NodeStatus`, which documents them.
+    """
     detail: str = ""
     """A human-readable reason for `state`."""
 
@@ -230,6 +241,7 @@ class Diverged:
 
     @property
     def is_reversible(self) -> bool:
+        """Whether `rewind` can undo the transactions: all are known, and follow a shared record."""
         return self.count > 0 and self.is_certain and self.parts_at > 1 and not self.obstacle
 
 

@@ -97,11 +97,14 @@ class BaseInfo:
     log_start: int | None = None
     """If set, the backup is consistent only with the archived log from here to `position`."""
     settings: tuple[Settings, ...] = ()
-    """Those of the copied server, unless an earlier release took the backup. For a replay, there
-    is one entry for each period of the log up to the target, in order."""
+    """The settings of the copied server, or none if an earlier release took the backup.
+
+    For a replay, there is one entry for each period of the log up to the target, in order.
+    """
 
     @property
     def log_needed_after(self) -> int:
+        """The sequence after which a restore from this backup needs the archived log."""
         return self.position.sequence if self.log_start is None else self.log_start
 
 
@@ -128,6 +131,7 @@ class Target:
     def is_past(self, sequence: int, time_s: float) -> bool:
         """Whether a commit is excluded because of its time."""
         is_timed = self.time_s is not None and sequence > self.timed_after
+        # Commit times have microsecond precision, so round away the error of floating point.
         return is_timed and round(time_s - (self.time_s or 0), 6) > 0
 
 

@@ -1,4 +1,9 @@
-"""The capabilities of each engine, importable without the engine's driver."""
+"""The capabilities of each engine, importable without the engine's driver.
+
+The configuration is checked against them. `engines.api.Capabilities` describes each field.
+`acks_max` is the most acknowledgements that a commit can wait for, or None for any number, and
+`alternative` is the engine that an error message suggests for an unsupported setting.
+"""
 
 from primacy.engines.api import Capabilities
 

@@ -1,6 +1,10 @@
 """Open and authenticate clone connections, for all engines.
 
 No data is sent or accepted until the other end has proved that it knows the cluster secret.
+
+A clone copies the data of one node, the *donor*, to another, the *receiver*. The receiver sends a
+`Hello`, the donor a `Challenge`, the receiver its `Proof`, and the donor a `Header` with its own
+proof. The data follows in pieces, and a `Trailer` ends it. `clone_wire.py` has the messages.
 """
 
 import asyncio
@@ -95,7 +99,11 @@ async def clone_listener(
 async def admitted(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: Ends, kind: type[H]
 ) -> tuple[H, wire.Challenge]:
-    """Authenticate the receiver. Raises `Rejected` if it does not know the secret."""
+    """Authenticate the receiver, and return its `Hello` and the challenge that it has answered.
+
+    `kind` is the engine's subclass of `Hello`. Raises `Rejected` if the receiver does not know the
+    secret.
+    """
     hello = await wire.receive(reader, kind, within_s=ends.peer_s)
     challenge = wire.Challenge(
         nonce=new_nonce(), version=wire.VERSIONS.agree(hello.format, hello.newest or 0)
@@ -130,7 +138,7 @@ async def send_piece(writer: asyncio.StreamWriter, piece: bytes, ends: Ends) -> 
 
 async def end_stream(writer: asyncio.StreamWriter, *, error_message: str) -> None:
     """End the stream. `error_message` is the error message, or empty on success."""
-    await wire.send_piece(writer, b"")
+    await wire.send_piece(writer, b"")  # An empty piece marks the end of the data.
     await wire.send(writer, wire.Trailer(is_ok=not error_message, error_message=error_message))
 
 

@@ -60,7 +60,7 @@ class Trailer(msgspec.Struct, frozen=True, kw_only=True):
     """The donor's report of whether the stream succeeded."""
 
     is_ok: bool
-    error_message: str = msgspec.field(default="", name="words")
+    error_message: str = msgspec.field(default="", name="words")  # Its name on the wire.
 
 
 S = TypeVar("S", bound=msgspec.Struct)

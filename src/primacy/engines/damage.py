@@ -23,6 +23,7 @@ from primacy.telemetry import Event, Sink
 REST_MIN_S = 2.0
 REST_FACTOR = 10.0
 """The pause after a check is this many times its duration, which limits what false alarms cost."""
+# Errors about the node's own log whose messages do not name the data directory.
 _OWN_LOG = re.compile("is not a binary log|the WAL directory")
 
 
@@ -61,6 +62,8 @@ class DamageControl(Protocol):
 
 @runtime_checkable
 class HandlesDamage(Protocol):
+    """An engine that can report damage, and can apply the log despite a mismatch."""
+
     @property
     def damage(self) -> DamageControl: ...
 
@@ -122,6 +125,7 @@ class NodeDamage:
         self._is_due.clear()
 
     async def run(self) -> None:
+        """Run each requested check, with a pause after it, until cancelled."""
         while True:
             await self._is_due.wait()
             self._is_due.clear()

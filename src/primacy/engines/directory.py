@@ -1,8 +1,9 @@
 """Ownership and atomic replacement of a node's data directory, for all engines.
 
-A directory without a matching `primacy.json` is FOREIGN and is never modified. A new directory is
-built by the caller in `incoming`; `adopt` syncs it, and then renames `data` to `old-data` and
-`incoming` to `data`. After a crash between the renames, `restore_old` puts the old one back.
+The *mark* is the file `primacy.json`, which names the cluster, the node and the incarnation. A
+directory without a matching mark is FOREIGN and is never modified. A new directory is built by the
+caller in `incoming`; `adopt` syncs it, and then renames `data` to `old-data` and `incoming` to
+`data`. After a crash between the renames, `restore_old` puts the old one back.
 """
 
 import secrets
@@ -61,7 +62,11 @@ class DataDirectory(Generic[M]):
         self._is_full = False
 
     def state(self) -> tuple[ServerState, str]:
-        """Return ABSENT, FOREIGN or STOPPED, and the reason."""
+        """Return ABSENT, FOREIGN or STOPPED, and the reason.
+
+        STOPPED means that the directory holds this node's data. Whether a server runs is not
+        checked.
+        """
         data = self._layout.data
         if not data.exists() or (data.is_dir() and not any(data.iterdir())):
             return ServerState.ABSENT, "no data directory yet"
@@ -165,6 +170,7 @@ class DataDirectory(Generic[M]):
 
 def has_lost_its_mark(layout: Layout) -> bool:
     """Return whether a node that has had data before now has data without a readable mark."""
+    # `notes` has the agent's saved state, which exists only if the node has had data.
     if not (any(layout.notes.glob("*")) and any(layout.data.glob("*"))):
         return False
     return _read_mark(layout, Mark) is None

@@ -12,12 +12,16 @@ from primacy.errors import Rejected
 from primacy.textfile import read_text
 
 FIRST_USER_FILE = "primacy.first-user"
+# The name, a space and the verifier, as in `app SCRAM-SHA-256$4096:...`.
 _LINE = re.compile(r"([\w-]{1,32}) ([\w$*./:+=-]{1,256})\n?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class FirstUser:
-    """Neither field can contain a quote or a backslash."""
+    """A user's name and password verifier.
+
+    Neither can contain a quote or a backslash, so both are safe to put in SQL text.
+    """
 
     name: str
     verifier: str = field(repr=False)

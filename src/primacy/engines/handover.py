@@ -10,9 +10,15 @@ class StopsForHandover(Protocol):
     """An engine whose primary must shut down cleanly before its successor takes over."""
 
     async def prepare_handover(self) -> None:
-        """Do what shortens the shutdown, with writes enabled. `Unavailable` means not yet done."""
+        """Do whatever shortens the shutdown, such as a checkpoint, while writes are still enabled.
+
+        Raises `Unavailable` if that work has not finished yet.
+        """
         ...
 
     async def stop_for_handover(self, target: NodeId) -> int:
-        """Disable writes and shut down. `demote` then starts the server as a replica."""
+        """Disable writes, shut down, and return the last sequence in the log.
+
+        `target` is the successor. `Engine.demote` later starts the server again as a replica.
+        """
         ...

@@ -1,7 +1,8 @@
 """Finds where a former primary's log diverges from the cluster's history.
 
-An epoch that began but was never replicated is treated like any other, so the result can be earlier
-than the true point of divergence, but never later.
+A `Branch` says where an epoch begins: at the *epoch row*, the first record of its primary. An epoch
+that began but was never replicated is treated like any other, so the result can be earlier than the
+true point of divergence, but never later.
 """
 
 from collections.abc import Collection
@@ -12,8 +13,11 @@ from primacy.engines.api import Branch
 def parting(branches: Collection[Branch], held: Collection[Branch], end: int) -> Branch | None:
     """Return the branch at which a log that ends at `end` diverges, or None if it does not.
 
-    `held` lists the branches whose epoch rows are in that log.
+    `branches` is the cluster's history, and `held` lists the branches whose epoch rows are in that
+    log. The log diverges at the first later epoch that begins at a sequence which it has used.
     """
-    shared = max((each.epoch for each in branches if each in held), default=0)
-    beyond = [each for each in branches if each.epoch > shared and each.first_sequence <= end]
+    last_shared_epoch = max((each.epoch for each in branches if each in held), default=0)
+    beyond = [
+        each for each in branches if each.epoch > last_shared_epoch and each.first_sequence <= end
+    ]
     return min(beyond, key=lambda each: (each.first_sequence, each.epoch), default=None)

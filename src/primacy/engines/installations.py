@@ -40,22 +40,28 @@ class LastStart(msgspec.Struct, frozen=True):
 
 
 class Installations(msgspec.Struct, frozen=True, kw_only=True):
+    """The contents of `programs.json`."""
+
     format: int = FORMAT
     configured: str = ""
     """What the configuration file named when this was written."""
     directories: dict[str, str] = {}
     """The directory of the programs, by major version."""
     current: str = ""
-    """The major version that the server runs, if its data does not tell. Empty if configured."""
+    """The major version to run, for an engine whose data does not record it.
+
+    If this is empty, the configured programs are used.
+    """
     is_step_due: bool = False
     """The engine's upgrade step must run at the next start."""
     last_start: LastStart | None = None
 
     def directory(self, series: str, configured: str, server: str, owner: Owner = None) -> str:
-        """Return the directory for a major version, or an empty string for the configured one.
+        """Return the chosen directory for a major version, or "" to use the configured programs.
 
-        A configuration that has been changed to that version since takes precedence. `server` is
-        the program that it names.
+        `configured` is what the configuration file names now, and `server` is the server program
+        there. If the file has been changed since the choice, and names that version, it takes
+        precedence.
         """
         chosen = self.directories.get(series, "")
         is_changed = chosen and configured != self.configured
@@ -64,6 +70,7 @@ class Installations(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def adding(self, configured: str, directories: dict[str, str]) -> "Installations":
+        """Return a copy that has these directories too, and records what is configured now."""
         return replace(self, configured=configured, directories=self.directories | directories)
 
 
@@ -106,6 +113,7 @@ def _printed_version(program: str, owner: Owner, _identity: tuple[int, ...]) -> 
     """`_identity` is only a part of the cache's key, so that a replaced file is run again."""
     done = run_briefly([program, "--version"], owner=owner)
     done.check_returncode()
+    # The output is like `postgres (PostgreSQL) 15.4` or `mariadbd  Ver 10.11.9-MariaDB for ...`.
     return short_version(re.split(r" Ver |\(PostgreSQL\) ", done.stdout)[-1])
 
 

@@ -38,6 +38,8 @@ class _Reading:
 
 
 class InstalledPrograms:
+    """The last reading of the programs, compared with those of the running server."""
+
     def __init__(self, process: ServerProcess, clock: Clock) -> None:
         self._process = process
         self._clock = clock
@@ -48,7 +50,7 @@ class InstalledPrograms:
 
     @property
     def version(self) -> str:
-        """Empty if the server's program is missing or does not run."""
+        """The installed version, or "" if the server's program is missing or does not run."""
         return self._reading.version
 
     @property
@@ -76,17 +78,22 @@ class InstalledPrograms:
         self._reading = reading
 
     def replacement(self, running_version: str) -> Replacement | None:
-        """Return None if the server runs these programs, or if none is running."""
+        """Describe the installed programs if they have replaced those of the running server.
+
+        Returns None if the server runs these programs, or if none is running.
+        """
         reading = self._reading
         if not (running_version and reading.directory):
             return None
+        # `program_stamp` identifies the file that was started. An empty value is unknown, here and
+        # in the version, and does not count as a difference.
         is_same_file = self._process.program_stamp in ("", reading.stamp)
         if is_same_file and reading.version in ("", running_version):
             return None
         return Replacement(reading.directory, self._is_settled)
 
     def refuse(self, what: str, hint: str) -> Rejected:
-        """Return an error about the major version, which is also a finding until `accept`."""
+        """Return an error about a wrong major version, and show it as a finding until `accept`."""
         self._refusal = (
             Finding(
                 "database",
@@ -103,6 +110,10 @@ class InstalledPrograms:
         self._refusal = ()
 
     def added_to(self, seen: Observation) -> Observation:
+        """Return the observation with what is known about the installed programs.
+
+        If a wrong version keeps the server from running, a new copy of the data would not help.
+        """
         return replace(
             seen,
             installed_version=self.version,

@@ -80,6 +80,7 @@ def owner_of(path: Path) -> Owner:
 
 
 def _can_search(owner: Owner, *paths: Path | str) -> bool:
+    """Whether `owner` can execute each of these files, or enter each of these directories."""
     script = 'for path; do test -x "$path" || exit 1; done'
     return (
         run_briefly(["/bin/sh", "-c", script, "sh", *map(str, paths)], owner=owner).returncode == 0

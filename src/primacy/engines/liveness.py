@@ -47,6 +47,7 @@ class LivenessTracker:
         """
         since_s = self._silent_since_s
         now_s = self.clock.now_s()
+        # `since_s` is the time of the first failed check, and each further one takes `health_s`.
         if since_s is not None and now_s - since_s >= (HEALTH_FAILURES_MAX - 1) * self._health_s:
             return False
         for _ in range(HEALTH_FAILURES_MAX):

@@ -59,8 +59,8 @@ class NodeStateFile:
     def __init__(self, folder: Path, on_damage: Callable[[str], None] | None = None) -> None:
         """With `on_damage`, a damaged file is reported there and counts as empty.
 
-        The store knows the node's seal, and the mark that follows the report keeps the node from
-        being preferred until it has been copied again.
+        Starting from an empty state is safe, because the store knows the node's seal. The report
+        also has the data marked as damaged, so the node is not preferred until it is copied again.
         """
         self.on_damage = on_damage
         self._path = folder / NOTE_NAME
@@ -83,7 +83,10 @@ class NodeStateFile:
         self._notes = notes
 
     def bind(self, incarnation: str, *, current_position: Position = ORIGIN) -> None:
-        """Reset the state if the incarnation changed, keeping `sealed_epoch` and `starts`."""
+        """Reset the state if the data has a new incarnation, keeping `sealed_epoch` and `starts`.
+
+        `current_position` is where the new data's log ends, and becomes the published position.
+        """
         if self.notes.incarnation != incarnation:
             self.save(
                 NodeState(

@@ -11,9 +11,13 @@ from primacy.errors import PrimacyError
 from primacy.model import Finding
 from primacy.runtime.activity import is_overloaded
 
+# After this long without an answer, the guard is named as a cause of a hung server.
 GUARD_NAMED_AFTER_S = 1.0
 GUARD_HUNG_AFTER_S = 10.0
-"""A replica works without its guard, but could not be promoted. It is restarted as if it hung."""
+"""After this long, a silent guard makes the server count as hung, so that it is restarted.
+
+A replica works without its guard, but could not be promoted.
+"""
 
 GUARD_SILENT = Finding(
     "database",
@@ -37,8 +41,9 @@ async def probe_server(  # noqa: PLR0913 - all but two are keywords.
 ) -> Observation:
     """Observe the server with `observe`, which must have its own timeout.
 
-    `data` is the data directory's state and its reason. `silent` builds an observation from the
-    files if the server does not answer, and `lacks_processors` tells whether it is merely busy.
+    `data` is the data directory's state and its reason. `watching` records whether the server
+    answered. `silent` builds an observation from the files if the server does not answer, and
+    `lacks_processors` tells whether it is merely busy.
 
     The cases, in order:
 

@@ -54,7 +54,8 @@ class ServerProcess:
     ) -> None:
         """`port` is the server's client port. If `launcher` is given, it starts the guard.
 
-        `relay_log` has the meaning that it has in `GuardSpec`.
+        `relay_log` is the base path of a MariaDB or MySQL relay log, if the guard is to hold back
+        acknowledgements until that is synced (`guard/ack_relay.py`). `page` is the deadline page.
         """
         self._relay_log = relay_log
         self._guard_dir = guard_dir
@@ -69,7 +70,11 @@ class ServerProcess:
         self._exit_error = ""
         self._stuck_output = ""
         self.deleted_at_shutdown = ""
-        """Has the meaning that it has in `GuardSpec`, from the next start on."""
+        """A file that the server deletes when it begins to shut down.
+
+        If set before a start, the guard has a primary killed at that moment
+        (`guard/shutdown_trap.py`).
+        """
         self.program_stamp = ""
         """Identifies the file that was started. Empty if an earlier release started it."""
 
@@ -94,6 +99,7 @@ class ServerProcess:
         return self._is_starting and self.is_alive()
 
     def answered(self) -> None:
+        """Record that the server has answered, so that it no longer counts as starting."""
         if self._is_starting:
             self._is_starting = False
             self._progress = None
@@ -231,6 +237,7 @@ class ServerProcess:
                         f"the starting server has made no progress for {within_s:.0f} s",
                         hint=f"It keeps running. Check its disk and its log, {log}.",
                     ) from error
+                # Poll less often as the start takes longer.
                 await clock.sleep(min(READY_POLL_S + (now_s - began_s) / 100, READY_POLL_MAX_S))
             else:
                 self.answered()
@@ -296,7 +303,10 @@ class ServerProcess:
 
 
 def file_stamp(path: str) -> str:
-    """Tell two builds of a program apart. Installing the same package again keeps the stamp."""
+    """Return a file's size and modification time, which tell two builds of a program apart.
+
+    Installing the same package again keeps the stamp. It is empty if the file cannot be read.
+    """
     try:
         info = Path(path).stat()
     except OSError:

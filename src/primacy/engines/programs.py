@@ -164,7 +164,7 @@ async def running(
                 stdin=child_stdin if has_input else subprocess.DEVNULL,
                 stdout=child_stdout if has_output else subprocess.DEVNULL,
                 stderr=child_stderr,
-                cwd=owner and "/",
+                cwd=owner and "/",  # Another user may be unable to enter this process's directory.
             )
         program = Program(argv[0], process, stdin, stdout, stderr)
         stack.push_async_callback(program.wait)
@@ -353,8 +353,11 @@ class ProgramFailed(Unavailable):
 
 @dataclass(frozen=True, slots=True)
 class Sandbox:
-    """For a program that works on data from an archive. Where the kernel can enforce it, the
-    program writes only to its working directory and to `writable`, and cannot use TCP."""
+    """The restrictions on a program that works on data from an archive.
+
+    Where the kernel can enforce them, the program writes only to its working directory and to
+    `writable`, and cannot use TCP.
+    """
 
     writable: Sequence[Path] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
@@ -375,6 +378,7 @@ class BlockingProgram:
         return os.pread(fd, BLOCKING_OUTPUT_BYTES_MAX, start).decode(errors="replace")
 
     def failure(self) -> Unavailable:
+        """Return an error that quotes the program's last messages, and says who is at fault."""
         lines = self.output().strip().splitlines()
         errors = [each for each in lines if "[ERROR]" in each or "FATAL" in each] or lines
         error = ProgramFailed(

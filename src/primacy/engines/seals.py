@@ -13,8 +13,10 @@ below its published position, because that would mean that it has lost log on wh
 relies. There are two exceptions: a truncation has removed part of an epoch that the node itself
 led, or the primary's history does not contain that position.
 
-A log is *cut* if it may have been truncated. The data is *torn* while it may not match the log, as
-during a rewind.
+The *epoch row* is the first record that a primary writes in its epoch. Under rule 5(a), a former
+primary may be promoted again without counting seals, provided that its log is intact. A log is
+*cut* if it may have been truncated. The data is *torn* while it may not match the log, as during a
+rewind.
 """
 
 from collections.abc import Callable
@@ -37,6 +39,7 @@ class Seals:
 
     @property
     def notes(self) -> NodeState:
+        """The durable state, whose fields `NodeState` describes."""
         return self._file.notes
 
     def on_damage(self, report: Callable[[str], None]) -> None:
@@ -44,8 +47,10 @@ class Seals:
         self._file.on_damage = report
 
     def bind(self, incarnation: str, *, current_position: Position) -> None:
-        """Bind the state to an incarnation. `current_position` is the initial position of a
-        clone."""
+        """Tie the state to an incarnation of the data, and reset it if that is a new one.
+
+        The sealed epoch is kept. `current_position` is the initial position of a clone.
+        """
         self._file.bind(incarnation, current_position=current_position)
 
     def note(self, **changes: object) -> None:
@@ -93,6 +98,8 @@ class Seals:
         not count, but nothing earlier.
         """
         notes = self.notes
+        # `led_from` is the sequence of this node's own epoch row. The published position is void if
+        # it lies in that epoch, and the log still has everything before the row.
         is_own = notes.is_cut and notes.led_from > 0 and notes.published.epoch == notes.led_epoch
         is_void = is_own and end.sequence >= notes.led_from - 1
         return min(end, notes.published) if is_void else notes.published
@@ -108,6 +115,7 @@ class Seals:
             )
 
     def follow(self, epoch: Epoch) -> None:
+        """Record that the node follows the primary of `epoch`, which refuses all earlier epochs."""
         self.check_not_refused(epoch)
         self.refuse_torn()
         self.note(sealed_epoch=epoch, following_epoch=epoch)
@@ -123,8 +131,7 @@ class Seals:
         self.note(is_cut=True)
 
     def mark_rewinding(self, epoch: Epoch) -> None:
-        """Record that a rewind is starting. The data is unusable until `mark_repaired` is
-        called."""
+        """Record that a rewind is starting. The data is unusable until `mark_repaired`."""
         self.note(sealed_epoch=epoch, is_cut=True, is_torn=True)
 
     def reset_to(self, place: Position) -> None:
@@ -142,7 +149,10 @@ class Seals:
         self.note(is_torn=False)
 
     def overrule(self, epoch: Epoch) -> None:
-        """Record that mismatches in the records up to `epoch` are to be passed over."""
+        """Record that mismatches in the records up to `epoch` are to be passed over.
+
+        If such a mismatch is why the log could not be applied (`unfit`), that is cleared too.
+        """
         unfit = "" if self.notes.mismatch else self.notes.unfit
         self.note(overruled_epoch=max(epoch, self.notes.overruled_epoch), unfit=unfit, mismatch="")
 

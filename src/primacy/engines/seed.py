@@ -78,10 +78,11 @@ def copy_tree(
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """A pinned file or directory of the source."""
+    """A file or directory of the source, held open by `_pinned` so that it cannot be replaced."""
 
     path: Path
     shown: Path
+    """The path by which the user knows it, for messages."""
     linkers: frozenset[int] = frozenset()
     """The users other than root who control the links that have led here."""
     parents: tuple[Path, ...] = ()

@@ -1,7 +1,7 @@
 """A copy of the TLS files for a database server that runs as another user.
 
-The server gets its own certificate, which primacy's ports refuse. On a node that has none, it gets
-the node's.
+The server gets a certificate of its own, which primacy's ports refuse, so that it cannot act as a
+node. If the node has no such certificate, the server gets the node's.
 
 The copy is in STATE_DIR/tls. Its file `loaded` records which contents the server has loaded;
 certificate rotation waits for that before it continues.
@@ -30,7 +30,10 @@ class ServerTlsFiles:
     state_dir: Path
     owner: tuple[int, int] | None = None
     needs_node_key: bool = False
-    """The built-in server uses primacy's own ports for replication."""
+    """Give the server the node's certificate.
+
+    SQLite's server needs it, because it replicates through primacy's own ports.
+    """
 
     @property
     def ca(self) -> Path:
@@ -73,7 +76,7 @@ class ServerTlsFiles:
             await clock.sleep(CHECK_EVERY_S)
 
     def _install_unloaded(self) -> str:
-        """Bring the copy up to date, and return its digest unless the server has loaded it."""
+        """Update the copy, and return its digest, or "" if the server has already loaded it."""
         digest = self.install()
         return "" if digest == self._loaded() else digest
 

@@ -37,6 +37,8 @@ _ACL_USER, _ACL_OWNING_GROUP, _ACL_GROUP = 2, 4, 8
 _ACL_WRITE = 2
 _TRACE = {"LD_TRACE_LOADED_OBJECTS": "1", "LD_DEBUG": "libs"}
 """The dynamic linker then lists the files that it tries and loads, and runs none of their code."""
+# Finds the path in lines such as `trying file=/lib/libz.so.1` and `libz.so.1 => /lib/libz.so.1
+# (0x7f00)`.
 _TRACED = re.compile(r"(?:trying file=|=> |^\t)(/.*?)(?: \(0x[0-9a-f]+\))?$", re.MULTILINE)
 
 
@@ -57,6 +59,7 @@ def check_loadable(file: Path, state_dir: Path, administrator: int) -> None:
 
 
 def _linked(program: Path, owner: Owner) -> list[Path]:
+    """Return every path at which the dynamic linker looks for the program's libraries."""
     try:
         done = run_briefly([str(program), "--version"], owner=owner, environment=_TRACE)
     except (OSError, subprocess.TimeoutExpired) as error:
@@ -66,6 +69,7 @@ def _linked(program: Path, owner: Owner) -> list[Path]:
 
 
 def _loadable(prefix: Path) -> Iterator[Path]:
+    """Yield the plugin folders of an installation, and the libraries in them."""
     for folder in (prefix / name for name in LIBRARY_FOLDERS):
         if folder.is_dir():
             yield folder
@@ -81,7 +85,7 @@ class _Inspection:
         self._own_groups = {gid for gid in (0, os.getegid()) if self._has_no_other_member(gid)}
 
     def program(self, program: Path) -> Path:
-        """Return the real file."""
+        """Check a program and the way to it, and return its real path."""
         try:
             folder, file = self._resolve(program.parent), self._resolve(program)
             info = file.stat()
@@ -95,7 +99,10 @@ class _Inspection:
         return file
 
     def library(self, path: Path) -> None:
-        """If the file is missing, nobody else may be able to create it."""
+        """Check a library and the way to it.
+
+        If it is missing, nobody else may be able to create it.
+        """
         try:
             real = self._resolve(path)
         except (FileNotFoundError, NotADirectoryError, PermissionError) as error:
@@ -103,6 +110,7 @@ class _Inspection:
         self._check_holder(real if real.is_dir() else real.parent, path)
 
     def _check_holder(self, folder: Path, of: Path) -> None:
+        """Refuse `folder` as the place of file `of` if it is sticky or in the state directory."""
         if folder.stat().st_mode & stat.S_ISVTX:
             raise _untrusted(folder, "every user can create files in it")
         if folder.is_relative_to(self._state_dir):
@@ -134,6 +142,7 @@ class _Inspection:
             return "every user"
         if not info.st_mode & stat.S_IWGRP:  # With an ACL, this bit limits all named entries.
             return ""
+        # Without an ACL, the write bit belongs to the owning group.
         for tag, rights, who in _acl(path) or [(_ACL_OWNING_GROUP, _ACL_WRITE, 0)]:
             group = info.st_gid if tag == _ACL_OWNING_GROUP else who
             if not rights & _ACL_WRITE:
@@ -157,6 +166,7 @@ class _Inspection:
 def _acl(path: Path) -> list[tuple[int, int, int]]:
     """Return the tag, rights and ID of each entry of a POSIX access control list."""
     try:
+        # The entries follow a version number of four bytes.
         return list(_ACL_ENTRY.iter_unpack(os.getxattr(path, "system.posix_acl_access")[4:]))
     except OSError as error:
         if error.errno not in (errno.ENODATA, errno.ENOTSUP):

@@ -50,7 +50,11 @@ class Journal(Protocol):
 
 
 class BaseReader:
-    """A file that seeks only forwards. `parts(n)` yields the data of each part from number n on."""
+    """The stream of a base backup, as a file that seeks only forwards.
+
+    `parts(n)` yields the data of each part from number n on, in *pieces*. `start` is the mark that
+    an earlier attempt has reached, and `journal` receives the new ones.
+    """
 
     def __init__(
         self,
@@ -65,6 +69,7 @@ class BaseReader:
         self._start = start
         self._position = self._entry = start.entry
         self._entry_part: PartStart | None = start.entry_part
+        """The part in which the current entry begins. None until its first byte is read."""
         self._part = start.entry_part
         self._pieces = self._read_from(start.entry_part)
         self._piece = memoryview(b"")
@@ -90,6 +95,7 @@ class BaseReader:
 
     def copy(self, path: Path, offset: int, count: int, *, mode: int = PRIVATE) -> None:
         """Write the next `count` bytes to a file at `offset`, and create the file if necessary."""
+        # Leave out the bytes that an earlier attempt has written.
         skipped = min(count, max(0, self._start.done.offset - self._position))
         self._position = self._position + skipped
         end = offset + count
@@ -128,6 +134,7 @@ class BaseReader:
         return found
 
     def _read_from(self, first: PartStart) -> Iterator[bytes]:
+        """Yield the pieces from part `first` on, and report a mark at the start of each new one."""
         offset = first.offset
         for number, pieces in enumerate(self._open_parts(first.number), first.number):
             self._part = PartStart(number, offset)
@@ -143,6 +150,7 @@ def malformed(reason: str) -> Corrupt:
 
 
 def path_inside(root: Path, name: str) -> Path:
+    """Return the path of a file in the backup. Raises `Corrupt` if it would leave `root`."""
     if name.startswith("/") or ".." in name.split("/") or "\0" in name:
         raise malformed(f"it names the file {name!r} outside its directory")
     return root / name
@@ -178,6 +186,7 @@ def _extract(base: BaseReader, member: tarfile.TarInfo, path: Path) -> None:
     make_directory(base, path.parent)
     extents = cast("list[tuple[int, int]] | None", member.sparse)
     for offset, count in extents or [(0, member.size)]:
+        # Keep only the owner's permissions, and always allow reading and writing.
         base.copy(path, offset, count, mode=member.mode & 0o700 | PRIVATE)
     if extents:
         os.truncate(path, member.size)

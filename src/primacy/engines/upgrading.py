@@ -4,8 +4,9 @@ The methods follow the rules of `primacy.engines.api`. docs/contributors/protoco
 their order.
 
 `Upgrader` is enough where the nodes can be upgraded one at a time. PostgreSQL's major versions also
-need a `Converter`. `bin_dir` is the directory of the new programs, and `attempt` the id of one run
-of an upgrade.
+need a `Converter`. A *held* replica keeps the old version's data, so that the cluster can go back
+to it. `bin_dir` is the directory of the new programs, and `attempt` the id of one run of an
+upgrade.
 """
 
 from collections.abc import Sequence
@@ -45,7 +46,7 @@ class Upgrader(Protocol):
         ...
 
     async def register(self, bin_dir: str) -> None:
-        """Remember these programs for data of their major version, unless that is the own one."""
+        """Record these programs for their major version, unless the node's data already has it."""
         ...
 
     async def switch(self, bin_dir: str) -> None:
@@ -83,7 +84,7 @@ class Converter(Protocol):
         ...
 
     async def install(self, attempt: str, epoch: Epoch) -> None:
-        """Like `Engine.reseed`, with the result of `convert`."""
+        """Replace the node's data with the result of `convert`, and seal the node for `epoch`."""
         ...
 
     async def link(self, attempt: str, donor: NodeId, epoch: Epoch) -> None:

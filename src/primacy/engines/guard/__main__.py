@@ -3,9 +3,11 @@
 Run as `python -S -P -m primacy.engines.guard SPEC.json`; see docs/contributors/protocols/guard.md
 and docs/contributors/formats/page.md. It uses one thread, poll() and only the standard library.
 
-When the deadline passes, the guard closes the deadline page and kills all of the database's
-processes together, without waiting for any disk. It reads pending messages before it checks the
-deadline, and never restarts the database. If the guard dies, its watchdog kills the database.
+The agent *arms* an epoch by giving it a deadline, extends that with each renewal of the lease, and
+*opens* the epoch once the primary may serve clients. When the deadline passes, the guard closes the
+deadline page and kills all of the database's processes together, without waiting for any disk. It
+reads pending messages before it checks the deadline, and never restarts the database. If the guard
+dies, its watchdog kills the database.
 
 The guard must share its time and PID namespaces with the readers of the page. When it runs the
 database as another user it needs CAP_KILL, or the parent-death signal is not delivered.
@@ -68,6 +70,7 @@ class BoottimeTimer:
 
     def set(self, at_ns: int) -> None:
         """Make `fd` readable from `at_ns` on. 0 disarms the timer."""
+        # A `struct itimerspec`: no interval, and then the time of expiry.
         when = struct.pack("@4l", 0, 0, at_ns // 1_000_000_000, at_ns % 1_000_000_000)
         if _LIBC.timerfd_settime(self.fd, _TFD_TIMER_ABSTIME, when, None) < 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime")
@@ -128,6 +131,7 @@ class Guard:
         self._connections: list[Connection] = []
         self._kill_reason = ""
         self._notes: list[str] = []
+        """The precautions that could not be taken. Every answer to the agent repeats them."""
         self._trap: ShutdownTrap | None = None
         self._wakeup, wakeup_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wakeup_writer)
@@ -199,6 +203,7 @@ class Guard:
     def _judge(self) -> None:
         """Kill the database if there is a reason to, or else set the timer to the deadline."""
         deadline_ns = self._page.page.deadline_ns
+        # A deadline of 0 means that there is none, as on a replica.
         if deadline_ns and boottime_ns() >= deadline_ns:
             self._kill(f"the deadline of epoch {self._page.page.epoch} passed")
         elif self._is_terminated:
@@ -223,7 +228,7 @@ class Guard:
         if self._trap is not None and self._trap.has_fired:
             self._kill_reason = self._kill_reason or "it began to shut down as the primary"
         pid = self._database.name.pid
-        pause = select.poll()
+        pause = select.poll()  # It watches nothing, so polling it only sleeps.
         exit_codes: dict[int, int] = {}
         while reap_children(exit_codes, of=pid):
             self._database.kill()
@@ -310,7 +315,10 @@ class Guard:
         self._is_terminated = True
 
     def _start_relay(self) -> RunningRelay | None:
-        """Without a relay the database is slower, but as safe."""
+        """Start the acknowledgement relay (`ack_relay.py`) if the database needs one.
+
+        A failure is only noted, because the database is slower without a relay, but as safe.
+        """
         try:
             return fork_relay(self._spec, self._page.release) if self._spec.relay_log else None
         except OSError as error:
@@ -327,7 +335,11 @@ class Guard:
             self._notes.append(f"oom_score_adj is not lowered: {error.strerror}")
 
     def _hold_death_pipe(self) -> None:
-        """Called when an epoch is armed, by which time the database has created the pipe."""
+        """Hold open the pipe from which the database's children would learn of its death.
+
+        They then cannot react before the guard kills them. This is called when an epoch is armed,
+        by which time the database has created the pipe.
+        """
         if self._death_pipe is None:
             try:
                 self._death_pipe = self._database.hold_death_pipe()

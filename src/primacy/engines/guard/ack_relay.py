@@ -84,7 +84,8 @@ class RelayLog:
                 os._exit(1)
 
     def _sync(self) -> bool:
-        # In this order: if the next file has come and gone, this one was purged before it.
+        # Look for the next file before checking that this one is still linked. If the next file has
+        # already been purged too, this one was purged before it, and the second check sees that.
         has_rotated = os.access(self._next_path, os.F_OK)
         if self._fd is None or not (status := os.fstat(self._fd)).st_nlink:
             return self._sync_files_from(0)
@@ -97,6 +98,10 @@ class RelayLog:
         return True
 
     def _sync_files_from(self, first: int) -> bool:
+        """Sync the open file, the files numbered `first` or higher, and their directory.
+
+        The newest file stays open. Returns whether there was any such file.
+        """
         endings = (
             name.removeprefix(f"{self._base.name}.")
             for name in os.listdir(self._base.parent)  # noqa: PTH208 - `glob` imports modules.
@@ -141,6 +146,7 @@ class Link:
         self._log = log
         self._wakeup = os.eventfd(0)
         self._rounds_left = 0
+        """The number of early syncs still to make if the log does not grow (`QUIET_ROUNDS`)."""
 
     def run(self) -> None:
         events = threading.Thread(target=self._pass_events, daemon=True)
@@ -154,6 +160,7 @@ class Link:
             os.close(self._wakeup)
 
     def _pass_events(self) -> None:
+        """Pass the upstream's bytes to the replica, and wake the other thread for early syncs."""
         buffer = memoryview(bytearray(CHUNK_BYTES))
         with suppress(OSError):
             while count := self._upstream.recv_into(buffer):
@@ -164,6 +171,7 @@ class Link:
         _shut(self._replica)  # What it has already sent can still be read.
 
     def _pass_acknowledgements(self) -> None:
+        """Pass the replica's bytes on, each time after a sync. Make the early syncs in between."""
         poll = select.poll()
         for fd in (self._replica.fileno(), self._wakeup):
             poll.register(fd, select.POLLIN)

@@ -123,6 +123,8 @@ class Forked:
         with _as_owner_of(process):
             for link in (process / "fd").iterdir():
                 with suppress(FileNotFoundError):  # The descriptor was closed meanwhile.
+                    # The fourth word of fdinfo is the descriptor's flags in octal. The database
+                    # polls those that are read-only and non-blocking.
                     flags = int((process / "fdinfo" / link.name).read_bytes().split()[3], 8)
                     is_polled = flags & (os.O_ACCMODE | os.O_NONBLOCK) == os.O_NONBLOCK
                     if is_polled and link.readlink().name.startswith("pipe:"):
@@ -188,6 +190,7 @@ def fork_database(spec: GuardSpec, after_fork: Callable[[], None] = lambda: None
     os.close(writer)
     os.close(log_fd)
     with os.fdopen(reader, "rb") as report:
+        # The child writes its process ID, and then the reason if it fails.
         pid, reason = report.readline(), report.read()  # Ends at exec, which closes the other end.
     if reason or not pid:
         with suppress(ChildProcessError):

@@ -88,6 +88,7 @@ class Client(asyncio.Protocol):
         if self._waiting:
             return quiet_s
         if quiet_s >= CHECK_EVERY_S:
+            # The callback retrieves any error, so that asyncio does not log it.
             self.send("status", {}).add_done_callback(asyncio.Future.exception)
         return 0.0
 
@@ -122,6 +123,7 @@ class Client(asyncio.Protocol):
 
 
 async def confirmed_state(future: "asyncio.Future[GuardState]") -> GuardState:
+    """Await the answer to a request. Raises `Conflict` for a refusal, or `OutcomeUnknown`."""
     try:
         async with asyncio.timeout(ANSWER_WITHIN_S):
             guard_state = await future

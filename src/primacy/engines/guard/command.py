@@ -89,7 +89,10 @@ class CommandGuard:
         self._exit_codes: dict[int, int] = {}
         self._witness: Witness | None = None
         self._kill_switch: tuple[int, ...] = ()
+        """The pipe from `_kill_group_at_exit`, which kills the command if this guard dies."""
+        # When leftovers get SIGTERM, and when SIGKILL follows a SIGTERM. Infinite until known.
         self._leftovers_end_s = self._grace_ends_s = math.inf
+        # The command is *interrupted* if the guard stops it before it has finished by itself.
         self._is_interrupted = self._has_warned = self._has_killed = False
         self._wakeup, writer = os.pipe()
         os.set_blocking(writer, False)
@@ -219,6 +222,7 @@ class CommandGuard:
             self._signal_group(signal.SIGKILL)
             return
         names = [] if self._has_killed else self._names()
+        # Signal 0 only tests for permission, and so finds the processes that could not be killed.
         refused = signal_each(kill_together(descendants), 0)
         if names:
             self._report(killed=names)
@@ -235,6 +239,7 @@ class CommandGuard:
         return [*names, f"and {unnamed} more"] if unnamed else names
 
     def _has_group(self) -> bool:
+        """Whether the command's process group still exists, on systems without subreapers."""
         return not IS_LINUX and self._signal_group(0)
 
     def _signal_group(self, number: int) -> bool:
@@ -279,6 +284,7 @@ def _become_command(order: dict[str, Any], gate: int, guard_pid: int, group: int
     As under a shell script, it does not lead its process group. A leader cannot call `setsid`.
     """
     code = EXIT_NOT_FOUND
+    # The order carries bytes as Latin-1 text, because JSON has no other way to hold them.
     program, *argv = (word.encode("latin-1") for word in (order["program"], *order["argv"]))
     try:
         if not order["joins_job"]:

@@ -25,9 +25,13 @@ class ShutdownTrap:
     """Kills a process when a file is deleted, until `remove` is called."""
 
     def __init__(self, path: str, pid: int) -> None:
-        """Raises `OSError` if the file is missing, or the user has too many inotify instances."""
+        """Watch `path`, and have the process `pid` killed when it is deleted.
+
+        Raises `OSError` if the file is missing, or the user has too many inotify instances.
+        """
         self._fd = _checked(_LIBC.inotify_init1(os.O_CLOEXEC))
         try:
+            # Make an event on the descriptor send SIGKILL to `pid`, in place of the usual SIGIO.
             fcntl.fcntl(self._fd, fcntl.F_SETOWN, pid)
             fcntl.fcntl(self._fd, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(self._fd, fcntl.F_SETFL, os.O_ASYNC)
@@ -38,6 +42,7 @@ class ShutdownTrap:
 
     @property
     def has_fired(self) -> bool:
+        """Whether the file has been deleted."""
         return bool(select.select([self._fd], [], [], 0)[0])
 
     def remove(self) -> None:

@@ -270,6 +270,7 @@ async def _exits(guard: Watched) -> bool:
 
 
 async def _handshake(guard: Watched, spec: GuardSpec) -> GuardSupervisor:
+    """Connect to a guard, become the agent that it obeys, and return its supervisor."""
     client = await Client.connect(spec.socket_path)
     try:
         guard_state = await confirmed_state(client.send("hello", {"pid": os.getpid()}))
@@ -377,6 +378,11 @@ def _spawn(spec_path: Path, log_path: Path, launcher: Path | None) -> tuple[Watc
 
 
 def _known_spec(state_dir: Path, page_path: Path | None) -> GuardSpec | None:
+    """Return the specification of an earlier guard, or None if none was started here.
+
+    With `page_path`, only the paths in the result are meaningful, and its command is empty. That is
+    enough to find the guard, even if the file is damaged.
+    """
     path = state_dir / SPEC_NAME
     if not path.exists():
         return None

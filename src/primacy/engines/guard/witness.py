@@ -65,6 +65,7 @@ class Witness:
     def _observe_group(self) -> None:
         if self._outer is not None:
             self._outer._observe_group()  # noqa: SLF001 - the same class.
+        # ShdPnd lists the pending signals. A witness without `_writer` has been dismissed.
         for number in _signals_of(self.pid, b"ShdPnd") if self._writer is not None else ():
             self._group_signalled_s.setdefault(number, time.monotonic())  # noqa: TID251 - as above.
 
@@ -106,6 +107,7 @@ class Witness:
         # Only a signal to every process, such as systemd's, reaches both the witness and the guard.
         sent_to_all = sent_to_group & _recent(self._guard_signalled_s)
         processes = self.others()
+        # A guard's command line is `python -S -P -m GUARD_MODULE FD`.
         nested_guards = [
             each for each in processes if arguments_of(each.pid)[4:5] == [GUARD_MODULE]
         ]
