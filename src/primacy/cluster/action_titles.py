@@ -50,6 +50,7 @@ TITLES = {
 
 
 def title_of(action: str) -> str:
+    """Return the title for a class name. By default, `StopWrites` becomes "Stop writes"."""
     return TITLES.get(action) or re.sub(r"(?<=[a-z])(?=[A-Z])", " ", action).capitalize()
 
 

@@ -3,6 +3,10 @@
 The agent performs one action and then plans again, so an action must be safe in any state that the
 previous one could leave, including after a crash. Class names appear in stored decisions and in
 metrics, and must not change.
+
+`executor.py` performs the actions. A field whose name ends in `mod` holds the revision of the store
+record on which the plan was based; the store refuses the change if it differs. The rules are
+numbered as in docs/contributors/protocols/failover.md.
 """
 
 from dataclasses import dataclass
@@ -66,6 +70,7 @@ class Rewind(Action, frozen=True, kw_only=True):
     """Undo the saved diverged transactions so that the node can replicate again."""
 
     found: Diverged
+    """What `SaveDiverged` has found and saved."""
     primary: NodeId
     epoch: Epoch
 
@@ -86,7 +91,7 @@ class RestartAgent(Action, frozen=True, kw_only=True):
 
 
 class ReportDamage(Action, frozen=True, kw_only=True):
-    """Mark this node's data, which has failed a check of its own."""
+    """Mark this node's data as wrong in the store, because it has failed a check of its own."""
 
     cause: Cause
     detail: str
@@ -96,11 +101,15 @@ class ReportMismatch(Action, frozen=True, kw_only=True):
     """Mark the copies that lose a mismatch, or all of them if no group has a majority."""
 
     groups: tuple[tuple[Member, ...], ...]
+    """The copies, grouped so that those in one group agree about the record."""
     detail: str
 
 
 class Overrule(Action, frozen=True, kw_only=True):
-    """Apply the records up to `epoch` despite a mismatch, because their author's data is wrong."""
+    """Apply the log up to `epoch` although a record does not match this node's rows.
+
+    The primary that wrote the record has turned out to be the one with the wrong data.
+    """
 
     epoch: Epoch
 
@@ -123,7 +132,7 @@ class DiscardKeptData(Action, frozen=True, kw_only=True):
 
 
 class Seal(Action, frozen=True, kw_only=True):
-    """Persist the seal, stop receiving, and publish the log position (rule 4)."""
+    """Durably refuse epochs below `epoch`, stop receiving, and publish the log's end (rule 4)."""
 
     epoch: Epoch
 
@@ -160,8 +169,11 @@ class Claim(Action, frozen=True, kw_only=True):
     kind: str
     """bootstrap, failover, restart (rule 5a), switchover, restore or upgrade."""
     compared_seals: tuple[tuple[NodeId, Revision], ...] = ()
+    """The nodes whose seals the decision counted, each with the revision of its seal."""
     handover_mod: Revision = Revision(0)
+    """In a switchover, the revision of the offer that is accepted. Otherwise 0."""
     accepted_loss: tuple[NodeId, ...] = ()
+    """The nodes whose writes an operator has agreed to lose."""
     may_lose: str = ""
     """Why the new epoch may lack acknowledged writes. Empty if it cannot."""
 
@@ -217,7 +229,10 @@ class SetAckOn(Action, frozen=True, kw_only=True):
 
 
 class Mark(Action, frozen=True, kw_only=True):
-    """Begin a transition: write the marker row that must be acknowledged under `record`."""
+    """Begin a change of the sync set by writing a marker row to the log.
+
+    `Swap` follows once the members of `record`, the new durability record, have that row.
+    """
 
     record: DurabilityRecord
     base_mod: Revision
@@ -231,7 +246,7 @@ class Swap(Action, frozen=True, kw_only=True):
 
 
 class Abandon(Action, frozen=True, kw_only=True):
-    """Forget a transition whose swap was never sent."""
+    """Forget a change of the sync set that `Mark` has begun and whose `Swap` was never sent."""
 
 
 class Open(Action, frozen=True, kw_only=True):
@@ -258,6 +273,8 @@ class CutStrangers(Action, frozen=True, kw_only=True):
 
 
 class Admit(Action, frozen=True, kw_only=True):
+    """Undo `Exclude`, so that the replica can connect again."""
+
     node: NodeId
 
 

@@ -87,6 +87,7 @@ LOOK_AGAIN_MIN_S = 0.005
 """The minimum wait, so that a rounding error cannot cause a busy loop."""
 
 HEARTBEAT_EVERY_S = 1.0
+"""How often a writable primary writes a heartbeat row."""
 
 COSTLY_COPY_S = 60.0
 """A copy that fails sooner has more likely timed out than burdened its donor."""
@@ -125,6 +126,7 @@ class Agent:
         `show` receives a snapshot after each poll of the database. Once the records are loaded,
         `on_role` receives the role with every plan, and must not block. `instance` identifies this
         process, and `restart` restarts it. A restore in place puts its data in `restore_dir`.
+        With `may_idle`, a database without writes is polled less often (see `idleness.py`).
         """
         self._node = node
         self._store = store
@@ -164,9 +166,11 @@ class Agent:
         self._idleness = idleness.Idleness(clock.now_s())
         self._is_loaded = False
         self._confirmed_at_s = self._observed_at_s = clock.now_s()
+        """When the store last confirmed a read, and when the database was last polled."""
         self._reason = self._code = ""
+        """The reason for the current decision, and its code."""
         self._activity = Activity()
-        """The record revisions on which the current action is based."""
+        """The record revisions on which the current action is based, which the status reports."""
         self._is_polling_fast = self._is_acting = False
         self._fast_since_s: float | None = None
         self._failures: dict[str, ActionBackoff] = {}
@@ -225,6 +229,7 @@ class Agent:
                 await self._clock.sleep(RETRY_AFTER_S)
 
     async def _follow_changes(self, from_revision: Revision) -> None:
+        """Apply each change in the store to the records, and wake the tasks that it concerns."""
         own_keys = (f"{PREFIX}nodes/{self._node}", f"{REACHED_PREFIX}{self._node}")
         async with self._store.watch(
             PREFIX, is_prefix=True, from_revision=from_revision
@@ -240,6 +245,7 @@ class Agent:
                     self._wake.set()
                 keys = {change.key: change.after for change in batch.changes}
                 self._pruner.note_changes(keys, self._policy)
+                # The primary record is gone. Time the failover from the last heartbeat.
                 if had_primary and PRIMARY_KEY in keys and keys[PRIMARY_KEY] is None:
                     unobserved_s = now_s - self._observed_at_s
                     age_s = self._builder.engine.heartbeat_age_s + unobserved_s
@@ -248,6 +254,7 @@ class Agent:
                     self._idleness.interrupt(now_s)
                     self._poll_now.set()
                 upstream = self._builder.engine.replication.upstream
+                # An idle replica polls its database whenever its upstream has reported.
                 if self._idleness.is_idle and f"{PREFIX}nodes/{upstream}" in keys:
                     self._poll_now.set()
 
@@ -289,6 +296,7 @@ class Agent:
     async def _observe(self) -> None:
         while True:
             is_recent = self._clock.now_s() - self._observed_at_s < OBSERVE_EVERY_S
+            # During an action, keep to the normal interval, since polls would only delay it.
             if not (self._is_acting and self._is_polling_fast and is_recent):
                 await self._observe_once()
             every_s = OBSERVE_SOON_S if self._is_polling_fast else OBSERVE_EVERY_S
@@ -365,6 +373,7 @@ class Agent:
             wall_s=self._clock.wall_s(),
             failing=self._failures,
         )
+        # Time in which the whole store stood still does not count as a fault of one node.
         return self._stalls.discounted(view, now_s) if store.level >= Level.V7 else view
 
     def _snapshot(self) -> AgentSnapshot:
@@ -411,9 +420,8 @@ class Agent:
         was_fast = self._is_polling_fast
         self._is_polling_fast = self._needs_fast_polling(view)
         is_new = (step.reason, step.code or "") != (self._reason, self._code)
-        if self._is_polling_fast and (
-            is_new or not was_fast
-        ):  # Or each poll would trigger another.
+        # Poll at once only after a change. Otherwise each poll would trigger another.
+        if self._is_polling_fast and (is_new or not was_fast):
             self._poll_now.set()
         if not is_new:
             return
@@ -474,14 +482,15 @@ class Agent:
                 await self._executor.perform(step.action, view)
             self._failures.pop(type(step.action).__name__, None)
             if isinstance(step.action, Clone | Reseed):
-                self._failures.clear()  # They concerned the data that was replaced.
+                self._failures.clear()  # The failures concerned the data that was replaced.
             if isinstance(step.action, BeginHandover):
-                self._failures.pop(OfferHandover.__name__, None)  # They concern an earlier request.
+                self._failures.pop(OfferHandover.__name__, None)  # Those of an earlier request.
             if isinstance(step.action, EndTask):
                 self._failures.pop(RestartAgent.__name__, None)
         except PrimacyError as error:
             self._failed(step.action, error, self._clock.now_s() - began_s)
-        if not isinstance(step.action, Swap):  # It leaves the database alone, and `Open` is next.
+        # `Swap` changes only the store, and a poll would delay the `Open` that may follow it.
+        if not isinstance(step.action, Swap):
             await self._observe_once()
 
     async def _start_or_step_down(self, action: Start, view: View) -> None:
@@ -511,6 +520,7 @@ class Agent:
         return await watched(self._executor.perform(action, view), watch())
 
     def _failed(self, action: Action, error: BaseException, spent_s: float) -> None:
+        """Log a failed action, and count it towards the delay before the next attempt."""
         name = type(action).__name__
         self._events(Event("action-failed", {"action": name, "reason": str(error)}))
         failing = self._failures.get(name, NOT_FAILING)
@@ -532,6 +542,9 @@ class Agent:
 
 
 def _premise(view: View) -> tuple[object, ...]:
-    """Return what must stay the same for a long action to continue."""
+    """Return what must stay the same for a long action to continue.
+
+    That is the epoch, the primary, and whether an upgrade that converts the data is under way.
+    """
     primary = view.store.primary
     return view.store.epoch, primary.node if primary else None, live_attempt(view.store) is None

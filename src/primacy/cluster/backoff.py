@@ -25,7 +25,11 @@ class ActionBackoff:
     """The last error message."""
 
     def again(self, why: str, now_s: float, *, wasted_s: float = 0.0) -> "ActionBackoff":
-        """Count a failure. Repeated ones that each waste `wasted_s` of heavy work wait longer."""
+        """Return the state after another failure, whose error message is `why`.
+
+        `wasted_s` is the duration of heavy work that the failure has wasted, such as a copy. From
+        the third failure on, the delay is then at least that long, and grows by as much each time.
+        """
         wait_s = min(RETRY_AFTER_MAX_S, RETRY_AFTER_S * 2.0 ** min(self.count, DOUBLINGS_MAX))
         wait_s = max(wait_s, min(wasted_s * (self.count - 1), COSTLY_RETRY_AFTER_MAX_S))
         return ActionBackoff(self.count + 1, now_s + wait_s, why)

@@ -34,6 +34,7 @@ DELAYS = {
     "loop-stalled": ("late_s", "the event loop stalled for {:.1f} s"),
     "store-sync-slow": ("took_s", "a disk sync of the store took {:.1f} s"),
 }
+"""For each event that reports a delay, the field with its duration and the text for a report."""
 
 
 class CauseRecorder:
@@ -53,6 +54,10 @@ class CauseRecorder:
         self._waiting: asyncio.Queue[tuple[float, EndReport]] = asyncio.Queue(REPORTS_WAITING_MAX)
 
     def __call__(self, event: Event) -> None:
+        """Pass the event on, remember it if it shows a delay, and report it if it ends an epoch.
+
+        A `claimed` event means that this node has been elected, so it reports on the epoch before.
+        """
         self._sink(event)
         match event.name, event.fields:
             case "store-leader", {"leader": str(), "term": int(term)}:
@@ -86,6 +91,7 @@ class CauseRecorder:
         while True:
             at_s, report = await self._waiting.get()
             await self._clock.sleep(SETTLE_S)
+            # Whatever has cost a primary its lease happened within about two leases.
             delays = self._delays(since_s=at_s - 2 * self._ttl_s)
             await self._write(store, replace(report, delays=delays), is_enabled)
             if not report.code and (former := self._of_stopped_agent(report.epoch)) is not None:
@@ -120,6 +126,7 @@ class CauseRecorder:
             times = [float(event.fields[field] or 0) for event in recent if event.name == name]
             # Stalls follow one another, whereas several writes can wait for the same sync.
             lost_s = sum(times) if name == "loop-stalled" else max(times, default=0.0)
+            # A delay of less than a tenth of the lease is not worth mentioning.
             if lost_s >= self._ttl_s / 10:
                 delays.append(text.format(lost_s))
         if self._elected_at_s >= since_s:
@@ -139,7 +146,10 @@ class Cause(NamedTuple):
 def cause_of(
     record: HistoryRecord, previous: HistoryRecord | None, reports: Iterable[EndReport]
 ) -> Cause:
-    """Explain why the epoch before `record` ended. Empty if nothing was recorded."""
+    """Explain why the epoch before `record` ended. Empty if nothing was recorded.
+
+    `previous` is the history record before `record`, or None if there is none.
+    """
     if record.kind == "switchover":
         return Cause("a switchover was requested")
     if record.kind == "upgrade":
@@ -151,7 +161,8 @@ def cause_of(
     relevant = [each for each in reports if previous.epoch <= each.epoch < record.epoch]
     parts = [f"{each.node} {each.reason}" for each in relevant if each.reason]
     codes = [code_of(each) for each in relevant if each.reason and each.epoch == previous.epoch]
-    # A primary that steps down while its successor takes over has the more telling reason.
+    # Prefer any code to `SWITCHOVER_BEGUN`, which sorts last. A primary that steps down while its
+    # successor takes over has the more telling reason.
     code = min(codes, key=lambda each: each == ReasonCode.SWITCHOVER_BEGUN, default="")
     if relevant and not codes:
         code = ReasonCode.PRIMARY_VANISHED

@@ -58,11 +58,13 @@ class DamageHandler:
         self._store = store
         self._engine = engine
         self._handling = engine if isinstance(engine, HandlesDamage) else None
+        """The engine if it can check and repair its data, and otherwise None."""
         self._builder = builder
         self._clock = clock
         self._events = events
         self._wait_for_revision = wait_for_revision
         self._doubt = ""
+        """Why other nodes doubted this node's data at the last look, or an empty string."""
 
     def poll(self) -> bool:
         """Pass the engine's findings to the planner, and return whether they have changed."""
@@ -82,6 +84,8 @@ class DamageHandler:
             for node, status in view.store.nodes.items()
             if view.node in status.bad_donors
         ]
+        # The copy is disputed. A check would not help if the cause is known to be a change that was
+        # not replicated, which a mark with `seen_on` and without `is_vote` says.
         if mark is not None and not mark.is_wrong and (mark.is_vote or not mark.seen_on):
             doubts.append(describe(mark))
         doubt = "; ".join(doubts)
@@ -90,6 +94,7 @@ class DamageHandler:
         self._doubt = doubt
 
     async def report_damage(self, action: do.ReportDamage, view: View) -> None:
+        """Mark this node's data as wrong, and clear the engine's finding once that is recorded."""
         member = Member(view.node, view.incarnation or Incarnation(""))
         await suspects.mark_suspect(
             self._store, member, action.cause, action.detail, wall_s=self._clock.wall_s()
@@ -100,6 +105,7 @@ class DamageHandler:
             self._handling.damage.finding = ""
 
     async def report_mismatch(self, action: do.ReportMismatch, _: View) -> None:
+        """Put a record that does not match this node's rows to the vote, and mark the losers."""
         judgement = await suspects.record_mismatch(
             self._store,
             action.groups,
@@ -113,14 +119,16 @@ class DamageHandler:
         await self._catch_up()
 
     async def overrule(self, action: do.Overrule, _: View) -> None:
+        """Have the engine apply the mismatched records, whose author has been found to be wrong."""
         await self._require_handling().overrule(action.epoch)
-        self._builder.diverged.clear()  # The server may have been stopped.
+        self._builder.diverged.clear()  # The engine may have stopped the server meanwhile.
 
     async def inherit_mark(self, _: do.InheritMark, view: View) -> None:
         clone = Member(view.node, view.incarnation or Incarnation(""))
         await self._wait_for_revision(await suspects.inherit_mark(self._store, clone))
 
     async def keep_old_data(self, _: do.KeepOldData, view: View) -> None:
+        """Keep the data that the last clone replaced, and list it in `primacy diverged`."""
         copy = view.store.copies[view.node]
         control = self._handling.damage if self._handling is not None else None
         record = DivergedRecord(
@@ -167,7 +175,8 @@ class DamageHandler:
     def _note_fatal_record(self, donor: NodeId, view: View) -> None:
         """If the server keeps failing, note the stretch of the log that it could not apply.
 
-        A record that cannot be replayed ends a PostgreSQL server, which then reports nothing.
+        The stretch runs from the furthest position that this node has reported to the donor's. A
+        record that cannot be replayed ends a PostgreSQL server, which then reports nothing itself.
         """
         reached, source = view.store.reached.get(view.node), view.store.nodes.get(donor)
         if keeps_failing(view) and reached is not None and source is not None:
@@ -206,6 +215,7 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
     """
     store, incarnation = view.store, view.incarnation or Incarnation("")
     mark, donor_mark = store.suspects.get(view.node), store.suspects.get(donor)
+    # Clients have seen a change on another node, `seen_on`, that was not replicated to this one.
     lacks_change = mark is not None and mark.seen_on and not (mark.is_origin or mark.is_vote)
     if is_before_horizon(view):
         why_kept = BEFORE_HORIZON.text

@@ -34,12 +34,14 @@ class DamageRecords:
         self._suspects_since_s = now_s
 
     def keys(self) -> list[str]:
+        """Return the store keys of all records that are held here."""
         held: tuple[Mapping[NodeId, object], ...] = (self._suspects, self._copies, self._reached)
         pairs = zip(PREFIXES, held, strict=True)
         return [f"{prefix}{node}" for prefix, records in pairs for node in records]
 
     def apply(self, key: str, after: KeyValue | None, now_s: float) -> None:
-        """Apply a change to a key that starts with one of `PREFIXES`."""
+        """Apply a change to a key that starts with one of `PREFIXES`. None means a deletion."""
+        # A key has the form `cluster/suspects/NODE`.
         node = NodeId(key.split("/", 2)[2])
         if key.startswith(SUSPECTS_PREFIX):
             self._suspects_since_s = now_s
@@ -58,7 +60,11 @@ class DamageRecords:
             self._reached[node] = decoded(Reached, after.value)
 
     def added_to(self, store: StoreView, now_s: float) -> StoreView:
-        """Add the records, without those about replaced data or a discarded history."""
+        """Return `store` with these records added, if the cluster's feature level has them.
+
+        Marks on data that has since been replaced are left out, and so are records from before
+        `first_epoch`, whose history a restore in place has discarded.
+        """
         if not store.tracks_damage:
             return store
         first = store.first_epoch

@@ -2,6 +2,10 @@
 
 The saved files exist only on this host, so the record that points to them stays in the store until
 an operator dismisses it.
+
+The engine describes them in a `Diverged`, here called `found`. Its `count` includes `own_count`,
+the transactions that changed only primacy's own rows, such as heartbeats. They are *errant* if they
+were written directly on a replica.
 """
 
 from dataclasses import replace
@@ -66,7 +70,7 @@ class DivergenceHandler:
         del self._builder.diverged[action.epoch]
 
     async def ended(self, view: View, how: str) -> None:
-        """Record how the diverged transactions were removed from the node."""
+        """Record how the diverged transactions were removed from the node: "cut" or "cloned"."""
         for found in view.diverged.values():
             if found.count:
                 await self._end(found, how)
@@ -94,7 +98,10 @@ class DivergenceHandler:
 
 
 def is_loss_by_failover(found: Diverged) -> bool:
-    """Errant transactions are no such loss, and a drill reports on its own test writes."""
+    """Whether the history should count these transactions as lost in a failover.
+
+    It does not count errant transactions, or a drill's test writes, on which the drill reports.
+    """
     is_one_table = found.is_certain and len(found.tables) == 1
     is_of_drill = is_one_table and DRILL_TABLE.fullmatch(found.tables[0])
     return not found.is_errant and not is_of_drill

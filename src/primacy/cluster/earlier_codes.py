@@ -11,6 +11,7 @@ from primacy.model import Finding
 from primacy.replication.records import Decision, EndReport, NodeStatus
 
 _RESTARTS = re.compile(r".*was restarted \((\d+) time")
+"""Matches a message such as "... was restarted (3 times ...", and captures the number."""
 _DISCARDED = "a restore in place or an upgrade has replaced this node's data"
 
 _PHRASES: dict[str, dict[str, str]] = {
@@ -42,7 +43,10 @@ _PHRASES: dict[str, dict[str, str]] = {
 
 
 def code_of(record: Finding | Decision | EndReport | NodeStatus) -> str:
-    """Return a record's code, or an empty string. That of a status is about its activity."""
+    """Return a record's code, derived from its text if it has none, or else an empty string.
+
+    For a `NodeStatus`, this is the code of the activity that `doing` describes.
+    """
     kind = record.action if isinstance(record, Decision) else type(record).__name__
     if isinstance(record, NodeStatus):
         code, text = record.doing_code, record.doing

@@ -2,6 +2,9 @@
 
 The executor makes no decisions and never retries. If an action fails or is cancelled, the agent
 plans again.
+
+Each handler is named after its action, which `actions.py` describes. What the planner has to know
+afterwards is noted in the `ViewBuilder`, and `steps` times a failover for `primacy history`.
 """
 
 from collections.abc import Awaitable, Callable
@@ -186,6 +189,7 @@ class Executor:
         await self._engine.start(as_primary=action.as_primary)
         self._builder.progress.note_start(self._clock.now_s())
         if not action.as_primary:
+            # Such a start truncates the diverged transactions.
             await self._divergence.ended(view, "cut")
 
     async def _kill(self, _: do.Kill, view: View) -> None:
@@ -201,6 +205,7 @@ class Executor:
 
         donor = view.store.nodes.get(action.donor)
         if donor is not None and donor.version and isinstance(self._engine, Upgrades):
+            # A copy has to be run by programs of its donor's major version.
             await self._engine.upgrader.match(donor.version)
         try:
             async with self.damage.cloning(action.donor, view):
@@ -208,6 +213,7 @@ class Executor:
         finally:
             self.progress = ""
         self._builder.note_copy(self._clock.now_s())
+        # After a restore in place, the planner must learn that this copy is of the new history.
         if view.store.first_epoch and view.store.primary is not None:
             await self._restores.note_new_data(view.store.primary.epoch)
         await self._divergence.ended(view, "cloned")
@@ -231,6 +237,7 @@ class Executor:
     # ---- replica
 
     async def _seal(self, action: do.Seal, view: View) -> None:
+        """Seal the engine, and publish its position and the facts by which an election ranks it."""
         self.steps.begin("sealing")
         observation = await self._engine.seal(action.epoch)
         self._builder.observe(observation, self._clock.now_s())
@@ -281,6 +288,7 @@ class Executor:
         primary until the next epoch. It refuses older epochs before it writes its epoch row.
         """
         if action.kind == "switchover":
+            # A planned change has no time of detection.
             self.steps.restart(0.0)
         self.steps.begin("claiming")
         if not self._lease.is_held:
@@ -302,6 +310,7 @@ class Executor:
         self.steps.accepted_loss = action.accepted_loss
         self.steps.may_lose = action.may_lose
         self.steps.note_left_behind(view.store, view.node)
+        # The epochs after that of the durability record ended before they had enabled writes.
         inherited = view.store.durability
         self.steps.unopened_epochs = action.epoch - inherited.epoch - 1 if inherited else 0
         self._events(
@@ -365,6 +374,7 @@ class Executor:
         )
 
     async def _swap(self, action: do.Swap, view: View) -> None:
+        """Replace the durability record, after noting that the change cannot be abandoned."""
         pending = self._builder.transition
         if pending is not None and not pending.is_sent:
             self._builder.transition = Transition(
@@ -405,6 +415,7 @@ class Executor:
             self._alarm(view, tuple(sorted(locked)) or action.accounts, action.reason)
 
     def _alarm(self, view: View, clients: tuple[str, ...], reason: str) -> None:
+        """Show in the status and the log that `clients` acknowledged outside the sync set."""
         self._builder.note_cut(clients, self._clock.now_s())
         fields = {"clients": " ".join(clients), "reason": reason}
         self._events(Event("unexpected-acknowledger", {"epoch": view.store.epoch, **fields}))
@@ -459,6 +470,7 @@ class Executor:
         self._restart()
 
     async def _txn(self, txn: Txn, what: str) -> None:
+        """Commit a transaction and wait until the view has it. `what` names it in a `Conflict`."""
         result = await self._store.txn(txn)
         if not result.is_success:
             raise Conflict(

@@ -72,6 +72,7 @@ class Arrivals:
         self._learn()
 
     def _note(self, silence_s: float, sign: int) -> None:
+        """Add an interval to the running sums if `sign` is 1, or remove it if `sign` is -1."""
         self._sum_s += sign * silence_s
         self._sum_of_squares += sign * silence_s**2
 
@@ -124,5 +125,6 @@ class FailureDetector:
         return {node: peer.phi(counted_s - peer.heard_at_s) for node, peer in self._peers.items()}
 
     def _count(self, now_s: float) -> float:
+        """Return the time on the detector's clock, which stops while the store delivers nothing."""
         gap_s = max(0.0, now_s - self._arrived_at_s)
         return self._counted_s + min(gap_s, STORE_PAUSE_MAX_S)

@@ -16,6 +16,7 @@ from primacy.replication.records import NodeStatus
 DISK_FAILED = "its disk has failed"
 WRITES_FAIL = "its writes fail"
 AGENT_STOPPED = "its agent stopped because"
+"""Earlier releases recognise these three phrases, so they must not change."""
 
 STALL_SHOWN_AFTER_S = 5.0
 ERROR_SHOWN_AFTER_S = 2.0
@@ -86,7 +87,10 @@ def _of_server(view: View) -> Iterator[Finding]:
 
 
 def _of_links(view: View) -> Iterator[Finding]:
-    """Blame this node if the links to several replicas are bad, and otherwise name the link."""
+    """Report the replicas whose links have stalled or else lose packets.
+
+    If there are several replicas and all their links lose packets, the remedy blames this node.
+    """
     links = view.host.links
     live = [node for node in sorted(links) if _is_reporting(view, node)]
     stalled = [

@@ -81,7 +81,11 @@ async def _read_level(store: Store) -> tuple[int, Revision]:
 async def _read_support(
     store: Store, nodes: Collection[NodeId]
 ) -> tuple[dict[NodeId, int], list[Compare]]:
-    """The levels, and comparisons that fail if any of those agents has restarted since."""
+    """Return the level that each node supports, and comparisons for a transaction.
+
+    A node counts as `FIRST_LEVEL` unless its present agent has announced a level. The comparisons
+    fail if any of the agents that did so has restarted since.
+    """
     items: dict[str, KeyValue] = {}
     for prefix in (SUPPORT_PREFIX, CONFIG_SEEN_PREFIX):
         items |= {item.key: item for item in (await store.range(prefix, is_prefix=True)).items}

@@ -22,15 +22,18 @@ def last_reported(store: StoreView) -> Position | None:
 
 
 def has_followed(view: View, policy: Policy) -> bool:
-    """Whether this agent saw its server keep up until the primary's last reports."""
+    """Whether this agent saw its server keep up until the primary's last reports.
+
+    `view.missed_s` is the measurement of `FollowingWatch`.
+    """
     return view.missed_s <= policy.unreached_after_s
 
 
 def is_recent(view: View, policy: Policy, own: SealNote) -> bool:
-    """Whether this node, whose seal is `own`, lacks at most the primary's last writes.
+    """Whether this node lacks at most the primary's last writes.
 
     It must have followed the primary, or have as much as a node that has, or have all that the
-    primary has reported.
+    primary has reported. `own` is this node's seal, which says where its log ends.
     """
     ends = [
         each.received
@@ -52,6 +55,8 @@ class FollowingWatch:
     def __init__(self) -> None:
         self._epoch = Epoch(0)
         self._own = self._reported = ORIGIN
+        """At the last observation, the end of this node's log and that which the primary reported.
+        """
         self._received_at_s = 0.0
         self._missed_s = math.inf
 

@@ -9,12 +9,13 @@ from primacy.engines.api import Observation
 
 IDLE_AFTER_S = 3.0
 HEARTBEATS_MAX = 2
-"""Between two observations. More records than this are writes by clients."""
+"""If the log grows by more than this between two observations, clients are writing."""
 
 PRIMARY_EVERY_S = 0.55
 REPLICA_EVERY_S = 1.2
+"""The longest intervals between two observations of an idle primary and an idle replica."""
 LEASE_MIN_S = 3.0
-"""A shorter lease asks for the quickest detection of a hung database."""
+"""With a shorter lease, a node is never idle, since a hung database must be noticed quickly."""
 
 
 class Idleness:
@@ -23,10 +24,12 @@ class Idleness:
         self._busy_at_s = now_s
 
     def interrupt(self, now_s: float) -> None:
+        """End the idle state, for example because the planner has made a new decision."""
         self.is_idle = False
         self._busy_at_s = now_s
 
     def observe(self, before: Observation, after: Observation, now_s: float) -> None:
+        """Update `is_idle` from two consecutive observations of the database."""
         grown = after.received.sequence - before.applied.sequence
         is_blocked = after.sending.waiting_commits and before.sending.waiting_commits
         if grown > HEARTBEATS_MAX or is_blocked or _health(after) != _health(before):

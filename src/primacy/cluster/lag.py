@@ -19,7 +19,11 @@ class LagMeter:
         """The time, the primary's position, and this node's distance from it at that time."""
 
     def measure(self, view: View, now_s: float) -> tuple[float, bool]:
-        """Return the age of the oldest unapplied position, and whether the gap has grown since."""
+        """Return the age of the oldest unapplied position, and whether the gap has grown since.
+
+        Each call drops the samples that have been applied, and may add one. The result is (0.0,
+        False) if this node has caught up, is the primary, or knows of no primary.
+        """
         record = view.store.primary
         pending = self._pending
         applied = view.engine.applied.sequence

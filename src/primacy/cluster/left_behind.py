@@ -59,6 +59,7 @@ _KINDS: Mapping[str, tuple[Harm, str]] = {
         "To keep a variable, put it in primacy.toml and run `primacy config apply`.",
     ),
 }
+"""For each kind of object, the harm of leaving it behind and the remedy."""
 
 
 class LeftBehind(NamedTuple):
@@ -86,6 +87,7 @@ def left_behind(
         if (str(each), each.checksum) not in copies
     ]
     mark = suspects.get(primary)
+    # The primary has changes that clients have seen and that were not replicated to the target.
     if mark is not None and mark.is_origin and target in opponents(mark, suspects):
         what = f"{UNREPLICATED} ({mark.detail})"
         items.append(LeftBehind(what, "stranded", "Copy the replicas again with `primacy reinit`."))
@@ -93,7 +95,7 @@ def left_behind(
 
 
 def slot_name(description: str) -> str:
-    """Return the name in the description of a replication slot, or "" for another object."""
+    """Return the name in a description such as "logical slot orders", or "" if it is no slot."""
     kind, _, name = description.rpartition(" ")
     return name if kind in (FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT) else ""
 

@@ -15,6 +15,7 @@ SAMPLE_EVERY_S = 1.0
 BUSY_BYTES = 32 << 10
 """More than logins and keepalives deliver between two samples."""
 STALLED_TIMEOUTS = 2
+"""A connection has stalled after this many retransmission timeouts in a row."""
 REMEMBERED_S = 3.0
 """A link stays busy or stalled for this long, which covers a replica's reconnection."""
 
@@ -22,6 +23,7 @@ LOSSES_MIN = 5
 LOSS_WINDOW_S = 30.0
 """A link is lossy if `LOSSES_MIN` samples in this time show losses. One outage causes fewer."""
 RECOVERED_AFTER_S = 10.0
+"""A link is no longer lossy after this long without a loss."""
 
 
 class LinkMeter:
@@ -29,7 +31,9 @@ class LinkMeter:
 
     def __init__(self) -> None:
         self._previous: dict[int, TcpStatistics] = {}
+        """The last sample of each connection by its cookie, the kernel's identifier of a socket."""
         self._losses_at_s = deque([-math.inf] * LOSSES_MIN, maxlen=LOSSES_MIN)
+        """The times of the last `LOSSES_MIN` samples that showed losses, oldest first."""
         self._busy_at_s = self._stalled_at_s = -math.inf
 
     def sample(self, connections: Iterable[TcpStatistics], now_s: float) -> None:

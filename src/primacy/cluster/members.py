@@ -47,7 +47,8 @@ def is_donor(view: View, policy: Policy, node: NodeId) -> bool:
 def writes_need_a_copy(view: View, policy: Policy, primary: NodeId, acks: int) -> bool:
     """Whether so many replicas have stopped that only a new copy lets writes be acknowledged.
 
-    A replica that is merely down may be back soon, unless the sync set has already given it up.
+    A replica that is merely down may be back soon, unless the sync set has already given it up. One
+    that has an error, has no data or is being cloned does not count.
     """
     record = view.store.durability
     members = {each.node for each in record.members} if record else set()
@@ -110,6 +111,7 @@ def may_acknowledge(
 
 
 def acknowledges(view: View, record: DurabilityRecord, member: Member) -> bool:
+    """Whether this member is a healthy replica of this node and reports that it acknowledges."""
     status = view.store.nodes.get(member.node)
     return (
         status is not None
@@ -154,7 +156,7 @@ def unexpected_count(sending: Sending, store: StoreView, *, is_strict: bool) -> 
 
 
 def connection_count(sending: Sending, node: NodeId) -> int:
-    """Count a node's connections. Its old one may linger after it reconnects."""
+    """Count a node's connections to this server. An old one may linger after it reconnects."""
     return sending.connections.get(node, int(node in sending.receivers))
 
 

@@ -3,6 +3,10 @@
 An older copy keeps its incarnation, so the durability record still names it. Each node therefore
 publishes the furthest position that it has applied, and a log that later ends before that position
 has lost records. The store lags by a fraction of a second; `plan_former` closes that gap.
+
+A *seal* is the end of its log as a node publishes it for an election. `is_restarted` says that a
+server has not replicated since it started, which is the only time at which its files can be an
+older copy. `is_cut` says that the node has truncated or rewound its log on purpose.
 """
 
 from primacy.cluster.view import StoreView, View
@@ -19,7 +23,9 @@ def newly_reached(view: View) -> Reached | None:
         return None
     is_same = known is not None and known.incarnation == engine.incarnation
     position = min(engine.applied, engine.received)
-    if view.is_primary:  # What a replica has applied is durable here, and ends with a whole record.
+    if view.is_primary:
+        # A primary publishes no more than some replica has applied. That much is durable here, and
+        # ends with a whole record.
         others = (each.applied for each in view.store.nodes.values() if each.node != view.node)
         position = min(position, max(others, default=ORIGIN))
     if position <= (known.position if known and is_same else ORIGIN):
@@ -56,8 +62,10 @@ def seal_shortfall(store: StoreView, seal: SealNote) -> str:
 def own_shortfall(view: View) -> str:
     """Describe what this node's log has lost. A stopped server's end is known from its seal."""
     engine, store = view.engine, view.store
+    # The position says nothing after an unfinished rewind (torn) or a direct write (errant).
     if engine.incarnation is None or engine.is_torn or engine.is_errant:
         return ""
+    # With `needs_salvage`, some of what was received is still only in a relay log.
     if engine.state is ServerState.RUNNING and not engine.needs_salvage:
         member = Member(view.node, engine.incarnation)
         is_new = view.damage.is_restarted

@@ -21,6 +21,7 @@ class PageMonitor:
 
     def __call__(self) -> PageView:
         page = self._read()
+        # A page from before the last reboot is void. The default `PageView` is closed.
         if page is None or page.boot != boot_id():
             return PageView()
         if page.state is not PageState.CLOSED and not _is_alive(page):
@@ -44,4 +45,5 @@ class PageMonitor:
 
 
 def _is_alive(page: Page) -> bool:
+    """Whether the guard that wrote the page still runs. The start time exposes a reused pid."""
     return process_start_time(page.guard.pid) == page.guard.started

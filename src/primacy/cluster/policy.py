@@ -110,7 +110,10 @@ class Policy:
         )
 
     def led_by(self, primary: NodeId) -> "Policy":
-        """This policy, with the nodes that are too close to `primary` to acknowledge as passive."""
+        """Return this policy with the nodes in the location of `primary` added to `passive`.
+
+        This changes something only if acknowledgements must come from another location.
+        """
         near = {node for node in self.ack_sites if shares_site(self.ack_sites, primary, node)}
         return replace(self, passive=self.passive | near) if near else self
 
@@ -138,6 +141,7 @@ class Policy:
     def first_primary(self) -> NodeId:
         """The node that creates the database of a new cluster."""
         able = [node for node in self.data_nodes if node not in self.never_promote]
+        # Of several with the highest weight, `max` returns the one whose name sorts last.
         return max(sorted(able, reverse=True), key=self.weight)
 
     @property
@@ -170,10 +174,10 @@ class Policy:
         return max(1.5, self.lease_ttl_s)
 
     def is_silent(self, silent_s: float, phi: float) -> bool:
-        """Whether to consider a node down.
+        """Whether to consider a node down after `silent_s` seconds without a status.
 
-        The base timeout is halved if phi is high, and doubled otherwise. Safety never depends on
-        this.
+        The base timeout is halved if the failure detector's `phi` says that the node has failed,
+        and doubled otherwise. Safety never depends on this.
         """
         is_certain = phi >= CERTAIN_PHI
         timeout_s = self.status_stale_after_s * (0.5 if is_certain else 2.0)

@@ -40,6 +40,7 @@ class PrimaryLease:
         self._changed = asyncio.Event()
         self._extended = asyncio.Event()
         self.claimed_epoch = Epoch(0)
+        """The epoch that is claimed with this lease, or 0 if none is yet."""
         self.armed_epoch = Epoch(0)
         """The epoch for which the guard is armed, by this agent or by its predecessor."""
         self._unanswered_since_s: float | None = None
@@ -60,6 +61,10 @@ class PrimaryLease:
         return self._keeper.deadline_boottime_s if self._keeper else 0.0
 
     def view(self, store: StoreView) -> LeaseView | None:
+        """Describe the lease for the planner, or return None if there is none.
+
+        If the store's primary record is bound to this lease, `claimed_epoch` is taken from it.
+        """
         if self._keeper is None:
             return None
         epoch = self.claimed_epoch
@@ -139,6 +144,7 @@ class PrimaryLease:
             self._unanswered_since_s = None
 
     def _keep(self, keeper: LeaseKeeper) -> None:
+        """Make `keeper`, which renews one lease, the current one, and wake `run`."""
         self._keeper = keeper
         self._is_given_up = False
         self._unanswered_since_s = None

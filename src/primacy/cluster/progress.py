@@ -24,16 +24,23 @@ _MAY_STOP_THE_SERVER = (
     do.Kill, do.GiveUp, do.Demote, do.StopDatabase, do.Seal, do.Rewind, do.SwitchPrograms,
     do.StopAtEnd,
 )  # fmt: skip
+"""An exit after one of these actions is intended, and so is not an early exit."""
 _ENDS_A_CRASH_LOOP = (do.Clone, do.Reseed, do.Relink, do.Open)
-"""The crashes of a primary cause failovers, which have their own back-off."""
+"""These actions reset the count of early exits, because they replace the data or enable writes.
+
+The crashes of a primary cause failovers, which have their own back-off.
+"""
 
 ERROR_CHARS_MAX = 300
 _HOST_ERRORS = (
     "no space",
     *(os.strerror(code).lower() for code in (*DISK_ERRORS, errno.EMFILE, errno.EFBIG)),
 )
-"""Every engine quotes the system's error. A heartbeat that fails otherwise, for example because of
-a lock or a timeout, would probably fail on another primary too."""
+"""The texts by which an error is recognised as one of this host. Every engine quotes them.
+
+A heartbeat that fails otherwise, for example because of a lock or a timeout, would probably fail on
+another primary too.
+"""
 
 
 class ProgressTracker:
@@ -45,6 +52,8 @@ class ProgressTracker:
         self._heartbeat_error = self._write_error = ""
         self._write_error_since_s = now_s
         self._positions: dict[NodeId, tuple[object, float]] = {}
+        """For each node, its position and whether it is behind this one, and since when that holds.
+        """
         self._started_at_s: float | None = None
         self._exits = NOT_FAILING
 

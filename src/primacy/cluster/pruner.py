@@ -18,7 +18,10 @@ from primacy.errors import PrimacyError
 from primacy.telemetry import Event, Sink
 
 BATCH_RECORDS = TXN_PARTS_MAX // 2 - 1
-"""Each record takes a comparison and a deletion, and the horizon takes two more parts."""
+"""How many records one transaction can delete.
+
+Each takes a comparison and a deletion, and two more parts update the note of what was removed.
+"""
 RETRY_AFTER_S = 5.0
 PAUSE_S = 0.25
 """The wait before each batch, which leaves the store to elections and lease renewals."""
@@ -34,12 +37,16 @@ class Pruner:
         self._logged_keys: set[str] = set()
 
     def note_changes(self, keys: Iterable[str], policy: Policy) -> None:
-        """Look for expired records if these keys call for it. A batch thus causes the next."""
+        """Wake `run` if there are many records and one of these changed keys is among them.
+
+        A deletion is such a change too, so each batch causes the next.
+        """
         has_many = len(self._records.growing) > policy.epochs_kept
         if has_many and any(key.startswith(GROWING_PREFIXES) for key in keys):
             self._is_due.set()
 
     async def run(self, current: Callable[[], tuple[View, Policy]]) -> None:
+        """Remove a batch whenever one is due, until cancelled. `current` gives the agent's view."""
         while True:
             await self._is_due.wait()
             await self._clock.sleep(PAUSE_S)
@@ -52,7 +59,11 @@ class Pruner:
                 self._is_due.set()
 
     async def _remove_batch(self, view: View, policy: Policy) -> None:
-        """The log comes first, since a deletion may take effect without being confirmed."""
+        """Log the next batch of expired records, and then delete it.
+
+        The log comes first, since a deletion may take effect without being confirmed. `horizon` is
+        the epoch from which the store will still know where each epoch begins.
+        """
         expired, horizon = expired_records(self._records.growing.values(), view, policy)
         batch = expired[:BATCH_RECORDS]
         for item in batch:

@@ -71,6 +71,8 @@ class Publisher:
         self._first_decided_s = 0.0
         """When the queue of decisions last became non-empty."""
         self._number: int | None = None
+        """The number of the last published decision, or None until it has been read from the store.
+        """
         self._summaries = ("", "")
         """The last two decisions without their digits, oldest first."""
 
@@ -102,7 +104,7 @@ class Publisher:
         self._decisions.append(
             Decision(
                 node=self._node,
-                number=0,
+                number=0,  # It is numbered when it is published.
                 action=action,
                 reason=reason,
                 epoch=view.store.epoch,
@@ -119,6 +121,11 @@ class Publisher:
         is_urgent: Callable[[], bool],
         is_idle: Callable[[], bool] = bool,
     ) -> None:
+        """Publish the status and the queued decisions until cancelled.
+
+        `is_urgent` says that a promotion or a similar change is waiting, so positions are published
+        at once. `is_idle` allows longer pauses; its default, `bool`, always returns False.
+        """
         lag = LagMeter()
         published: NodeStatus | None = None
         published_at_s = float("-inf")
@@ -129,7 +136,8 @@ class Publisher:
                 status_of(view, activity), lag_s=lag_s, is_lag_growing=is_growing
             )
             age_s = self._clock.now_s() - published_at_s
-            # Before a hung database is given up, `StoreStalls` must know whether the store works.
+            # While the database hangs, write in every round. `StoreStalls` learns from these writes
+            # whether the store hangs too, in which case the database is not given up.
             is_probing = view.engine.state is ServerState.HUNG and view.store.level >= Level.V7
             if is_probing or _is_due(status, published, age_s=age_s, is_urgent=is_urgent()):
                 try:

@@ -6,6 +6,9 @@ switch    discards the old history               compares the record and the epo
 failure   gives up the attempt                   compares the record
 end       removes the record                     compares the record
 
+"The record" is the `RestoreRecord` of the attempt. The *switch* sets `first_epoch`, and data of
+earlier epochs is discarded from then on.
+
 See docs/contributors/protocols/restore.md. The job in `operations/restore/` and the simulator use
 this module.
 """
@@ -54,6 +57,7 @@ async def read_view(store: Store) -> StoreView:
         PRIMARY_KEY,
     )
     keys += (POLICY_KEY,)
+    # `Records` only decodes the keys here, so it needs no node, revision or times.
     records = Records(NodeId(""), 0.0)
     records.load([item for key in keys for item in (await store.range(key)).items], Revision(0), 0)
     return records.view(0.0, 0.0)
@@ -84,6 +88,7 @@ def switch_txn(store: StoreView, record: RestoreRecord, archived_epoch: int = 0)
 
     Writing the epoch also fails every claim and swap that was planned in the old history.
     """
+    # Nodes may already be sealed for the next epoch, so that one is skipped.
     skipped = Epoch(max(store.epoch, archived_epoch) + 1)
     first = Epoch(skipped + 1)
     return Txn(

@@ -42,6 +42,8 @@ class RestoreHandler:
         """
         record = _record(view)
         try:
+            # The seed is a restored backup, the present data if a rollback is given up, the
+            # converted data, or the old version's data.
             match record.source:
                 case "archive":
                     seed = seed_path(self.directory, record.attempt)
@@ -62,7 +64,10 @@ class RestoreHandler:
         await self.commit(failure_txn(view.store, _record(view), action.reason), "failure")
 
     async def note_new_data(self, epoch: Epoch) -> None:
-        """Remember the epoch that new data came from, until the node has followed or led one."""
+        """Tell the planner that this node's data now belongs to the history of `epoch`.
+
+        Until the node has followed or led an epoch, the engine alone cannot show that.
+        """
         seen = await self.engine.observe()
         self.builder.observe(seen, self.clock.now_s())
         self.builder.data_epoch = seen.received.epoch

@@ -104,7 +104,7 @@ def forget_txn(store: StoreView, expired: Collection[KeyValue], horizon: Epoch) 
 
 
 def _under(prefix: str, items: Collection[KeyValue]) -> list[KeyValue]:
-    """Keys that contain an epoch sort from the oldest to the newest."""
+    """Return the items under `prefix` by key, which is oldest first for keys with an epoch."""
     return sorted(
         (each for each in items if each.key.startswith(prefix)), key=lambda each: each.key
     )
@@ -117,6 +117,7 @@ def _nodes_of_durability_record(store: StoreView) -> set[NodeId]:
 
 
 def _have_all_reached(epoch: Epoch, view: View, policy: Policy) -> bool:
+    """Whether every node that may not be passed has applied the log of `epoch` (step 1)."""
     store = view.store
     if store.durability is None:
         return False
@@ -133,7 +134,10 @@ def _have_all_reached(epoch: Epoch, view: View, policy: Policy) -> bool:
 def _expired_branches(
     items: Collection[KeyValue], horizon: Epoch, store: StoreView, policy: Policy
 ) -> list[KeyValue]:
-    """Each node's last branch stays, since a vote on differing copies protects former primaries."""
+    """Return the branch records from before the horizon, except for each node's last one.
+
+    That one stays because a vote on differing copies has to know which nodes have been primary.
+    """
     last_keys = {
         branch.node: epoch_key(BRANCHES_PREFIX, epoch)
         for epoch, branch in sorted(store.branches.items())
@@ -145,7 +149,10 @@ def _expired_branches(
 
 
 def _dismissed_keys(view: View, *, before: Epoch) -> Iterator[str]:
-    """A record of replaced data is left to its own node, which first has to delete that data."""
+    """Yield the keys of dismissed reports of diverged transactions from before an epoch.
+
+    A report of replaced data is left to its own node, which first has to delete that data.
+    """
     in_use = {*view.damage.kept, *(copy.kept_ident for copy in view.store.copies.values())}
     for ident, record in view.store.diverged.items():
         is_needed = record.why_replaced and (record.node != view.node or ident in in_use)

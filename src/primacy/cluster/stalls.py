@@ -28,6 +28,7 @@ class StoreStalls:
         self._lease_ttl_s = lease_ttl_s
         self._waiting_since_s: float | None = None
         self._periods: deque[tuple[float, float]] = deque(maxlen=STALLS_KEPT)
+        """The start and the end of each recent stall, including its aftermath."""
 
     def note_write(self, now_s: float) -> None:
         """Record that a write begins. One that follows a failed write continues it."""
@@ -41,6 +42,7 @@ class StoreStalls:
             self.note_write(now_s)
 
     def note_commit(self, now_s: float) -> None:
+        """Record that the open write has committed, and remember the wait if it was a stall."""
         start_s, self._waiting_since_s = self._waiting_since_s, None
         if start_s is not None and now_s - start_s >= STALL_SHARE * self._lease_ttl_s:
             aftermath_s = min(AFTERMATH_SHARE * (now_s - start_s), self._lease_ttl_s)
@@ -69,7 +71,8 @@ class StoreStalls:
         unfit_for_s = {node: counted_s(each) for node, each in store.unfit_for_s.items()}
         store = replace(store, unfit_for_s=unfit_for_s)
         if store.primary is not None:  # An election should not wait longer for a dead host.
-            # The failure detector counts only the beginning of a stall, and its aftermath.
+            # The failure detector has left out most of a stall already. It has counted only the
+            # beginning and the aftermath, so no more than those is subtracted.
             excess_s = STORE_PAUSE_MAX_S + self._lease_ttl_s
             silences = store.silent_for_s.items()
             silent_for_s = {node: max(counted_s(each), each - excess_s) for node, each in silences}

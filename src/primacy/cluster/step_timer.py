@@ -22,7 +22,13 @@ class StepTimer:
         self._clock = clock
         self._laps: dict[str, float] = {}
         self._lap: tuple[str, float] | None = None
+        """The step that is running and when it began. `_laps` has the seconds of those that ended.
+        """
         self.kind = ""
+        """The kind of the claim, such as "failover", or an empty string if there is none to report.
+
+        This and the following attributes become the fields of the `HistoryRecord`.
+        """
         self.reason = ""
         self.accepted_loss: tuple[NodeId, ...] = ()
         self.may_lose = ""
@@ -110,7 +116,11 @@ class StepTimer:
 
 
 def recorded_kind(store: StoreView, kind: str) -> str:
-    """An election is no failover if all nodes have been stopped since writes were last enabled."""
+    """Return the kind of a claim for the history.
+
+    It is "start" instead of a failover if all nodes have been stopped since writes were last
+    enabled.
+    """
     was_stopped = store.durability is not None and store.durability.epoch <= store.stopped_epoch
     return "start" if was_stopped and kind in ("failover", "restart") else kind
 

@@ -7,6 +7,11 @@ level 5 nothing is written.
 A mark says that a copy is *wrong* (damaged, older or outvoted), or merely *disputed*, if it differs
 from others and nothing has decided between them. Each report reads all marks, works out the
 changes, and commits them only if no other node has changed those records meanwhile.
+
+A `Member` names one copy of the data. If a dispute is about a change that was not replicated, the
+marks name in `seen_on` the node on which clients have seen it, and `is_origin` is true for the
+copies that have it. `copies` describes each node's last clone, which has no vote until it has
+earned one.
 """
 
 import math
@@ -68,6 +73,7 @@ class _Marks:
     mods: Mapping[str, Revision]
 
     def compares(self, members: Collection[Member]) -> tuple[Compare, ...]:
+        """Return comparisons that fail if the mark or the clone record of a member has changed."""
         prefixes = (SUSPECTS_PREFIX, COPIES_PREFIX)
         keys = sorted(node_key(prefix, each.node) for each in members for prefix in prefixes)
         return tuple(unchanged(key, self.mods.get(key, Revision(0))) for key in keys)
@@ -130,6 +136,7 @@ async def inherit_mark(store: Store, clone: Member) -> Revision:
 
 
 def _is_storable(mark: SuspectRecord, level: int) -> bool:
+    """Whether every node can read this mark. The field `has_seen_data` needs feature level 7."""
     return mark.has_seen_data is None or level >= Level.V7
 
 

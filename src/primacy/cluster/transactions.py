@@ -13,6 +13,10 @@ An agent that adopts a running primary uses `settle` to invalidate its predecess
 
 An accepted loss applies to one durability record and ends when a later epoch records its own. An
 elected node that crashes before then does not use it up, and it never covers a second loss.
+
+A *seal* is a node's promise to refuse older epochs, with the end of its log. A *claim* makes a node
+the primary. A *branch* says where an epoch begins in the log, and a *swap* replaces the durability
+record, which names the sync set.
 """
 
 import msgspec
@@ -84,6 +88,7 @@ def seal_note(
     is_restarted: bool = False,
     has_followed: bool = False,
 ) -> SealNote:
+    """Build a node's seal from `seen`, the engine's observation after it has sealed."""
     return SealNote(
         node=node,
         incarnation=seen.incarnation or Incarnation(""),
@@ -105,6 +110,7 @@ def claim_txn(
 
     A claim that loses nothing also adds the node to `heirs` in the durability record.
     """
+    # The right to claim is the old primary's offer, or else a vacancy while there is no pause.
     if claim.handover_mod:
         right: tuple[Compare, ...] = (
             unchanged(PRIMARY_KEY, store.primary_mod),
@@ -308,6 +314,7 @@ def status_txn(status: NodeStatus, reached: Reached | None = None) -> Txn:
 
 
 def decision_txn(*decisions: Decision) -> Txn:
+    """Write decisions to their node's ring of `DECISIONS_KEPT` keys, overwriting the oldest."""
     return Txn(
         then=tuple(
             Put(f"{DECISIONS_PREFIX}{each.node}/{each.number % DECISIONS_KEPT:04d}", encoded(each))

@@ -6,6 +6,9 @@ go back   makes the old data current again     compares the record, the epoch an
                                                and restore records
 carry on  gives up a rollback after its switch  compares the same
 
+"The record" is the `UpgradeRecord`. One replica is *held*: it stays stopped with the old version,
+so that a rollback can start from its data.
+
 See docs/contributors/protocols/upgrade.md. The job in `operations/upgrade/` and the simulator use
 this module.
 """
@@ -67,7 +70,10 @@ def live_attempt(store: StoreView) -> UpgradeRecord | None:
 
 
 def claim_kind(store: StoreView) -> str:
-    """Name the first election of the current history. `upgrade` means that no write was lost."""
+    """Return the kind of the first election after a switch, for the history.
+
+    It is "upgrade" if the new history has every write of the old one, and otherwise "restore".
+    """
     is_bridged = store.upgrade is not None and store.upgrade.bridged_epochs(store.first_epoch)
     return "upgrade" if is_bridged else "restore"
 
@@ -91,11 +97,15 @@ async def amend(
 
 
 def without_awaiting(name: str) -> Callable[[UpgradeRecord], UpgradeRecord]:
+    """Return a change for `amend` that says the switch need no longer wait for `name`."""
     return lambda record: replace(record, awaited=tuple(n for n in record.awaited if n != name))
 
 
 def switch_txn(store: StoreView, record: UpgradeRecord) -> Txn:
-    """From here on, the upgrade is a restore in place whose data is on the primary."""
+    """Make the converted data current.
+
+    From here on, the upgrade is a restore in place whose data is on the primary.
+    """
     attempt = RestoreRecord(attempt=record.id, node=record.node, source="upgrade")
     txn = _with_switch(store, attempt, replace(record, phase="switched"))
     return Txn((*txn.compares, unchanged(PRIMARY_KEY, store.primary_mod)), txn.then)

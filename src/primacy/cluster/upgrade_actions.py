@@ -39,11 +39,13 @@ class UpgradeHandler:
         await self.engine.upgrader.switch(action.bin_dir)
 
     async def begin(self, _: do.BeginUpgrade, view: View) -> None:
+        """Enter the phase in which the routers hold their clients."""
         if isinstance(self.engine, StopsForHandover):
             await self.engine.prepare_handover()
         await self._amend(view, partial(replace, phase="draining"))
 
     async def stop_primary(self, _: do.StopForUpgrade, view: View) -> None:
+        """Shut the primary down, and record where its log ends and where its last write is."""
         record = _record(view)
         async with self._or_fail(view):
             last_write, end = await converter_of(self.engine).stop_primary(record.replicas)
@@ -56,6 +58,7 @@ class UpgradeHandler:
         await self._amend(view, stopped)
 
     async def stop_replica(self, action: do.StopAtEnd, view: View) -> None:
+        """Shut this replica down at the end of the log, and remove it from the awaited nodes."""
         async with self._or_fail(view):
             await converter_of(self.engine).stop_replica(_record(view).id, action.end)
         await self._amend(view, without_awaiting(view.node))
@@ -67,9 +70,11 @@ class UpgradeHandler:
         await self._amend(view, partial(replace, phase="converted"))
 
     async def switch(self, _: do.SwitchToUpgrade, view: View) -> None:
+        """Make the converted data the cluster's current data."""
         await self.commit(switch_txn(view.store, _record(view)), "switch")
 
     async def relink(self, action: do.Relink, view: View) -> None:
+        """Upgrade this replica's files like the donor's. Without one, go back to the old files."""
         converter, record = converter_of(self.engine), _record(view)
         if action.donor is None:
             await converter.revert(record.id, record.first_epoch, is_first=False)
@@ -82,7 +87,10 @@ class UpgradeHandler:
 
     @asynccontextmanager
     async def _or_fail(self, view: View) -> AsyncIterator[None]:
-        """Clients are waiting, so the first error ends the attempt."""
+        """Record any error of the block as the failure of the upgrade, and raise it.
+
+        Nothing is retried, because clients are waiting.
+        """
         try:
             yield
         except (PrimacyError, OSError) as error:

@@ -101,6 +101,7 @@ def _is_caught_up(view: View, policy: Policy, node: NodeId) -> bool:
 
 
 def _is_named(view: View, node: NodeId) -> bool:
+    """Whether the durability record has the node's present data in the sync set."""
     status = view.store.nodes.get(node)
     durability = view.store.durability
     known = None if status is None else status.incarnation
@@ -109,6 +110,7 @@ def _is_named(view: View, node: NodeId) -> bool:
 
 
 def _serves(view: View, policy: Policy, record: PrimaryRecord, node: NodeId) -> bool:
+    """Whether another replica could use `node` as its upstream now."""
     status = view.store.nodes.get(node)
     return (
         status is not None
@@ -130,8 +132,10 @@ class FailedUpstreams:
         """The upstream that is not delivering, and since when."""
         self._failed_at_s: dict[NodeId, float] = {}
         self._patience_s: dict[NodeId, float] = {}
+        """How long each upstream may deliver nothing, if that is no longer `UNSERVED_AFTER_S`."""
 
     def observe(self, replication: Replication, now_s: float) -> None:
+        """Count the upstream as failed if it delivers nothing for too long or lacks the log."""
         upstream = replication.upstream
         if upstream is None or replication.is_receiving:
             self._unserved = None

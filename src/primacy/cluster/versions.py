@@ -13,6 +13,7 @@ from primacy.replication.records import NodeStatus
 from primacy.replication.upgrade import Series, UpgradeRecord, series_of
 
 NEWER_VERSION_WEIGHT = 4 * PREFERRED_SITE_WEIGHT
+"""Subtracted from the priority of a node with a newer version. It outweighs all other ranks."""
 
 
 def series(status: NodeStatus | None) -> Series:
@@ -21,6 +22,7 @@ def series(status: NodeStatus | None) -> Series:
 
 
 def is_newer(one: NodeStatus | None, other: NodeStatus | None) -> bool:
+    """Whether both major versions are known and that of `one` is the newer."""
     return () < series(other) < series(one)
 
 

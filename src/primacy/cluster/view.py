@@ -1,6 +1,9 @@
 """The planner's only input: an immutable view of the store, the database, the guard and the lease.
 
 Ages are measured on this node's monotonic clock, never as differences between wall clocks.
+
+A field whose name ends in `_mod` is the revision at which a record last changed, or 0 if there is
+no such record. One that ends in `_for_s` says for how long something has been so.
 """
 
 import math
@@ -35,6 +38,7 @@ from primacy.runtime.features import FIRST_LEVEL, Level
 DISK_FULL = "the disk of this node is full"
 """The common prefix of reasons that concern a full disk."""
 HOPELESS_SALVAGES = 3
+"""After this many failed attempts to apply a relay log, it is given up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +61,7 @@ class StoreView:
     durability_for_s: float = 0.0
     """The time since this node saw the durability record change."""
     seals: Mapping[NodeId, SealNote] = field(default_factory=dict)
+    """Each node's latest seal: its promise to refuse older epochs, with the end of its log."""
     seal_mods: Mapping[NodeId, Revision] = field(default_factory=dict)
     nodes: Mapping[NodeId, NodeStatus] = field(default_factory=dict)
     silent_for_s: Mapping[NodeId, float] = field(default_factory=dict)
@@ -66,8 +71,10 @@ class StoreView:
     unfit_for_s: Mapping[NodeId, float] = field(default_factory=dict)
     """The time since each node was last a healthy receiver. Healthy ones have no entry."""
     forgotten: Forgotten = field(default_factory=Forgotten)
+    """What remains of the records of old epochs that have been removed."""
     forgotten_mod: Revision = Revision(0)
     branches: Mapping[Epoch, BranchRecord] = field(default_factory=dict)
+    """Where each epoch begins in the log."""
     switchover: SwitchoverRequest | None = None
     switchover_mod: Revision = Revision(0)
     switchover_lease: int = 0
@@ -76,6 +83,7 @@ class StoreView:
     """The time since a switchover was last requested, begun or ended, or since a router reported
     on idle sessions before it began."""
     handover: Handover | None = None
+    """The primary's offer to the target of a switchover, after it has disabled writes."""
     handover_mod: Revision = Revision(0)
     handover_for_s: float = 0.0
     failover: FailoverRequest | None = None
@@ -88,7 +96,10 @@ class StoreView:
     task_for_s: float = 0.0
     """The time since this node's own task was last requested or ended."""
     drained: Mapping[NodeId, int] = field(default_factory=dict)
-    """For each node, the revision of the last request for which its sessions have left."""
+    """For each node, the revision of the last request for which its sessions have left.
+
+    It is negated while the node's router wants more time for idle sessions to leave.
+    """
     diverged: Mapping[str, DivergedRecord] = field(default_factory=dict)
     """The records of diverged transactions by id, including dismissed ones."""
     restore: RestoreRecord | None = None
@@ -112,7 +123,9 @@ class StoreView:
     suspects_for_s: float = 0.0
     """The time since this node saw a mark change."""
     copies: Mapping[NodeId, CopyRecord] = field(default_factory=dict)
+    """The origin of each node's last clone."""
     reached: Mapping[NodeId, Reached] = field(default_factory=dict)
+    """The furthest position that each node is known to have applied."""
 
     @property
     def tracks_damage(self) -> bool:
@@ -120,7 +133,10 @@ class StoreView:
         return self.level >= Level.V5
 
     def is_doubted(self, node: NodeId) -> bool:
-        """Whether the node is suspected, other than as the origin of an unreplicated change."""
+        """Whether the node's data is marked as suspected.
+
+        A node does not count if it merely has a change that was not replicated to the others.
+        """
         return node in self.suspects and not self.suspects[node].is_origin
 
     def is_wrong(self, node: NodeId) -> bool:
@@ -139,13 +155,17 @@ class DamageView:
     is_restarted: bool = False
     """Whether the server has neither replicated nor accepted writes since it started."""
     mismatch_by: Position = ORIGIN
-    """The end of the log when the present mismatch was first seen."""
+    """The end of the log when a record was first found not to match this node's rows."""
     unapplied: Unapplied | None = None
+    """The last stretch of the log with a record that this node could not apply."""
     bad_donors: frozenset[NodeId] = frozenset()
     """The nodes whose copies have failed their check since the last successful clone."""
 
     def with_unapplied(self, after: Position, until: Position) -> "DamageView":
-        """A replica goes on receiving while it is stuck, which does not widen the stretch."""
+        """Return this view with a stretch of the log that could not be applied.
+
+        A replica goes on receiving while it is stuck, which does not widen a stretch that is known.
+        """
         is_known = self.unapplied is not None and self.unapplied.after == after
         if is_known or not ORIGIN < after < until:
             return self

@@ -105,6 +105,7 @@ class Records:
     def __init__(self, node: NodeId, now_s: float) -> None:
         self._node = node
         self._single: dict[str, tuple[object, KeyValue]] = {}
+        """The decoded value and the stored item of each of the `SINGLE_KEYS` that exists."""
         self._seals: dict[NodeId, tuple[SealNote, Revision]] = {}
         self._nodes: dict[NodeId, NodeStatus] = {}
         self._tasks: dict[NodeId, tuple[NodeTask, Revision]] = {}
@@ -176,6 +177,7 @@ class Records:
         elif key.startswith(DRAINED_PREFIX):
             node = NodeId(key[len(DRAINED_PREFIX) :])
             _put(self._drained, node, after, lambda kv: decoded(int, kv.value))
+            # A router's report on idle sessions restarts the timer of a switchover that waits.
             request = self._record(SWITCHOVER_KEY)
             if isinstance(request, SwitchoverRequest) and not request.is_begun:
                 self._switchover_since_s = now_s
@@ -245,6 +247,7 @@ class Records:
         return held[0] if held else None
 
     def _note_claim(self, now_s: float) -> None:
+        """Note when the epoch changed, for the early acknowledgements of feature level 6."""
         level = self._record(LEVEL_KEY)
         self._claimed_at_s = now_s if isinstance(level, int) and level >= Level.V6 else -math.inf
 
@@ -361,6 +364,7 @@ class ViewBuilder:
         self._cut_at_s.update(dict.fromkeys(clients, now_s))
 
     def observe(self, observation: Observation, now_s: float) -> None:
+        """Take a new observation of the database, and update since when each condition has held."""
         if observation.state is not self.engine.state:
             self._state_since_s = now_s
         self._error_since_s = _since(self._error_since_s, observation.replication.error, now_s)
@@ -383,6 +387,7 @@ class ViewBuilder:
         self.engine = observation
 
     def _observe_soundness(self, seen: Observation) -> None:
+        """Update the facts in `damage` that follow from an observation."""
         damage, previous = self.damage, self.engine
         is_serving = seen.replication.is_receiving or not seen.is_read_only
         is_down = seen.state not in (ServerState.RUNNING, ServerState.HUNG)
@@ -486,6 +491,7 @@ def _seal_with_mod(item: KeyValue) -> tuple[SealNote, Revision]:
 
 
 def _put(held: dict[K, V], key: K, after: KeyValue | None, decode: Callable[[KeyValue], V]) -> None:
+    """Store the decoded item under `key`, or remove the key if `after` is None."""
     if after is None:
         held.pop(key, None)
     else:

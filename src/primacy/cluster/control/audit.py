@@ -27,6 +27,8 @@ TEXT_MAX = 200
 
 @dataclass(slots=True)
 class _Call:
+    """One command or HTTP request, which gets at most one entry."""
+
     who: str
     action: str
     is_recorded: bool = False
@@ -78,6 +80,7 @@ class _AuditedStore:
             return await self._store.txn(txn)
         entry = ChangeAnswer(at_s=self._clock.wall_s(), who=call.who, action=call.action)
         items = (await self._store.range(AUDIT_PREFIX, is_prefix=True)).items
+        # The first slice keeps those that leave no room for a new entry within `ENTRIES_MAX`.
         oldest = sorted(items, key=lambda each: each.create)[: 1 - ENTRIES_MAX][:2]
         put = Put(AUDIT_PREFIX + secrets.token_hex(8), encoded(entry))
         then = (*txn.then, put, *(Delete(each.key) for each in oldest))

@@ -51,7 +51,8 @@ async def find_diverged(store: Store, ident: str) -> DivergedAnswer:
 async def dismiss(context: ControlContext, ident: str | None) -> DivergedListAnswer:
     """Hide an entry from `status`, or all entries if `ident` is None.
 
-    The name of a suspected node withdraws the mark on its data.
+    If `ident` is the name of a node whose data is marked as suspected, that mark is removed
+    instead.
     """
     if ident is not None:
         if (mark := (await read_suspects(context.store)).get(NodeId(ident))) is not None:
@@ -76,6 +77,7 @@ async def dismiss(context: ControlContext, ident: str | None) -> DivergedListAns
 
 
 async def _withdraw(context: ControlContext, mark: SuspectRecord) -> DivergedListAnswer:
+    """Remove the mark on a node's data, and answer with a stand-in entry for that node."""
     await context.store.txn(Txn(then=(Delete(node_key(SUSPECTS_PREFIX, mark.node)),)))
     record = DivergedRecord(
         ident=mark.node,

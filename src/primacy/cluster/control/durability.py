@@ -100,6 +100,7 @@ async def set_policy(
     problems = policy_problems(record, capabilities, counted, uncounted)
     if record.acks == 0 and await _is_site_with_replicas(context):
         problems.append(_SITE_NEEDS_ACKS)
+    # `ack_sites` is set if acknowledgements must come from another location than the primary's.
     if context.roster.ack_sites and record.acks > (most := context.roster.acks_max):
         problems.append(f"acks = {record.acks}: only {most} can come from other sites")
     if problems:
@@ -109,6 +110,7 @@ async def set_policy(
 
 
 async def _is_site_with_replicas(context: ControlContext) -> bool:
+    """Whether the cluster has replicas and is linked to others for multi-primary replication."""
     return len(context.roster.voting_data_nodes) > 1 and bool(
         (await context.store.range(SITE_KEY)).items
     )
@@ -129,6 +131,7 @@ async def reset_policy(
 async def wait_until_in_force(
     context: ControlContext, *, within_s: float, report: Report
 ) -> PolicyAnswer:
+    """Wait until the primary applies the stored policy, or raise `OutcomeUnknown` on timeout."""
     obstacles: list[str] = []
     try:
         async with asyncio.timeout(within_s):
@@ -250,6 +253,8 @@ def missing(effective: EffectivePolicy, policy: DurabilityPolicy) -> str:
         return f"{primary.node} has not read it yet"
     if policy.acks == 0:
         return "" if durability.is_lossy else f"{primary.node} still waits for {shown(durability)}"
+    # With `on_timeout = "degrade"`, the policy itself allows fewer acknowledgements while replicas
+    # are missing.
     is_lowered = (
         durability.is_degraded or 0 < len(durability.members) <= durability.acks < policy.acks
     )

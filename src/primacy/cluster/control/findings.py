@@ -1,6 +1,10 @@
 """The findings that the store's cluster records show, without I/O.
 
 `primacy.health.doctor` adds those that need the configuration or other records.
+
+`snapshot` holds the records as one reader saw them. Its `stores` are the statuses of the store's
+members that answered, and `untrusted` the members with which TLS failed. Each `_of_...` function
+yields the findings about one subject.
 """
 
 from collections.abc import Iterable, Iterator
@@ -133,7 +137,11 @@ def degraded_remedy(writer: str, *, has_primary: bool) -> str:
 
 
 def _of_held_replica(snapshot: ClusterStatus) -> Iterator[Finding]:
-    """It is a problem only while writes are stopped, which releasing the replica may cure."""
+    """Report the replica that stays stopped with the old version after a major upgrade.
+
+    It is a problem only if another data node is lost and the primary is missing or unhealthy,
+    because finishing the upgrade would let the replica stand in. Otherwise it is a reminder.
+    """
     if (held := snapshot.held) is None or not snapshot.has_majority:
         return
     lost = [n for n in snapshot.members if n not in {held, *snapshot.stores, *snapshot.witnesses}]
@@ -182,6 +190,7 @@ def _of_clocks(snapshot: ClusterStatus) -> Iterator[Finding]:
 
 
 def _of_policy(snapshot: ClusterStatus) -> Iterator[Finding]:
+    """Report that writes wait for some replicas, but for fewer than the policy asks."""
     record, policy = snapshot.durability, snapshot.policy or snapshot.configured
     if record and policy and policy.on_timeout == "degrade" and 0 < record.acks < policy.acks:
         message = f"degraded: writes wait for {record.acks} replica(s) instead of {policy.acks}"
@@ -190,7 +199,8 @@ def _of_policy(snapshot: ClusterStatus) -> Iterator[Finding]:
 
 
 def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
-    last = snapshot.last
+    """Report writes that may be lost or are at risk, and routers that cannot reach the primary."""
+    last = snapshot.last  # The history record of the newest epoch.
     if last is not None and last.may_have_lost and not _is_settled(snapshot, last.epoch):
         yield _problem(
             FindingCode.WRITES_MAY_BE_LOST,
@@ -214,6 +224,7 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
         remedy = f"Reapply what you need, then run `primacy diverged dismiss {record.ident}`."
         line = diverged_line(diverged_answer(record))
         if record.why_replaced:
+            # The entry is about replaced data. These reasons do not point to a faulty disk.
             harmless = (BY_OPERATOR, SUSPECTED_DONOR, BEFORE_HORIZON.text)
             is_sound = any(each in record.why_replaced for each in harmless)
             first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
@@ -259,6 +270,7 @@ def _is_settled(snapshot: ClusterStatus, epoch: Epoch) -> bool:
 
 
 def _is_first_start(snapshot: ClusterStatus) -> bool:
+    """Whether members of the store answer, but none has ever seen an election."""
     return bool(snapshot.stores) and not any(each.term for each in snapshot.stores.values())
 
 

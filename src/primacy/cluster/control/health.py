@@ -7,7 +7,7 @@ from primacy.cluster.view import StoreView
 from primacy.model import NodeId
 
 STATUS_OLD_AFTER_S = 5.0
-"""Each agent publishes every second."""
+"""A node that has been silent for this long is not reporting. Agents publish every second."""
 
 
 DEGRADED = "the cluster is degraded"
@@ -36,7 +36,11 @@ def health_problems(
     expected: Collection[NodeId],
     ack_sites: Mapping[NodeId, str] | None = None,
 ) -> list[str]:
-    """List what is unhealthy. The replicas in `expected` are expected to acknowledge writes."""
+    """List what is unhealthy. The replicas in `expected` are expected to acknowledge writes.
+
+    `ack_sites` gives each node's location if acknowledgements must come from outside the primary's.
+    A replica in the primary's location is then not expected to acknowledge.
+    """
     primary = view.primary
     durability = view.durability
     if primary is None or durability is None or durability.epoch != primary.epoch:

@@ -36,7 +36,9 @@ async def read_history(store: Store, *, limit: int) -> HistoryAnswer:
     reports = [
         decoded(EndReport, each.value) for each in (await read_all(store, CAUSES_PREFIX)).items
     ]
+    # Pair each epoch's record with the one before it, which the cause of the change refers to.
     pairs = list(zip([None, *past], past, strict=False))[-limit:]
+    # Each router counts by epoch the sessions that it has moved or ended. Add them up.
     sessions: dict[int, SessionCounts] = defaultdict(SessionCounts)
     for of_router in (await read_prefix(store, SESSIONS_PREFIX, dict[int, SessionCounts])).values():
         for epoch, counts in of_router.items():

@@ -1,4 +1,8 @@
-"""Warns before an operation that discards the data of nodes, if it takes a slot's last copy."""
+"""Warns before an operation discards the only copy of an object that is not replicated.
+
+Each node lists such objects, for example replication slots, as `local_objects` in its status.
+Global variables are ignored, since a restart would discard them too.
+"""
 
 from collections.abc import Collection
 

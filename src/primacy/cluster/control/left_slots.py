@@ -32,6 +32,7 @@ class _LeftSlot(NamedTuple):
 
 
 def left_slot_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
+    """Warn about each slot that was left behind and is missing or was created again."""
     if snapshot.primary is None or snapshot.primary.node not in snapshot.nodes:
         return
     present = slots_of(snapshot.nodes[snapshot.primary.node])
@@ -54,6 +55,7 @@ def _left_slots(snapshot: ClusterStatus) -> dict[str, _LeftSlot]:
     left: dict[str, _LeftSlot] = {}
     former = None
     for change in snapshot.history:
+        # `own_slots` are the slots that the new primary had kept, other than synchronised copies.
         returned = {
             name
             for name in change.own_slots

@@ -3,6 +3,11 @@
 `node_problem` returns only the first problem that it finds. It looks at the node's member of the
 store, its agent's reports, any mark on its data, the state of its server, and finally its work as a
 primary or replica. Each `_of_...` function describes the problem in one of these situations.
+
+The snapshot has three kinds of facts about a node: `stores` has the answer of its member of the
+store, if it gave one; `nodes` has the status that its agent last published; and `suspects` has the
+*mark* that says its data is wrong or disputed. `snapshot.held` is the replica that stays stopped
+with the old version after a major upgrade, which is not a problem.
 """
 
 from typing import NamedTuple
@@ -63,10 +68,12 @@ def health(snapshot: ClusterStatus, node: NodeId) -> str:
 
 
 def node_problem(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
+    """Return the node's first problem, or None if it is healthy."""
     store = snapshot.stores.get(node)
     if store is None:
         return _of_unreachable(snapshot, node)
     if store.excluded_reason is not None:
+        # The member may not vote. Its reason ends with this advice if the node can be replaced.
         replace = REPLACE_NODE.format(node)
         can_replace = store.excluded_reason.endswith(replace)  # Paxos cannot change its members.
         return NodeProblem(
@@ -95,7 +102,9 @@ def _of_data_node(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
     if node == snapshot.held:
         return None
     mark = snapshot.suspects.get(node)
-    # Foreign data is never replaced, and an unreplicated change has one finding for all nodes.
+    # A mark with `seen_on` is about a change that was not replicated, for which `left_behind.py`
+    # has one finding for all nodes. A foreign data directory is one that primacy did not create,
+    # and is never replaced.
     if mark is not None and not mark.seen_on and status.state != "foreign":
         return _of_suspect(snapshot, mark)
     if status.state == "foreign":
@@ -141,6 +150,7 @@ def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> Nod
 
 
 def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
+    """Describe a node whose data is marked as wrong or, without `is_wrong`, as merely disputed."""
     node = mark.node
     has_intact = any(each not in snapshot.suspects for each in snapshot.nodes)
     if not mark.is_wrong and snapshot.primary is None:
@@ -176,7 +186,7 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
 
 
 def _is_needed(snapshot: ClusterStatus) -> bool:
-    """Whether the policy asks for every replica."""
+    """Whether there are replicas and the policy needs an acknowledgement from every one of them."""
     policy = snapshot.policy or snapshot.configured
     return (
         policy is not None and policy.acks >= len({*snapshot.members} - snapshot.witnesses) - 1 > 0
@@ -184,6 +194,7 @@ def _is_needed(snapshot: ClusterStatus) -> bool:
 
 
 def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:
+    """Describe a node whose member of the store has not answered."""
     if node in snapshot.untrusted:
         return NodeProblem(
             FindingCode.CERTIFICATE_REFUSED,
@@ -236,7 +247,11 @@ def is_reporting(snapshot: ClusterStatus, node: NodeId) -> bool:
 
 
 def is_seen_alive(snapshot: ClusterStatus, node: NodeId) -> bool:
-    """Whether a reachable peer considers `node` alive, so an old timestamp is just clock skew."""
+    """Whether a reachable peer considers `node` alive, so an old timestamp is just clock skew.
+
+    Each node publishes its failure detector's value for each peer, which reaches `CERTAIN_PHI` when
+    that peer is considered down.
+    """
     return snapshot.has_majority and any(
         each.suspicion.get(node, CERTAIN_PHI) < CERTAIN_PHI
         for each in snapshot.nodes.values()
@@ -273,7 +288,11 @@ def _of_primary(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | No
 
 
 def _of_blocked(snapshot: ClusterStatus, primary: NodeStatus) -> NodeProblem:
-    """Name the members that hold commits up, and those with which writes could go on."""
+    """Describe a primary whose commits wait for acknowledgements.
+
+    `blocked_on` is the whole sync set. The members that keep up are not blamed, and are named in
+    the remedy as the nodes that would still have the writes.
+    """
     able = [node for node in primary.blocked_on if _keeps_up(snapshot, node, primary)]
     if snapshot.durability is None or len(able) >= snapshot.durability.acks:
         able = []  # The reports do not show which of them fail to acknowledge.
@@ -301,7 +320,11 @@ def _going_on(snapshot: ClusterStatus, holders: str) -> str:
 
 
 def _while_opening(snapshot: ClusterStatus, primary: NodeStatus) -> str:
-    """A new primary that has written its epoch row waits only for replicas."""
+    """Return the remedy for a primary that has not enabled writes.
+
+    If it has written the first row of its epoch but not yet recorded a sync set, it is waiting for
+    replicas to receive that row. In any other case, `primacy why` has the reason.
+    """
     record = snapshot.durability
     if primary.applied.epoch < snapshot.epoch or (record and record.epoch == snapshot.epoch):
         return _SEE_WHY
@@ -337,6 +360,7 @@ def _heartbeat_age_s(snapshot: ClusterStatus, primary: NodeStatus) -> float:
         and each.applied == primary.received
         and each.heartbeat >= primary.heartbeat
     ]
+    # `last` is the history record of the newest epoch, which was written at the promotion.
     if ages and snapshot.last is not None:  # The time before its promotion does not count.
         ages.append(abs(primary.wall_s - snapshot.last.wall_s))
     return min(ages, default=0.0)
@@ -350,6 +374,7 @@ def delay_in_force(snapshot: ClusterStatus, node: NodeId) -> int:
 
 
 def _of_mismatch(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
+    """Describe a replica that has stopped because a log record does not match its rows."""
     if status.node in snapshot.suspects:
         remedy = "It stays stopped until you decide the dispute, as `primacy status` describes."
     else:
@@ -362,6 +387,7 @@ def _is_serving(snapshot: ClusterStatus, node: NodeId) -> bool:
 
 
 def _of_detached(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
+    """Describe a replica that has no error, but is not receiving the log."""
     if snapshot.primary is None:
         remedy = f"It waits for a primary to be elected. {_SEE_WHY}"
     elif not _is_serving(snapshot, snapshot.primary.node):
@@ -369,6 +395,7 @@ def _of_detached(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
     elif cause := finding_of(status, FindingCode.CANNOT_STREAM):
         remedy = cause.remedy
     elif status.sealed_epoch > status.following_epoch:
+        # It has promised to refuse the epoch that it last followed, and follows no newer one.
         remedy = f"It stopped for an election, and does not follow the new primary yet. {_SEE_WHY}"
     else:
         remedy = f"Check its network connection. {_SEE_WHY}"

@@ -85,6 +85,7 @@ def _recovery_point(target_s: float, objectives: Objectives, store: StoreView) -
 
 
 def _silence_s(store: StoreView, node: NodeId) -> float:
+    """Return the age of the node's last report, or 0 if that is within the normal interval."""
     silent_s = store.silent_for_s.get(node, 0.0)
     return silent_s if silent_s > SILENT_AFTER_S else 0.0
 
@@ -94,7 +95,10 @@ def _lag_s(store: StoreView, node: NodeId) -> float:
 
 
 def _outage_s(store: StoreView, nodes: Iterable[NodeId]) -> float | None:
-    """The time since the last heartbeat write, or None while the primary accepts writes."""
+    """Return the time since `nodes` last saw a heartbeat of the primary.
+
+    Return None while the primary accepts writes, or if none of them has seen a heartbeat.
+    """
     primary = store.nodes.get(store.primary.node) if store.primary else None
     if primary is not None and not (
         primary.is_read_only or primary.waiting_commits or _silence_s(store, primary.node)
@@ -109,6 +113,7 @@ def _outage_s(store: StoreView, nodes: Iterable[NodeId]) -> float | None:
 
 
 def _last_failover(history: Iterable[HistoryRecord]) -> tuple[float | None, str]:
+    """Return the duration of the last failover, or None if there was none, and a description."""
     failovers = [each for each in history if each.kind == "failover" and each.steps_s]
     if not failovers:
         return None, "no failover yet; run `primacy drill`"

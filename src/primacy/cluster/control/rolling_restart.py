@@ -155,6 +155,7 @@ class _RollingRestart:
     watch: "RecordWatch"
     parts: tuple[tasks.Kind, ...]
     expected: frozenset[NodeId]
+    """The nodes that must be back in the sync set, or be the primary, after each restart."""
     progress: Progress
     timeout_s: float
     report: Report
@@ -221,6 +222,7 @@ class _RollingRestart:
         await self.wait_for_majority_without(node)
 
     def problems(self, view: StoreView) -> list[str]:
+        """List what is unhealthy, ignoring the excused replicas and the degradation they cause."""
         roster = self.context.roster
         nodes = [node for node in roster.data_nodes if node not in self.excused]
         found = health_problems(view, nodes, self.expected, roster.ack_sites)
@@ -236,6 +238,8 @@ class _RollingRestart:
                 hint="Fix these problems first. See `primacy status`.",
             )
         held = held_node(view)
+        # Count the replicas that can acknowledge while one restarts. A replica that is held at the
+        # old version after an upgrade is stopped too.
         left = max(0, self.context.roster.acks_max - 1 - (held is not None))
         acks = 0 if view.durability is None else view.durability.acks
         policy = view.policy or self.context.roster.durability

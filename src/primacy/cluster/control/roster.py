@@ -17,9 +17,12 @@ class Placement:
 
     site: str = ""
     purpose: str = ""
+    """What a replica is reserved for. Such a replica neither acknowledges nor becomes primary."""
     delay_s: int = 0
     is_dr: bool = False
+    """Whether the node is in the disaster-recovery site."""
     is_cascading: bool = False
+    """Whether it is configured to replicate from another replica."""
     address: str = ""
     """The database server's own address."""
 
@@ -43,9 +46,10 @@ class Roster:
     """The service that replaces the embedded store, such as "etcd"."""
     placements: Mapping[NodeId, Placement] = field(default_factory=dict)
     ack_sites: Mapping[NodeId, str] = field(default_factory=dict)
-    """As in `Policy`."""
+    """Each node's location if acknowledgements must come from outside the primary's, else empty."""
     objectives: Objectives = field(default_factory=Objectives)
     compares_migrations: bool = False
+    """Whether the copies are compared after each schema change."""
 
     @property
     def voting_data_nodes(self) -> tuple[NodeId, ...]:

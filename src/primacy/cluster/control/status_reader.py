@@ -50,7 +50,10 @@ PREFIXES = (
 
 
 async def read_items(store: Store, *, is_serializable: bool = False) -> list[KeyValue]:
-    """Read the keys that the status needs. The reads may see different revisions."""
+    """Read the keys that the status needs. The reads may see different revisions.
+
+    With `is_serializable`, a member answers from its own copy, which needs no majority.
+    """
 
     async def read(key: str) -> RangeResult:
         if key in PREFIXES and not is_serializable:

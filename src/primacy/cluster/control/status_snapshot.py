@@ -75,8 +75,12 @@ class ClusterStatus:
     suspects: Mapping[NodeId, SuspectRecord] = field(default_factory=dict)
     """The nodes whose present data is damaged, older, outvoted or disputed."""
     unreplicated: tuple[SuspectRecord, ...] = ()
-    """The origins of unreplicated changes, even if the replicas have been copied again since."""
+    """The marks of the nodes on which clients have seen a change that was not replicated.
+
+    They are listed even if the replicas have been copied again since.
+    """
     external_store: str = ""
+    """The service that replaces the embedded store, such as "etcd", or an empty string."""
     stores: Mapping[NodeId, StoreStatus] = field(default_factory=dict)
     """The members that answered."""
     untrusted: Mapping[NodeId, str] = field(default_factory=dict)
@@ -85,7 +89,9 @@ class ClusterStatus:
     held: NodeId | None = None
     """The replica that keeps the old version after a major upgrade."""
     proofs: Proofs | None = None
+    """The results of the test restores that check the backups."""
     router_problems: tuple[str, ...] = ()
+    """The messages of routers that cannot reach the present primary."""
     switchover: SwitchoverRequest | None = None
     failover: FailoverRequest | None = None
     last: HistoryRecord | None = None
@@ -99,6 +105,7 @@ class ClusterStatus:
     comparison: Summary | None = None
     """The latest comparison, as far as it applies to the nodes' present data."""
     migration: Migration | None = None
+    """The latest schema change, and whether a comparison of the copies is due after it."""
     placements: Mapping[NodeId, Placement] = field(default_factory=dict)
     objectives: Objectives = field(default_factory=Objectives)
 
@@ -181,7 +188,7 @@ def _comparison(
 
 
 def _router_problems(items: Sequence[KeyValue], primary: KeyValue | None) -> tuple[str, ...]:
-    """Reports that are older than the primary record are about a former primary."""
+    """Return the routers' reports, except those that are older than the primary record."""
     return tuple(
         each.value.decode()
         for each in items

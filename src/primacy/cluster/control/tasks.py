@@ -44,8 +44,9 @@ async def reinit(
 ) -> RequestOutcome:
     """Replace the node's data with a new copy.
 
-    The node leaves the sync set first, and keeps its old data until it is healthy again. In a
-    dispute the request decides against the node, and a primary then hands over first.
+    The node leaves the sync set first, and keeps its old data until it is healthy again. If the
+    copies differ and it is not known which is right, the request declares this node's to be wrong.
+    The primary may be named only if its data is suspected, and it then hands over its role first.
     """
     name = data_node(context, node)
     warnings = await last_copy_warnings(context.store, [name])
@@ -85,7 +86,10 @@ async def perform(
 
 
 async def _instance(context: ControlContext, node: NodeId, kind: Kind) -> str:
-    """Identify the data or process that the task replaces. Raises `Conflict` if there is none."""
+    """Identify the data or process that the task replaces. Raises `Conflict` if there is none.
+
+    The task is done once the node has a different one, so it cannot take effect twice.
+    """
     if node in context.roster.witnesses:
         return await _witness_instance(context, node)
     status = await status_of(context, node)
@@ -103,6 +107,7 @@ async def _instance(context: ControlContext, node: NodeId, kind: Kind) -> str:
 
 
 async def _witness_instance(context: ControlContext, node: NodeId) -> str:
+    """Identify a witness's agent by its report on the configuration, since it has no status."""
     seen, _ = await read(context.store, node_key(CONFIG_SEEN_PREFIX, node), ConfigSeen)
     if seen is None:
         raise _not_reported(node)

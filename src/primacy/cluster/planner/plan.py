@@ -47,6 +47,7 @@ def plan(view: View, policy: Policy) -> Plan:
 
 
 def _next_step(view: View, policy: Policy) -> Plan:
+    """Handle the states in which the role does not matter, and otherwise plan by role."""
     if view.node not in policy.data_nodes:
         return wait("a witness: it votes and holds no data")
     if (ending := _end_without_data(view)) is not None:
@@ -63,9 +64,11 @@ def _next_step(view: View, policy: Policy) -> Plan:
 
 
 def _with_damage(view: View, policy: Policy, step: Plan) -> Plan:
-    """Deal with damage before the role's next step, unless that step fences.
+    """Choose between `step`, the next step for this node's role, and one that concerns damage.
 
-    An action that keeps failing holds nothing up, except that old data must first be safe.
+    A step that ends this node's writes always goes first. Otherwise damage is dealt with first,
+    unless that action keeps failing. Even then, `step` waits if it could destroy data that has yet
+    to be kept.
     """
     if isinstance(step.action, GiveUp | Kill | Demote):
         return step

@@ -4,6 +4,10 @@ A record that does not match a replica's rows is a comparison between that repli
 author. Nodes that have applied the record side with the author, and nodes that have stopped at the
 same record side with the replica. If the author loses, the replicas apply its records anyway,
 because clients were told that they committed. See docs/contributors/protocols/damage.md.
+
+A *mark* in `store.suspects` says that a node's data is wrong or disputed. `store.copies` describes
+each node's last clone, and `view.damage.mismatch_by` is a position at or after the mismatched
+record.
 """
 
 from primacy.cluster.actions import (
@@ -42,6 +46,7 @@ def plan_damage(view: View, policy: Policy) -> Plan | None:
 
 
 def _keep_old_data(view: View) -> Plan | None:
+    """Plan to keep the data that a finished clone has replaced, if its record asks for that."""
     copy = view.store.copies.get(view.node)
     if copy is None or not copy.why_kept or copy.replaces == view.incarnation:
         return None
@@ -51,6 +56,7 @@ def _keep_old_data(view: View) -> Plan | None:
 
 
 def _inherit_mark(view: View) -> Plan | None:
+    """Plan to give a finished clone the mark on its donor's data, if its record asks for that."""
     copy = view.store.copies.get(view.node)
     if copy is None or not copy.awaits_mark or copy.replaces == view.incarnation:
         return None
@@ -78,7 +84,9 @@ def _report_own(view: View, policy: Policy) -> Plan | None:
         reason = f"its data is damaged: {finding}"
         return act(ReportDamage(cause="damaged", detail=finding, reason=reason))
     mark = view.store.suspects.get(view.node)
-    # Of the replicas, only the first with the data that clients have seen decides against it.
+    # `seen_on` is the node on which clients have seen a change that was not replicated. In such a
+    # dispute, a `reinit` decides against this node's side only on the primary, or on the first node
+    # that has the change. On any other replica it is an ordinary request for a copy.
     is_ordinary = (
         mark is not None
         and mark.seen_on
@@ -102,6 +110,7 @@ def is_mismatch_open(view: View) -> bool:
     store, end = view.store, view.damage.mismatch_by
     if not store.tracks_damage or not view.engine.replication.mismatch or store.is_wrong(view.node):
         return False
+    # The next record to apply is dropped if a later epoch begins at it or before it.
     later = [each.first_sequence for each in store.branches.values() if each.epoch > end.epoch]
     return min(later, default=end.sequence + 1) > view.engine.applied.sequence + 1
 
@@ -143,6 +152,7 @@ def _sides(view: View, policy: Policy, author: Member) -> tuple[tuple[Member, ..
     """Return the copies that agree with the record's author, and those that agree with this one."""
     store, mismatch = view.store, view.engine.replication.mismatch
     end = view.damage.mismatch_by
+    # Only then does a node that has applied the log up to `end` prove to have passed the record.
     is_exact = view.engine.state is ServerState.RUNNING and not has_dropped_records(view)
     passed, stopped = [], [member_of(view, view.node)]
     for node in policy.data_nodes:
@@ -158,7 +168,10 @@ def _sides(view: View, policy: Policy, author: Member) -> tuple[tuple[Member, ..
 
 
 def unless_unreplicated(view: View, step: Plan) -> Plan:
-    """Leave it to an operator to replace a copy while an unreplicated change is unsettled."""
+    """Return `step`, or a wait if it would clone a copy that an operator has to decide about.
+
+    That is so while the copy is in a dispute about a change that was not replicated.
+    """
     mark = view.store.suspects.get(view.node)
     if mark is None or not mark.seen_on or mark.incarnation != view.incarnation:
         return step

@@ -2,6 +2,10 @@
 
 Every routed connection passes the router on its database's host, so only that router reports. The
 wait has a deadline and safety does not depend on it: a session that is still there is ended.
+
+A request is identified by its revision in the store. A router writes that number to `store.drained`
+once its sessions have left. Before a switchover begins, it writes the negated number while idle
+sessions are still leaving and it wants more time.
 """
 
 from collections.abc import Iterable
@@ -15,7 +19,10 @@ from primacy.model import NodeId, Revision
 def plan_drain(
     view: View, policy: Policy, nodes: Iterable[NodeId], request: Revision, waited_s: float
 ) -> Plan | None:
-    """Wait for the routers of `nodes`, or return None if the request can go ahead."""
+    """Wait for the routers of `nodes`, or return None if the request can go ahead.
+
+    `waited_s` is the age of the request, which waits for at most `policy.drain_s`.
+    """
     busy = _unreported(view, nodes, request)
     reason = f"open transactions on {busy} may finish first"
     return _wait(reason, policy.drain_s - waited_s) if busy and policy.drain_s else None
@@ -40,6 +47,7 @@ def departures_left_s(store: StoreView) -> float:
 
 
 def _unreported(view: View, nodes: Iterable[NodeId], request: Revision) -> str:
+    """Name the nodes whose routers are not ready for the request, or return an empty string."""
     return " and ".join(node for node in nodes if view.store.drained.get(node) != request)
 
 

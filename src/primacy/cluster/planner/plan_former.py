@@ -13,6 +13,10 @@ if it has nothing to add:
 - `judge_successor` allows that node to be promoted.
 - `plan_deference` makes a replica wait for a former primary that has more.
 
+A seal `is_broken` if its node cannot apply all that it has received, and `is_cut` if the node has
+truncated its log. The `heirs` of the durability record are the nodes that have been elected under
+it and have not completed their promotion.
+
 The rules are numbered as in docs/contributors/protocols/failover.md.
 """
 
@@ -48,7 +52,7 @@ def is_doubtful(view: View, record: DurabilityRecord) -> bool:
 
 
 def has_more(one: SealNote, other: SealNote) -> bool:
-    """Whether `one` has records of the history of `other` that `other` lacks."""
+    """Whether the log of `one` goes beyond that of `other`, and not merely into a later epoch."""
     return one.received > other.received and one.received.sequence > other.received.sequence
 
 
@@ -155,6 +159,7 @@ def plan_deference(view: View, policy: Policy, own: SealNote) -> Plan | None:
     backed_off_s = back_off_s(
         view.store.recent_failover_count, free_count=policy.failovers_before_back_off
     )
+    # The former primary needs time to seal, to sit out any delay of failovers, and to claim.
     left_s = SEALS_WITHIN_S + backed_off_s + policy.lease_ttl_s - view.store.vacant_for_s
     if former is None or former.is_broken or former.received <= own.received or left_s <= 0:
         return None

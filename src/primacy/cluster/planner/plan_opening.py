@@ -43,6 +43,7 @@ from primacy.replication.records import DurabilityRecord
 
 
 def plan_opening(view: View, policy: Policy) -> Plan:
+    """Return the next step of the promotion, in the order that the module's introduction gives."""
     record = view.store.primary
     if record is None:
         return wait("no primary record")
@@ -59,6 +60,7 @@ def plan_opening(view: View, policy: Policy) -> Plan:
                 reason=f"received up to {view.engine.received}, applied up to {view.engine.applied}"
             )
         )
+    # The branch record says where the epoch begins, and is stored after the epoch row is written.
     branch = view.store.branches.get(record.epoch)
     if branch is None or view.engine.applied.epoch < record.epoch:
         return act(
@@ -108,6 +110,7 @@ def plan_prerequisites(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
             text = "the database does not answer" + (held if view.store.pause is not None else "")
             return wait(text, look_again_s=policy.lease_ttl_s / 10)
         case ServerState.RUNNING:
+            # A closed epoch cannot be opened again, so only a new election can follow.
             if view.page.closed_epoch >= epoch:
                 text = f"the deadline page of epoch {epoch} is closed"
                 return give_up(epoch, Reason(ReasonCode.DEADLINE_CLOSED, text))

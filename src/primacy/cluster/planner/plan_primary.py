@@ -60,6 +60,11 @@ Each attempt delays clients, and the requester cannot withdraw a switchover that
 
 
 def plan_primary(view: View, policy: Policy) -> Plan:
+    """Return the next step of a primary whose epoch has its durability record.
+
+    `view.transition` is a change of the sync set in progress. `has_handed_over` says that the
+    server was shut down for a switchover or an upgrade.
+    """
     record = view.store.durability
     if record is None:
         return wait("no durability record")
@@ -147,6 +152,7 @@ def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
 
 
 def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
+    """Plan steps 1 to 3 of a requested switchover, or end the request with the reason."""
     request = view.store.switchover
     if request is None:
         return wait("no switchover was requested")
@@ -156,7 +162,8 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
         return _end_switchover(view, request, problem, is_done=target == view.node)
     if (holding := _hold_for_left_behind(view, policy, request, target)) is not None:
         return holding
-    # One that a former primary began is begun again, so that routers drain this node's sessions.
+    # A switchover that a former primary began is older than the primary record. It is begun again,
+    # so that the routers drain this node's sessions.
     if request.is_begun and view.store.switchover_mod > view.store.primary_mod:
         if view.failures.get(OfferHandover.__name__, 0) >= OFFERS_MAX:
             refusal = view.why_failed.get(OfferHandover.__name__, "")
@@ -197,13 +204,17 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
 
 
 def _left_behind(view: View, target: NodeId) -> list[LeftBehind]:
-    """Use this node's latest observation, which it may not have published yet."""
+    """List what a switchover to `target` would leave behind, other than transient settings.
+
+    This uses the node's latest observation, which it may not have published yet.
+    """
     own = NodeStatus(node=view.node, local_objects=view.engine.local_objects)
     nodes = {**view.store.nodes, view.node: own}
     return lasting(left_behind(nodes, view.store.suspects, view.node, target))
 
 
 def _obstacles(view: View, policy: Policy, target: NodeId) -> list[LeftBehind]:
+    """List those of the things left behind for which an operator's switchover is refused."""
     refused = SERIOUS if policy.refuses_stranding else ("destroyed",)
     return [each for each in _left_behind(view, target) if each.harm in refused]
 
@@ -220,6 +231,7 @@ def _hold_for_left_behind(
         return None
     lacking = f"{target} has no ready copy of {named(each.what for each in obstacles)}"
     left_s = policy.handover_catch_up_s - view.store.switchover_for_s
+    # Only failover slots have this harm, and a replica's copy of one may still become ready.
     are_being_copied = all(each.harm == "destroyed" for each in obstacles)
     if are_being_copied and left_s > 0 and not request.is_begun:
         return wait(f"{lacking} yet: writes continue meanwhile", look_again_s=left_s)
@@ -244,7 +256,10 @@ def _end_switchover(
 def _hand_over_if_wrong(
     view: View, policy: Policy, record: DurabilityRecord, idle: Plan
 ) -> Plan | None:
-    """Request a switchover if this node's data is wrong and an intact replica can take over."""
+    """Request a switchover if this node's data is wrong and an intact replica can take over.
+
+    `idle` is the wait that would otherwise be planned, whose reason is repeated.
+    """
     if not view.store.is_wrong(view.node) or view.store.pause is not None:
         return None
     target = _best_target(view, policy, record)
@@ -294,7 +309,7 @@ def _best_target(view: View, policy: Policy, record: DurabilityRecord) -> NodeId
     """Choose among the replicas that could take over, or return None if there is none.
 
     The criteria are, in this order: unsuspected data, the least left behind, the configured weight,
-    this node's location, the applied position, and the first name.
+    this node's location, the applied position, and the name that sorts last.
     """
     candidates = [
         node for node in policy.data_nodes if not _problem_with(view, policy, record, node)

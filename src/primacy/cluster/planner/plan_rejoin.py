@@ -7,6 +7,9 @@ transactions is treated the same way once it has left the sync set.
 The donor of a clone is a replica if the sync set can spare one; it leaves the set first, because
 copying loads its disk. Otherwise the primary is the donor, at a limited rate. A suspected node is
 the donor only if no other can be.
+
+*Errant* transactions were written directly on a replica. Data is *torn* if a rewind began and did
+not finish. In this module, `record` is the record of the present primary.
 """
 
 from primacy.cluster.actions import (
@@ -57,6 +60,7 @@ FAILURES_PER_DONOR = 3
 COPIES_WITHOUT_DELAY = 2
 COPY_DELAY_S = 30.0
 COPY_DELAY_MAX_S = 6 * 3600.0
+"""After that many copies that did not help, the next one waits. The delay doubles up to this."""
 
 INTACT_DONOR_WITHIN_S = 60.0
 """How long a clone waits for an intact node that is up to become a healthy replica."""
@@ -72,6 +76,7 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     is cloned if that was requested or it cannot start. In all other cases its server starts. Here
     `as_primary` means only that the start does not truncate the log.
     """
+    # The log is empty, and the node has never taken part in an epoch.
     if view.engine.received == ORIGIN and view.engine.sealed_epoch == 0:
         reason = Reason(ReasonCode.NO_DATA, "this node's data is blank")
         return plan_clone(view, policy, record, reason)
@@ -92,6 +97,7 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if is_copy_requested(view, policy, record):
         return plan_clone(view, policy, record, REQUESTED)
     failed_starts = view.failures.get(Start.__name__, 0)
+    # `is_copy_useless` says that the cause of the failure is outside the data, such as a setting.
     is_hopeless = keeps_failing(view) and may_be_replaced(view, policy, record)
     if is_hopeless and not view.engine.is_copy_useless and copy_delay_s(view) <= 0:
         text = f"its server could not start {failed_starts} times"
@@ -224,6 +230,7 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     error = view.engine.replication.error
     if view.store.pause is not None:
         return wait(f"paused: no rejoins. {error}")
+    # A lease with epoch 0 was taken in advance for a claim that has not been made.
     if view.lease is not None and view.lease.epoch == 0:
         return act(DropLease(reason=f"it cannot take over: {error}"))
     if diverged is None or not diverged.is_errant:
@@ -295,6 +302,7 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
 
 
 def _is_doubted(view: View, node: NodeId) -> bool:
+    """Whether the node's data is suspected, or a copy of it has failed this node's check."""
     return view.store.is_doubted(node) or node in view.damage.bad_donors
 
 
@@ -352,6 +360,7 @@ def plan_clone(view: View, policy: Policy, record: PrimaryRecord, reason: Reason
     if durability is None or durability.epoch != record.epoch:
         return _clone(record.node, reason, "the sync set is not recorded yet")
     spare = _choose_donor(view, policy, record, durability)
+    # Alternate between the replica and the primary after every `FAILURES_PER_DONOR` failures.
     if spare is not None and view.failures.get(Clone.__name__, 0) // FAILURES_PER_DONOR % 2:
         choice = "copying from the primary, as copies from a replica have failed"
         return _clone(record.node, reason, choice)

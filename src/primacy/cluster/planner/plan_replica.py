@@ -3,6 +3,9 @@
 A former primary's log is checked for diverged transactions before its server starts. While the
 durability record still names it as primary, its log is not truncated, because it may hold the only
 copy of acknowledged writes.
+
+In this module, `record` is the record of the present primary. A lease whose epoch is 0 was taken in
+advance, for a claim that has not been made.
 """
 
 from primacy.cluster.actions import (
@@ -95,6 +98,7 @@ def plan_replica(view: View, policy: Policy) -> Plan:
 
 
 def _replace_if_too_old(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:
+    """Plan a clone if the data is older than the oldest epoch that the store remembers."""
     if is_before_horizon(view) and view.engine.state in (ServerState.STOPPED, ServerState.RUNNING):
         return plan_clone(view, policy, record, BEFORE_HORIZON)
     return None
@@ -113,6 +117,7 @@ def _next_step(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
                 return wait(text, look_again_s=policy.hung_kill_after_s - view.state_for_s)
             return kill(ReasonCode.REPLICA_HUNG, text)
         case ServerState.RUNNING:
+            # Torn: a rewind did not finish. Errant: someone wrote directly on this replica.
             if view.engine.is_torn:
                 return plan_clone(view, policy, record, TORN)
             if view.engine.is_errant:
@@ -125,7 +130,11 @@ def _next_step(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 def _while_disputed(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
-    """Only an operator replaces a replica that may be right. It acknowledges nothing meanwhile."""
+    """Plan for a replica that has stopped at a log record which does not match its rows.
+
+    It may be the side that is right, so until a majority decides, only an operator can have its
+    data replaced. It acknowledges nothing meanwhile.
+    """
     if has_pending_reinit(view, view.node):
         return plan_clone(view, policy, record, REQUESTED)
     if view.lease is not None and view.lease.epoch == 0:
@@ -198,6 +207,7 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     """Plan for a running server: repair it, take over if asked to, or attach to its upstream."""
     replication = view.engine.replication
     source = upstream_of(view, policy, record)
+    # An upstream has purged log that this node needs, but the next upstream may still have it.
     is_elsewhere = replication.is_purged and replication.upstream != source.upstream
     is_diverged = replication.is_diverged and not view.is_salvage_hopeless
     is_broken = replication.error is not None and not is_diverged and not is_elsewhere
@@ -252,6 +262,7 @@ def _catch_up_in_version(view: View, record: PrimaryRecord) -> Plan | None:
         return None
     primary = view.store.nodes.get(record.node)
     wanted = series_of(upgrade.version)
+    # Go on only if this server's major version is known and older, and the primary has the new one.
     if not () < series_of(engine.version) < wanted == series(primary):
         return None
     reason = f"version {engine.version} cannot follow {record.node}, which runs {upgrade.version}"

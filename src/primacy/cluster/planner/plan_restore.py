@@ -41,6 +41,7 @@ SOURCES = {
     "upgrade": "the upgraded data",
     "previous": "the data of the old version",
 }
+"""The words for each value of `RestoreRecord.source`."""
 
 
 def plan_stop(view: View, policy: Policy, record: DurabilityRecord) -> Plan | None:
@@ -78,8 +79,9 @@ def plan_stop(view: View, policy: Policy, record: DurabilityRecord) -> Plan | No
 def is_discarded(view: View) -> bool:
     """Whether this node's data belongs to a history that a restore has replaced (rule 4).
 
-    A later epoch in the log proves nothing: a MySQL replica that ran without its agent appends the
-    new history's transactions to its old data.
+    It does if the node has neither joined nor been cloned from an epoch of the new history, or if
+    its log ends in the old one. A later epoch in the log proves nothing: a MySQL replica that ran
+    without its agent appends the new history's transactions to its old data.
     """
     first = view.store.first_epoch
     if view.engine.state is ServerState.ABSENT:
@@ -119,6 +121,7 @@ def _source(view: View) -> str:
 
 
 def _is_starting(view: View) -> bool:
+    """Whether the switch has happened and the new history has no durability record yet."""
     durability = view.store.durability
     return durability is not None and durability.epoch < view.store.first_epoch
 
@@ -132,6 +135,7 @@ def _own_attempt(view: View) -> RestoreRecord | None:
 
 
 def _stop_server(view: View) -> Plan | None:
+    """Plan to step down, kill the server and release the lease. Return None once all is done."""
     led = max(
         view.lease.epoch if view.lease else Epoch(0),
         view.page.epoch if view.page.state != "closed" else Epoch(0),
@@ -144,6 +148,7 @@ def _stop_server(view: View) -> Plan | None:
 
 
 def _as_restoring_node(view: View) -> Plan | None:
+    """Plan to install the restored data or to report a failure, or return None to go on."""
     first = view.store.first_epoch
     if view.engine.state is ServerState.ABSENT or is_discarded(view):
         if view.store.epoch >= first:  # Other nodes may have cloned what it had before.
@@ -157,6 +162,7 @@ def _as_restoring_node(view: View) -> Plan | None:
 
 
 def _replace_data(view: View, policy: Policy) -> Plan:
+    """Plan for a node with discarded data: reuse its files after an upgrade, or else clone."""
     primary = view.store.primary
     upgrade = live_attempt(view.store)
     if upgrade is not None and view.node in upgrade.awaited:

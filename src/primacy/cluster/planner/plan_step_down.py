@@ -44,11 +44,13 @@ def why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> Reason | None:
     if view.engine.has_handed_over:
         text = "the database was shut down for a switchover that did not complete"
         return Reason(ReasonCode.HANDOVER_INCOMPLETE, text)
+    # The deadline page knows this epoch, so the server has already run in it.
     if view.page.closed_epoch >= epoch or view.page.epoch == epoch:
         return Reason(ReasonCode.DATABASE_EXITED, "the database exited; a new election is required")
     before = view.store.durability
     # Without a durability record, no promotion has completed, and one node may win every time.
     won_count = view.store.epoch_version if before is None else epoch - before.epoch
+    # The limits below grow with the number of elections since a promotion last completed.
     attempts = max(1, won_count)
     others = (node for node in policy.data_nodes if node != view.node)
     are_others_alive = view.store.pause is None and any(
@@ -178,7 +180,12 @@ def write_failure(view: View, policy: Policy) -> Reason | None:
 
 
 def _unreachable(view: View, policy: Policy, record: DurabilityRecord) -> Reason | None:
-    """Detect that the log reaches no healthy replica, for example because of a firewall."""
+    """Detect that the log reaches no healthy replica, for example because of a firewall.
+
+    `fit` are the replicas that report a working connection, and `failing` the healthy ones that
+    receive nothing. This node steps down only if the latter can elect a primary and acknowledge its
+    writes.
+    """
     for_s = policy.unreached_after_s
     if view.blocked_for_s < for_s or _is_backing_off(view, policy):
         return None

@@ -145,6 +145,7 @@ def plan_transition(
 
 
 def resend(transition: Transition) -> Plan:
+    """Plan to store the transition's record. Sending it again is safe if the outcome is unknown."""
     return act(
         Swap(
             record=transition.record,
@@ -178,6 +179,7 @@ def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
     leaving = _members_to_remove(view, policy, record)
     kept = tuple(each for each in record.members if each not in leaving)
     acknowledging = [each for each in kept if acknowledges(view, record, each)]
+    # A starved member reports that it acknowledges, but the log has stopped reaching it.
     starved_count = sum(
         is_starved(view, policy, each.node, for_s=policy.stuck_after_s) for each in acknowledging
     )
@@ -264,11 +266,13 @@ def _why_leaving(view: View, policy: Policy, member: Member) -> str:
 
 
 def _awaits_copy(view: View, node: NodeId) -> bool:
+    """Whether the node is to be cloned, on request or because its data is known to be wrong."""
     is_replaceable = view.store.pause is None and not view.store.is_doubted(view.node)
     return has_pending_reinit(view, node) or (is_replaceable and view.store.is_wrong(node))
 
 
 def _must_leave(view: View, policy: Policy, member: Member) -> bool:
+    """Whether a member has failed: it is replaced, ineligible, excluded, broken or gone."""
     status = view.store.nodes.get(member.node)
     if status is None or status.incarnation != member.incarnation:
         return True
@@ -276,6 +280,7 @@ def _must_leave(view: View, policy: Policy, member: Member) -> bool:
         return True
     if member.node in view.engine.sending.excluded or status.error is not None:
         return True
+    # This is how long the member has not been a healthy, direct replica of the primary.
     unfit_s = view.store.unfit_for_s.get(member.node, 0.0)
     # Joining disconnects a member. If that removed it again, it would never stay.
     is_recent = unfit_s <= view.store.durability_for_s < policy.member_join_s

@@ -89,6 +89,8 @@ def _restart_database(
             view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCHOVER_HINT}"
         )
     if view.engine.state is not ServerState.RUNNING:
+        # Report a failed start only if its cause is outside the data, such as a setting. Otherwise
+        # the node repairs itself.
         why = view.why_failed.get(Start.__name__) if view.engine.is_copy_useless else None
         return (
             _end(view, task, is_done=False, reason=f"{view.node}: {why} {REVERT_HINT}")
@@ -110,6 +112,7 @@ def _restart_database(
 
 
 def _stop_database(view: View, task: NodeTask) -> Plan:
+    """Plan to stop the server, changing its programs if a rolling upgrade asks for that."""
     upgrade = view.store.upgrade
     if upgrade is None or not is_due(upgrade, view.engine.version, view.engine.bin_dir):
         return _stop_outside_upgrade(view, task)
@@ -118,6 +121,10 @@ def _stop_database(view: View, task: NodeTask) -> Plan:
 
 
 def _stop_outside_upgrade(view: View, task: NodeTask) -> Plan:
+    """Plan to stop the server, unless it would not start again.
+
+    `replacement` is set if other programs have been installed since the server started.
+    """
     installed = view.engine.installed_version
     if view.engine.replacement is None:
         return act(StopDatabase(reason="a restart of the database was requested"))
@@ -146,6 +153,7 @@ def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
     if task.of == view.incarnation:  # `plan_replica` clones it once it has left the sync set.
         obstacle = _would_block(view)
         return wait(f"a new copy was requested, but {obstacle}", LOOK_AGAIN_S) if obstacle else None
+    # The task is done only when the replaced data has been deleted.
     if view.engine.has_old_data:
         return None
     return _end_when_healthy(

@@ -4,6 +4,9 @@ The primary shuts down, keeps its lease, and converts its data while the replica
 its log. It then switches to a new history, which `plan_restore` starts like a restored one. See
 docs/contributors/protocols/upgrade.md.
 
+The upgrade record passes through the phases `requested`, `draining`, `stopped`, `converted` and
+`switched`, and to `reverted` if the cluster goes back to the old data.
+
 The record's `awaited` lists the replicas, and the archiver, that have not reached the end of the
 log yet. The *held* replica stays stopped with the old version, so that a rollback is possible.
 """
@@ -33,7 +36,7 @@ from primacy.replication.records import SWITCHOVER_KEY
 from primacy.replication.upgrade import ARCHIVE, UpgradeRecord
 
 STRAGGLER_S = 30.0
-"""How long a replica may lack the end of the log, or the archiver need for it."""
+"""How long the primary waits for the end of its log to reach a replica or the archive."""
 HELD = "it keeps the old version until `primacy upgrade --finish`"
 LINKS_MAX = 3
 """Failed attempts to reuse a replica's files, after which it is cloned."""
@@ -67,6 +70,7 @@ def plan_conversion(view: View, policy: Policy) -> Plan | None:
     if record is None or record.phase == "requested":
         return None
     if view.node == record.node:
+        # `has_handed_over` says that the server has been shut down for the upgrade.
         return _as_primary(view, policy, record) if view.engine.has_handed_over else None
     if record.stopped_at is None or view.node not in record.replicas:
         return None
@@ -115,7 +119,10 @@ def _as_replica(view: View, record: UpgradeRecord, end: Position) -> Plan:
 
 
 def _task_of_held(view: View) -> Plan | None:
-    """The held replica's agent can restart, but its data and its stopped server stay untouched."""
+    """Plan an operator's task for the held replica, or return None if it has none.
+
+    Its agent can restart, but its data and its stopped server stay untouched.
+    """
     task = view.store.tasks.get(view.node)
     if task is None:
         return None
@@ -152,6 +159,7 @@ def plan_reuse(view: View) -> Plan | None:
     if record.phase != "switched" or view.node not in record.replicas or failures >= LINKS_MAX:
         return None
     donor = store.nodes.get(store.primary.node) if store.primary else None
+    # A primary has the new data once it refuses the epochs before `first_epoch`.
     if donor is None or donor.state != "running" or donor.sealed_epoch < record.first_epoch:
         return wait("its files are upgraded once the primary has started")
     return act(Relink(donor=donor.node, reason=f"upgrading its files like those of {donor.node}"))

@@ -55,6 +55,7 @@ def plan_vacant(view: View, policy: Policy) -> Plan:
     if record.primary.node == view.node:
         returning = may_return(record, view.node, view.incarnation, is_cut=view.engine.is_cut)
         seal = plan_former.current_seal(view, view.node)
+        # A log that ends before a position which this node had reached is an older copy.
         is_older = seal is not None and seal_shortfall(view.store, seal)
         if returning.is_allowed and not view.is_salvage_hopeless and not is_older:
             return _return(view, policy, record, returning)
@@ -102,7 +103,10 @@ def _is_blank(status: NodeStatus) -> bool:
 
 
 def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch:
-    """Return an epoch above every epoch row and not below any seal, so all nodes can seal."""
+    """Return an epoch above every epoch row and not below any seal, so all nodes can seal.
+
+    Without a durability record, the store's own count may be behind the epochs that the nodes know.
+    """
     rows = max((status.received.epoch for status in statuses.values()), default=0)
     sealed = max((status.sealed_epoch for status in statuses.values()), default=0)
     rows = max(rows, view.engine.led_epoch, view.engine.following_epoch)
@@ -119,6 +123,7 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
     timeout_s += _back_off_s(view, policy)  # Or a broken node could win every race at its end.
     left_s = timeout_s - view.store.vacant_for_s
     epoch = Epoch(view.store.epoch + 1)
+    # A primary that stopped only for an upgrade neither lets others go first nor compares logs.
     is_sound = _has_left_for_upgrade(view, record)
     is_deferring = bool(candidates) and left_s > 0 and not is_sound
     is_compared = view.store.tracks_damage and len(policy.data_nodes) > 1 and not is_sound
@@ -183,6 +188,7 @@ def _is_unfit(view: View, node: NodeId) -> bool:
 
 
 def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
+    """Seal for `epoch`, and claim it once the promotion rule and any reasons to defer allow it."""
     own = view.store.seals.get(view.node)
     is_sealed = own is not None and own.epoch == epoch and own.incarnation == view.incarnation
     if own is None or not is_sealed:
@@ -332,6 +338,11 @@ def _advice(view: View, policy: Policy, verdict: Verdict) -> str:
 
 
 def _judge(view: View, policy: Policy, own: SealNote, accepted: tuple[NodeId, ...]) -> Verdict:
+    """Decide whether this node may be promoted.
+
+    If the seals do not allow it, it may still be promoted because it has already been elected under
+    this durability record (rule 5(c)), or has the former primary's whole log (rule 5(d)).
+    """
     verdict = _judge_by_seals(view, policy, own, accepted)
     record = view.store.durability
     if verdict.is_allowed or record is None:
@@ -424,6 +435,7 @@ def _nodes_to_be_sealed(view: View, policy: Policy) -> tuple[NodeId, ...]:
     Normally these are all data nodes. If this store has counted every epoch, the bootstrap was
     merely interrupted: writes were never enabled, so empty nodes can be left out.
     """
+    # `epoch_version` counts the writes of the epoch's key, which began at `epoch_floor`.
     if view.store.epoch == 0 or view.store.epoch_version + policy.epoch_floor != view.store.epoch:
         return policy.data_nodes
     return tuple(
