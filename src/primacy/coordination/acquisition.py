@@ -44,10 +44,14 @@ class Caller:
     task: "asyncio.Task[object] | None"
     is_blocking: bool
     enclosing: frozenset["Caller"]
-    """The holders in its context. A web framework lends one thread to many contexts."""
+    """The callers that hold a lock in the same `contextvars` context.
+
+    The thread alone does not show nesting, since a web framework lends one thread to many contexts.
+    """
 
     @classmethod
     def current(cls, *, is_blocking: bool) -> "Caller":
+        """Describe the caller. `is_blocking` is true for `with`, and false for `async with`."""
         try:
             task = asyncio.current_task()
         except RuntimeError:
@@ -69,6 +73,7 @@ class Caller:
 _HELD: dict[LeaseState, tuple[Caller, Holder]] = {}
 """The locks that this process holds."""
 _ENTERED: ContextVar[frozenset[Caller]] = ContextVar("entered", default=frozenset())
+"""The callers that have entered a lock in the current context."""
 
 
 @contextmanager
@@ -101,6 +106,7 @@ class Acquisition:
         self._failure: PrimacyError = Unavailable(
             "the store did not answer in time", hint="Try again."
         )
+        """The error that is raised if the time runs out now."""
 
     async def acquire(self, timeout_s: float | None) -> tuple[int, float]:
         """Return the token and the time from which its lease counts.
@@ -112,6 +118,7 @@ class Acquisition:
         until_s = loop.time() + timeout_s if timeout_s else None
         while self._task is None or self._task.cancelled():  # The program may cancel any task.
             self._task = loop.create_task(self._attempts(timeout_s))
+            # Without `until_s`, there is no limit. A timeout of 0 is handled by `_wait_for_turn`.
             await asyncio.wait([self._task], timeout=until_s and until_s - loop.time())
         if not self._task.done():
             raise self._failure
@@ -154,6 +161,7 @@ class Acquisition:
         """
         clock = self._clock
         give_up_s = clock.now_s() + (timeout_s or FIRST_CONTACT_S)
+        # Until `recovered_s`, a service that had an outage may still refuse valid credentials.
         has_answered, recovered_s = False, 0.0
         while clock.now_s() < give_up_s and not self._is_abandoned:
             sent_at_s = clock.boottime_s()
@@ -186,6 +194,7 @@ class Acquisition:
             self._is_idle.set()
 
     async def _wait_for_turn(self, timeout_s: float | None) -> None:
+        """Wait until another attempt is worthwhile, or raise if the caller must not wait."""
         name, hint = self._name, "Try again later."
         if timeout_s == 0 and not self._candidate.is_holder_unconfirmed:
             raise Conflict(f"another process holds {name}", hint=hint)
@@ -196,7 +205,10 @@ class Acquisition:
             await self._candidate.wait()
 
     async def _refuse_nesting(self) -> None:
-        """Ask the service who holds the lock, because different URLs can lead to the same one."""
+        """Raise `AlreadyHeld` if the lock's holder cannot go on while this caller waits.
+
+        The service is asked who holds the lock, because different URLs can lead to the same one.
+        """
         enclosing = [
             holder
             for state, (caller, holder) in _HELD.copy().items()

@@ -13,7 +13,10 @@ HURRIED_S = 1.0
 
 
 async def stop(task: "asyncio.Task[Any]") -> None:
-    """Cancel a task until it ends. `asyncio.wait_for` in Python 3.11 can swallow a cancellation."""
+    """Cancel a task repeatedly until it ends. A cancellation of the caller is raised after that.
+
+    Once is not enough, because `asyncio.wait_for` in Python 3.11 can swallow a cancellation.
+    """
     cancelled = None
     while task.cancel():
         try:
@@ -25,7 +28,11 @@ async def stop(task: "asyncio.Task[Any]") -> None:
 
 
 async def finish(work: Callable[[], Coroutine[Any, Any, None]], *, within_s: float) -> None:
-    """Run repeatable cleanup for up to `within_s`. A cancellation is raised after it."""
+    """Run cleanup for up to `within_s`, starting it again if something cancels its task.
+
+    If the caller is cancelled, the cleanup gets at most `HURRIED_S` more, and the cancellation is
+    raised afterwards.
+    """
     loop = asyncio.get_running_loop()
     until_s = loop.time() + within_s
     task = loop.create_task(work())

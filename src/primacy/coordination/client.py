@@ -102,7 +102,8 @@ class LockContext:
         self._kind = kind
         self._options = options
         self._is_thread_safe = thread_safe
-        # Both are by process id, because a forked child inherits its parent's.
+        # The callers that wait for this object, and the one that is inside it with its hold on the
+        # lock. Both are kept by process id, because a forked child inherits its parent's.
         self._queues: dict[int, deque[Turn]] = {}
         self._entries: dict[
             int, tuple[Turn, _HoldingThread | AbstractAsyncContextManager[Any]]
@@ -196,7 +197,10 @@ class LockContext:
             raise
 
     def _left_since(self, began_s: float, *, has_turn: bool) -> LockOptions:
-        """The options for the store, after the wait for this process's other threads and tasks."""
+        """Return the options with the timeout that is left after waiting for other threads.
+
+        Raise `Conflict` if that wait has timed out.
+        """
         options = self._options
         if options.timeout_s is None:
             return options
@@ -207,7 +211,10 @@ class LockContext:
         return replace(options, timeout_s=left_s if left_s >= SHORTEST_WAIT_S else 0)
 
     def _leave_inherited(self, error_type: type[BaseException] | None) -> None:
-        """A forked child leaves the block, but the lock remains its parent's to release."""
+        """Leave the block in a forked child, without releasing the lock, which is the parent's.
+
+        Raise `LeaseLost` if the lock is no longer held and the block has raised nothing itself.
+        """
         held = self._held
         if error_type is None and held is not None and held.keeper.state.is_inherited:
             held.check()
@@ -249,6 +256,7 @@ class _HoldingThread:
         return HeldLock(held.name, held.token, ThreadLost(notice), held.keeper)
 
     def release(self, *, reports_loss: bool) -> None:
+        """Let the thread release the lock. With `reports_loss`, raise if it had been lost."""
         held, notice = self._acquired[0]
         self._thread.resume()
         if may_block():
@@ -262,7 +270,10 @@ class _HoldingThread:
 
 @contextmanager
 def _explaining_file_limit() -> Iterator[None]:
-    """Try opening files first, because client libraries report the limit as a failed connection."""
+    """Raise a clear error if the process cannot open the files that a lock needs.
+
+    They are tried first, because client libraries report the limit as a failed connection.
+    """
     try:
         with ExitStack() as files:
             for _ in range(FILES_PER_LOCK):

@@ -122,6 +122,7 @@ async def first_in_line(store: Store, prefix: str) -> tuple[KeyValue | None, Rev
 
 async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
     """Yield the current holder and then each new one. Brief holders may be skipped."""
+    # The last result is kept in a tuple, since None is a result too: no holder.
     reported: tuple[KeyValue | None] | None = None
     while True:
         first, revision = await first_in_line(store, prefix)
@@ -140,7 +141,7 @@ async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
 
 
 def _contenders(line: RangeResult, prefix: str) -> list[KeyValue]:
-    """Leave out deeper keys. On etcd, those of the lock `a/1` are under the prefix of `a`."""
+    """Return the keys directly under `prefix`. On etcd, those of the lock `a/1` lie under `a/`."""
     return [item for item in line.items if "/" not in item.key[len(prefix) :]]
 
 

@@ -29,6 +29,8 @@ def owned_context(
 
 
 class _Owned(AbstractAsyncContextManager[T]):
+    """The context that `owned_context` returns. Like contextlib's, it can decorate a function."""
+
     def __init__(self, make: Callable[[], AbstractAsyncContextManager[T]]) -> None:
         self._make = make
         self._context = make()
@@ -58,7 +60,11 @@ def inside_new_context(
 
 @types.coroutine
 def _unregistered(work: Awaitable[T]) -> Generator[Any, Any, T]:
-    """Await `work`, with the loop's hook for new generators removed during each of its steps."""
+    """Await `work`, with the loop's hook for new generators removed during each of its steps.
+
+    This does by hand what `await` does: it passes on whatever `work` yields to the loop, and sends
+    or throws the loop's response back into it.
+    """
     steps = work.__await__()
     resume: Callable[[Any], Any] = steps.send
     value: Any = None

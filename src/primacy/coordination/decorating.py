@@ -27,6 +27,7 @@ def decorated(function: F, lock: Any) -> F:
     if inspect.iscoroutinefunction(function):
         return cast("F", inside_new_context(lambda: lock, function))
     body = inspect.unwrap(function)
+    # A generator under other decorators, such as `contextmanager`, runs after the call returns.
     is_deferred = inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
 
     def call(*arguments: object, **keywords: object) -> object:
@@ -45,6 +46,7 @@ def decorated(function: F, lock: Any) -> F:
     def iterate(*arguments: object, **keywords: object) -> Any:
         return (yield from _locked_generator(lambda: function(*arguments, **keywords), lock))
 
+    # The wrapper of a generator function must be one too, for callers that inspect it.
     return cast("F", wraps(function)(iterate if inspect.isgeneratorfunction(function) else call))
 
 

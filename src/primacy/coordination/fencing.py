@@ -53,8 +53,8 @@ def fence(connection: Any, name: str, token: int) -> None:
 
 
 def _is_in_transaction(connection: Any) -> bool:
-    """DB-API has no way to ask this, so an unknown driver is trusted."""
-    if hasattr(connection, "server_status"):  # PyMySQL
+    """Ask the driver whether a transaction is open. An unknown driver is assumed to have one."""
+    if hasattr(connection, "server_status"):  # In PyMySQL, the lowest bit says so.
         return bool(connection.server_status & 1)
     status = getattr(getattr(connection, "info", None), "transaction_status", True)  # psycopg
     return bool(getattr(connection, "in_transaction", status))

@@ -28,6 +28,7 @@ E = TypeVar("E")
 VALUE_BYTES_MAX = 1024
 RELEASE_S = 5.0
 HURRIED_RELEASE_S = 1.0
+"""How long a release is tried. The shorter time applies after a loss, outage or cancellation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +142,7 @@ async def hold_for(
         token, sent_at_s = await acquisition.acquire(options.timeout_s)
         keeper = LeaseKeeper(
             _Renewals(candidate),
+            # The keeper needs an id only for its messages, so the token stands in.
             Lease(LeaseId(token), candidate.ttl_s),
             clock,
             sent_at_boottime_s=sent_at_s,
@@ -166,7 +168,7 @@ async def hold_for(
 
 
 class _Renewals:
-    """Presents a candidate to `LeaseKeeper`."""
+    """Gives a candidate the interface through which `LeaseKeeper` renews a store's lease."""
 
     def __init__(self, candidate: Candidate) -> None:
         self._candidate = candidate

@@ -49,7 +49,9 @@ PROGRESS_EVERY_S = 1.0
 FINISHED_KEPT = 50
 
 _REFUSAL = "refusal"
+"""The key in `Job.data` of the reason for which a step has cancelled the job."""
 _CANCELLING = "cancelling"
+"""The value of `Job.error` while `cancel` is undoing the steps."""
 
 Report = Callable[[str], None]
 
@@ -232,7 +234,7 @@ class Jobs:
             raise
 
     async def _was_cancelled(self, job_id: str) -> bool:
-        """A cancellation is recorded just after it has taken the lock."""
+        """Whether the lock was lost to a cancellation, which records itself a moment later."""
 
         async def probe() -> bool:
             job = await self.get(job_id)
@@ -292,6 +294,7 @@ class Jobs:
             await claim.give_up()
 
     async def _prune(self) -> None:
+        """Delete the records of finished jobs, except for the latest `FINISHED_KEPT`."""
         items = sorted((await read_all(self.store, RECORDS_PREFIX)).items, key=lambda i: i.mod)
         finished = [item for item in items if msgspec.json.decode(item.value, type=Job).is_finished]
         for item in finished[:-FINISHED_KEPT]:
@@ -318,6 +321,7 @@ async def _run_step(run: JobRun, steps: Sequence[Step], index: int) -> None:
 
 
 async def _undo(run: JobRun, steps: Sequence[Step], report: Report) -> None:
+    """Undo the finished steps and the one that may have started, last first, and end the job."""
     for index, step in reversed(list(enumerate(steps[: run.job.steps_done + 1]))):
         await run.update(steps_done=index)
         if step.undo is not None:
@@ -337,6 +341,7 @@ def _check_cancellable(job: Job) -> None:
 
 
 def _active_key(job: Job) -> str:
+    """The key that names an unfinished job. A group shares one, and so has one such job at most."""
     return ACTIVE_PREFIX + (job.group or job.id)
 
 

@@ -77,7 +77,9 @@ class LeaseKeeper:
         self._on_extended = on_extended
         self._on_lost = on_lost
         self._over = asyncio.Event()
+        """Set once the lease is lost, released or abandoned."""
         self._scopes: dict[asyncio.Timeout, asyncio.Task[object] | None] = {}
+        """The blocks inside `guarding`, each with its task. Expiring a scope cancels its block."""
         self._timer: asyncio.TimerHandle | None = None
         self._obstacle = "the task that renews it was cancelled or has not run"
         self.state = LeaseState(clock, self._deadline_from(sent_at_boottime_s))
@@ -238,6 +240,7 @@ class LeaseKeeper:
             self._lose(self._expiry())
 
     async def _attempt(self, *, may_repeat: bool = True) -> None:
+        """Send one renewal. If its outcome is unknown and no later one is due, repeat it once."""
         sent_at_s = self._clock.boottime_s()
         try:
             async with asyncio.timeout(self.ttl_s):
@@ -269,6 +272,7 @@ class LeaseKeeper:
             self.state.explain(self._expiry())
 
     def _expiry(self) -> str:
+        """Return the reason to report if the deadline passes."""
         trusted_s = TRUSTED_SHARE * self.ttl_s
         silence = f"its deadline has passed, as no renewal was confirmed for {trusted_s:.2f} s"
         return f"{silence} ({self._obstacle})" if self._obstacle else silence

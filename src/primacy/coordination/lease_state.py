@@ -25,12 +25,16 @@ _PHASE_AT, _REASON_AT, _SIZE = 8, 16, 1024
 
 
 class LeaseState:
-    """Only the keeper's event loop changes it. A loss or a release is final."""
+    """A lease's deadline, and whether it is held, lost or released. The last two are final.
+
+    Only the keeper's event loop extends or ends the lease, but any reader notes that it has
+    expired.
+    """
 
     def __init__(self, clock: Clock, deadline_boottime_s: float) -> None:
         self._clock = clock
         self._pid = os.getpid()
-        self._page = mmap.mmap(-1, _SIZE)
+        self._page = mmap.mmap(-1, _SIZE)  # Anonymous memory, which forked children share.
         self._deadline = memoryview(self._page)[:_PHASE_AT].cast("d")
         self._deadline[0] = deadline_boottime_s
 

@@ -32,6 +32,7 @@ RELEASE_WITHIN_S = LAST_WORD_S = 1.0  # The second name is kept for programs wri
 _Owner = tuple[int, str, "asyncio.Task[object] | None"]
 """The id of a store, a prefix in it, and a task."""
 _WON: WeakValueDictionary[_Owner, "Claim"] = WeakValueDictionary()
+"""The claims that this process has won, by which a task that waits for itself is recognised."""
 
 
 class Claim:
@@ -53,7 +54,10 @@ class Claim:
         self._token: Revision | None = None
         self._owner: _Owner = (id(store), prefix, None)
         self._is_won = False
-        """A waiter must not use its token, which is already higher than the holder's."""
+        """Whether the claim is first in the queue.
+
+        A waiter must not use its token, which is already higher than the holder's.
+        """
 
     @property
     def keeper(self) -> LeaseKeeper:
@@ -99,6 +103,7 @@ class Claim:
         _WON[self._owner] = self
 
     async def _refuse_nesting(self) -> None:
+        """Raise `AlreadyHeld` if this task holds the lock, and still does after a short wait."""
         if (outer := _WON.get(self._owner)) is not None and outer.is_held:
             await self._clock.sleep(NESTED_WAIT_S)
             if outer.is_held:
@@ -111,6 +116,7 @@ class Claim:
         contender = Contender(self._store, self._prefix, keeper.lease)
         self._keeper = keeper
         self._contender = contender
+        # The renewals outlive this call, so `_leave` closes the group.
         self._tasks = await asyncio.TaskGroup().__aenter__()
         self._tasks.create_task(keeper.run(), name=f"keep-{self._prefix}")
         try:

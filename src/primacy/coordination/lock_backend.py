@@ -135,6 +135,7 @@ class LockBackend(ABC):
         return [each.name for each in await self.holders()]
 
     async def _read_together(self, names: list[str]) -> list[Holder]:
+        """Return the holders of the named locks, reading `READS_AT_ONCE` of them at a time."""
         holders: list[Holder | None] = []
         for start in range(0, len(names), READS_AT_ONCE):
             async with AsyncExitStack() as stack:
@@ -160,4 +161,5 @@ class PathLockBackend(LockBackend):
     """A backend whose lock names are paths."""
 
     name_pattern = r"(?!(.*/)?\.\.?(/|$))[^/]+(/[^/]+)*"
+    """Matches `jobs/nightly`, but not `/jobs`, `jobs//nightly` or `jobs/../nightly`."""
     name_rule = "printable text that forms a relative path without . or .."

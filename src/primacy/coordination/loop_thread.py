@@ -27,11 +27,12 @@ the thread needs. The cleanup then finishes later.
 """
 
 _LOOP_THREADS: set[int] = set()
+"""The ids of the running threads of this module."""
 
 
 class _Loop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
-        """Avoid epoll, whose registrations a forked child shares and can remove."""
+        """Use poll instead of epoll, whose registrations a forked child shares and can remove."""
         selector = getattr(selectors, "PollSelector", selectors.DefaultSelector)
         try:
             super().__init__(selector())
@@ -41,7 +42,11 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 def may_block() -> bool:
-    """False where a finalizer has interrupted one of these threads, or once they have stopped."""
+    """Whether the calling code can wait for one of these threads.
+
+    It cannot if it is a finalizer that has interrupted such a thread, or if Python is shutting
+    down.
+    """
     return threading.get_ident() not in _LOOP_THREADS and not sys.is_finalizing()
 
 

@@ -50,6 +50,7 @@ class LossNotice:
         self._loop_thread = threading.get_ident()
         self._delivered = Flag()
         self._unclaimed = new_mutex()
+        """Taken for good by the first thread that delivers the notice."""
         self._waiters: set[Flag] = set()
         if on_lost is None:
             self._delivered.set()
@@ -74,6 +75,7 @@ class LossNotice:
                 if (left_s := until_s - _CLOCK.now_s()) <= 0:
                     return False
                 look_s = INHERITED_LOOK_S if self.state.is_inherited else LOOK_S
+                # After a release, the deadline no longer limits the wait.
                 is_running = self.state.is_held or self.state.lost_reason is not None
                 waiter.wait(min(left_s, look_s, self.state.left_s if is_running else math.inf))
             finally:
@@ -120,6 +122,7 @@ class LossNotice:
         return False
 
     def _watch(self) -> None:
+        """Wait for the lease to end, and deliver a loss here unless the loop does so in time."""
         self.wait_until(lambda: not self.state.is_held)
         if self.state.lost_reason is not None and self._call_on_loop(self.deliver):
             self._delivered.wait(self._patience_s)
@@ -127,6 +130,7 @@ class LossNotice:
         _PENDING.discard(self)
 
     def watch_in_child(self) -> None:
+        """Start watching again after a fork, which leaves the child no thread and no loop."""
         self._loop = None
         if self.state.is_held:
             start_thread(self._watch, "primacy-on-lost")

@@ -146,6 +146,7 @@ class MemoryStore:
                 continue  # A lease may have ended.
 
     def _write(self, body: Body) -> object:
+        """Apply a write in the only session, and return its reply or raise its failure."""
         self._end_leases()
         self._sequence += 1
         reply = self._apply(Write(self._session, self._sequence, self._sequence, body)).reply
@@ -154,6 +155,7 @@ class MemoryStore:
         return reply
 
     def _end_leases(self) -> None:
+        """End the leases that have expired. There is no timer, so operations call this first."""
         for expire in self._stamps.ended(self._clock.now_s()):
             self._apply(expire)
 

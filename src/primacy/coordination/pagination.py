@@ -26,7 +26,11 @@ async def read_all(store: Store, prefix: str) -> RangeResult:
 
 
 async def read_snapshot(store: Store, prefix: str) -> RangeResult:
-    """Read all keys as of one revision, even if that takes several pages. May raise `Compacted`."""
+    """Read all keys as of one revision, even if that takes several pages. May raise `Compacted`.
+
+    A watch supplies the changes that were made between the pages. If it stays silent, the keys are
+    read again, and two equal readings are accepted.
+    """
     found = await store.range(prefix, is_prefix=True)
     if not found.is_cut:
         return found
@@ -42,6 +46,7 @@ async def read_snapshot(store: Store, prefix: str) -> RangeResult:
 async def _with_concurrent_changes(store: Store, prefix: str, found: RangeResult) -> RangeResult:
     """Apply the changes that were made while the pages of `found` were read."""
     revision = found.revision
+    # Only the store's current revision is needed, so any key will do.
     end = (await store.range(prefix + "/")).revision
     items: dict[str, KeyValue | None] = {item.key: item for item in found.items}
     async with store.watch(prefix, is_prefix=True, from_revision=Revision(revision + 1)) as batches:

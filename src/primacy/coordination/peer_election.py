@@ -44,6 +44,7 @@ class PeerElection:
         self._clock = clock
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
+        """The timer of the next tick. It is None while the election is not running."""
 
     @property
     def leader(self) -> int | None:
@@ -139,6 +140,7 @@ async def peer_election(
     generator = random.Random()
     transport = TcpTransport(
         node,
+        # Processes with another algorithm or other ids get another name, and cannot connect.
         cluster=f"{algorithm}-{hashlib.sha256(','.join(nodes).encode()).hexdigest()[:8]}",
         listen=addresses.pop(node),
         peers=addresses,
@@ -147,6 +149,7 @@ async def peer_election(
         sink=events,
     )
     kind, message_type = _ALGORITHMS[algorithm]
+    # The heartbeat interval, and the shortest and longest election timeouts.
     timing = Timing(timeout_s / 4, timeout_s, 1.5 * timeout_s)
     elector = kind(node, nodes, timing, generator.random, clock.now_s() + RECONNECT_S)
     election = PeerElection(elector, transport, clock)

@@ -85,7 +85,8 @@ class PrefixedStore:
         if isinstance(op, Range) and op.after:
             op = replace(op, after=self._prefix + op.after)
         is_empty = not op.key and (isinstance(op, Put) or not op.is_prefix)
-        return op if is_empty else replace(op, key=self._prefix + op.key)  # Refused by the store.
+        # An empty key gets no prefix, so that the store refuses it as usual.
+        return op if is_empty else replace(op, key=self._prefix + op.key)
 
     def _page(self, page: RangeResult) -> RangeResult:
         return replace(page, items=tuple(map(self._item, page.items)))

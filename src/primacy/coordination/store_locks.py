@@ -34,6 +34,7 @@ class NativeStoreLocks(LockBackend):
         self._clock = clock
 
     def _prefix(self, name: str) -> str:
+        """Return the prefix of a lock's queue. `_name` is the inverse, for a key's parent."""
         return f"{name}/"
 
     def _name(self, parent: str) -> str:
@@ -53,6 +54,7 @@ class NativeStoreLocks(LockBackend):
         for item in sorted(items, key=lambda each: each.create):
             parent = item.key.rpartition("/")[0]
             first.setdefault(parent, item)
+            # Only a key that is named after its lease shows a lock. Others are ordinary data.
             if item.key == f"{parent}/{item.lease:x}":
                 queued.add(parent)
         return by_name(_holder(self._name(parent), first[parent]) for parent in queued)
@@ -101,6 +103,7 @@ class _Candidate(Candidate):
         self._contender = Contender(store, prefix, NO_LEASE)
 
     async def acquire(self) -> int | None:
+        """Renew or take the lease, join the queue, and return the token if this key is first."""
         lease = None
         if self._lease:
             with suppress(LeaseLost):

@@ -56,7 +56,11 @@ def new_mutex() -> threading.Lock:
 
 
 class Flag:
-    """Is set once, by any thread. Waiting for it lets other greenlets run."""
+    """A flag that any thread can set, once. Waiting for it lets other greenlets run.
+
+    `_unset` is held until then, so that waiters can block on it. `_setter` is taken by the first
+    `set`, so that only that one releases it.
+    """
 
     def __init__(self) -> None:
         self.is_set = False

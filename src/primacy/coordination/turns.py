@@ -28,6 +28,7 @@ class Turn:
         return self._queue[0] is self
 
     def would_wait_for_itself(self) -> bool:
+        """Whether another caller in the queue cannot go on while this one waits."""
         others = (each for each in self._queue.copy() if each is not self)
         return any(self.caller.suspends(each.caller) for each in others)
 

@@ -53,6 +53,10 @@ async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
 
 
 async def _call(method: Callable[..., Any], *arguments: object, **options: object) -> Any:
+    """Run a method of Azure's blocking client in a thread, and translate its errors.
+
+    Return its result, or `_REFUSED` for a conflict, a failed precondition or a missing blob.
+    """
     try:
         return await in_new_thread(method, *arguments, **options)
     except exceptions.HttpResponseError as error:
@@ -114,9 +118,11 @@ class _Candidate(Candidate):
 
     @property
     def _lease(self) -> Any:
+        """The blob's lease, under an id that is the same for every attempt of this request."""
         return BlobLeaseClient(self._blob, str(uuid.UUID(self.request.nonce)))
 
     async def acquire(self) -> int | None:
+        """Take the blob's lease, and then count the token up in its metadata under that lease."""
         if not await _call(self._blob.exists):
             await _call(self._blob.upload_blob, b"", overwrite=False)
         if await _call(self._lease.acquire, lease_duration=int(self.ttl_s)) is _REFUSED:

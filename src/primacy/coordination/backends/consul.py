@@ -3,6 +3,9 @@
 Sessions have no health checks, but Consul still ends them when their agent leaves the cluster. The
 holder may be unable to find that out, so the lock delay covers its whole lease. The token is the
 key's `ModifyIndex`, because `LockIndex` starts again when the key is deleted.
+
+The *lock delay* is the time for which Consul keeps a key from being locked again after its session
+has ended.
 """
 
 from base64 import b64decode
@@ -32,6 +35,7 @@ SUFFIX = "/.lock"
 LOCK_DELAY_MAX_S = 60
 """Consul's limit, and therefore the longest lease that the lock delay can cover."""
 BLOCK_S = 2
+"""How long one of Consul's blocking queries waits for the key to change."""
 
 
 @asynccontextmanager
@@ -50,11 +54,14 @@ async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
 
 
 class _Key:
+    """One key in Consul. `read` and `swap` make it a `Register` for `object_store`."""
+
     def __init__(self, http: Http, name: str) -> None:
         self._http = http
         self._path = f"/v1/kv/{quote(http.url.prefix + name)}"
 
     async def query(self, **params: str | int) -> Any:
+        """Read with a quorum, and return Consul's list of entries, which may be empty."""
         reply = await self._http.request(
             "GET",
             self._path,
@@ -65,6 +72,7 @@ class _Key:
         return [] if reply.status == 404 else reply.json()
 
     async def get(self) -> Any:
+        """Return the key's entry, or an empty dict if it does not exist."""
         return next(iter(await self.query()), {})
 
     async def put(self, data: bytes, **params: str | int) -> bool:

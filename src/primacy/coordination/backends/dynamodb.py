@@ -65,6 +65,7 @@ def _client(url: StoreUrl) -> Any:
 
 def _code_of(error: Any) -> str:
     """Return the code of an error. For a cancelled transaction, that is the code of its cause."""
+    # DynamoDB gives the code "None" to the parts of the transaction that did not fail.
     causes = [each.get("Code", "None") for each in error.response.get("CancellationReasons", ())]
     causes = [each for each in causes if each != "None"]
     conflicts = [each for each in causes if each.startswith(_CONFLICTS)]
@@ -72,7 +73,7 @@ def _code_of(error: Any) -> str:
 
 
 def _plain(item: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    """Remove the type around each attribute."""
+    """Remove the type around each attribute, so that `{"S": "x"}` becomes "x"."""
     return {name: next(iter(value.values())) for name, value in item.items()}
 
 
@@ -140,6 +141,11 @@ class _Locks(HeartbeatLocks):
         return int((await self._get(COUNTER_PREFIX + self._url.prefix + name)).get("fence", 0)) + 1
 
     async def write(self, name: str, old: Record, new: Record) -> bool:
+        """Write the lock's item if it is still at the version of `old`, and return whether it was.
+
+        A new holder also raises the counter, in the same transaction. An empty owner means a
+        release.
+        """
         key = self._url.prefix + name
         item = {
             "ownerName": new.owner or old.owner,

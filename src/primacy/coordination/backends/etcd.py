@@ -108,7 +108,10 @@ class EtcdStore:
         return Lease(LeaseId(int(reply["ID"])), float(reply["TTL"]))
 
     async def renew(self, lease: LeaseId) -> Lease:
-        """A deposed leader may still answer, so a quorum read must confirm its term."""
+        """Renew a lease, or raise `LeaseLost` if it has ended.
+
+        A deposed leader may still answer, so a quorum read must confirm its term.
+        """
         reply = (await self._call("lease/keepalive", {"ID": str(lease)})).get("result")
         if reply and int(reply.get("TTL", 0)) <= 0:
             raise _lease_ended()
@@ -131,6 +134,7 @@ class EtcdStore:
         return aclosing(self._batches(messages.span(key, is_prefix=is_prefix), from_revision))
 
     async def _batches(self, span: Json, start: int) -> AsyncGenerator[WatchBatch, None]:
+        """Yield the changes to the keys from revision `start` on, reconnecting after failures."""
         while True:
             with suppress(Unavailable, aiohttp.ClientError, OSError):
                 async with aclosing(self._stream(span | {"start_revision": start})) as replies:
@@ -165,6 +169,7 @@ class EtcdStore:
             if response.connection and (transport := response.connection.transport):
                 set_keepalive(transport.get_extra_info("socket"), keepalive_within(SILENT_S))
             buffer = b""
+            # `base` is the member's address. It changes when any request gives up on that member.
             while http.base == base and not response.content.at_eof():
                 try:
                     async with asyncio.timeout(PROBE_AFTER_S):
@@ -188,6 +193,7 @@ class EtcdStore:
         return dict(reply["header"])
 
     async def _call(self, method: str, body: Json, *, is_repeatable: bool = True) -> Json:
+        """Send a request and return its reply. After a refusal, log in again and retry once."""
         url = self._http.url
         is_retry = False
         while True:

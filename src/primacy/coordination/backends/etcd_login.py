@@ -13,11 +13,14 @@ from primacy.runtime.tasks import start_task
 
 PAUSE_MIN_S = 0.25
 PAUSE_MAX_S = 2.0
+"""The pause before another login starts at the minimum, and doubles with each failure."""
 WAIT_PER_PAUSE = 4
-"""After a failure, etcd also gets longer for its reply, by this multiple of the pause."""
+"""After a failure, the time limit for etcd's reply grows by this multiple of the pause."""
 
 
 class Login:
+    """Logs in when a token is needed, and supplies the `Authorization` header of `http`."""
+
     def __init__(self, http: Http, clock: Clock) -> None:
         self._http = http
         self._clock = clock
@@ -50,6 +53,7 @@ class Login:
 
     async def _log_in(self) -> None:
         url, pause_s = self._http.url, self._pause_s
+        # Assume a failure. A success resets the pause below.
         self._pause_s = min(max(2 * pause_s, PAUSE_MIN_S), PAUSE_MAX_S)
         await self._clock.sleep(pause_s)
         reply = await self._http.request(

@@ -39,6 +39,11 @@ def _base64(data: bytes) -> str:
 
 
 def span(key: str, *, is_prefix: bool = False, after: str = "") -> Json:
+    """Return etcd's fields for one key, or for the keys with a prefix that sort after `after`.
+
+    A range ends before the prefix with its last byte raised by one. An end of one zero byte means
+    no limit, and appending a zero byte to a key gives the next possible key.
+    """
     start = key.encode()
     if not is_prefix:
         return {"key": _base64(start)}
@@ -51,7 +56,12 @@ def range_request(op: Range) -> Json:
 
 
 def txn_request(txn: Txn) -> Json:
-    """In etcd "value != x" is false for a missing key, so it is sent as "not (value == x)"."""
+    """Convert a transaction.
+
+    In etcd, "value != x" is false for a missing key, but in a `Store` it is true. Each such
+    comparison therefore becomes an outer transaction that tests "value == x", and runs the rest
+    only if that fails.
+    """
     negated = [c for c in txn.compares if (c.field, c.test) == (Field.VALUE, Test.NOT_EQUAL)]
     otherwise = [_operation(op) for op in txn.otherwise]
     request = {
@@ -120,6 +130,7 @@ def range_result(reply: Json) -> RangeResult:
 
 
 def watch_batches(reply: Json) -> Iterator[WatchBatch]:
+    """Group the events of a watch's reply into one batch for each revision."""
     events = ((_item(each["kv"]), each.get("type")) for each in reply.get("events", ()))
     for revision, group in groupby(events, key=lambda event: event[0].mod):
         changes = (Change(item.key, None if kind == "DELETE" else item) for item, kind in group)

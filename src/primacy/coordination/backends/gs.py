@@ -41,6 +41,8 @@ async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
 
 
 class _DefaultCredentials:
+    """Google's application default credentials, loaded on first use. `header` blocks."""
+
     def __init__(self) -> None:
         self._credentials: Any = None
         self._lock = threading.Lock()
@@ -61,6 +63,8 @@ class _DefaultCredentials:
 
 
 class _Body(msgspec.Struct):
+    """The contents of a lock's object. The owner is empty while the lock is free."""
+
     owner: str
     ttl_s: float
     token: int
@@ -90,6 +94,7 @@ class _Locks(HeartbeatLocks):
         params = {
             "uploadType": "media",
             "name": self._prefix + name + SUFFIX,
+            # Generation 0 means that the object must not exist yet.
             "ifGenerationMatch": old.version or "0",
         }
         data = msgspec.json.encode(_Body(new.owner, new.ttl_s, new.token))
@@ -99,7 +104,7 @@ class _Locks(HeartbeatLocks):
         return reply.status != 412
 
     async def holders(self) -> list[Holder]:
-        """A listing does not have the objects' contents, so many requests are sent at once."""
+        """List the locks and then read them, many at once, since a listing has no contents."""
         return await self._read_together(await self._recorded_names())
 
     async def _recorded_names(self) -> list[str]:

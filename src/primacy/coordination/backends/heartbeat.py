@@ -32,6 +32,7 @@ class Record:
     ttl_s: float = 0.0
     token: int = 0
     version: str | None = None
+    """The service's version of a stored record. It is None in the record of a new holder."""
     source: Any = None
     """The service's own form, for a backend that must preserve other fields."""
 
@@ -55,6 +56,7 @@ class HeartbeatLocks(LockBackend):
         """Store `new` under a new version, unless the record has changed since `old` was read."""
 
     async def next_token(self, _name: str, record: Record, /) -> int:
+        """Return the token for the next holder. A backend that counts elsewhere overrides this."""
         return record.token + 1
 
     def candidate(self, request: LockRequest) -> Candidate:
@@ -86,6 +88,7 @@ class _Candidate(Candidate):
         name, identity = self.request.name, self.request.identity
         record = await self._locks.read(name)
         if record.version != self._seen_version:
+            # At first sight, the holder may be long dead. A second version shows that it lives.
             self.is_holder_unconfirmed = self._seen_version is None
             self._seen_version, self._seen_at_s = record.version, self.clock.now_s()
         is_expired = self.clock.now_s() - self._seen_at_s >= record.ttl_s
@@ -103,6 +106,7 @@ class _Candidate(Candidate):
             record = await self._locks.read(self.request.name)
             if record.owner != self.request.identity:
                 raise self.lost()
+            # Writing the same record again changes its version, which is all that waiters look at.
             if not await self._locks.write(self.request.name, record, record):
                 raise Unavailable("the lock changed during a renewal", hint="Retry shortly.")
 

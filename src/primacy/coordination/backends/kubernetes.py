@@ -26,6 +26,7 @@ from primacy.model import Address
 SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 _LABEL = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 _NAME = rf"{_LABEL}(\.{_LABEL})*"
+"""The name of a Kubernetes object, such as `team.nightly-report`."""
 
 
 @asynccontextmanager
@@ -43,6 +44,7 @@ async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
 
 
 def _with_pod_defaults(url: StoreUrl) -> StoreUrl:
+    """If the URL has no host, use the API server and the credentials of the pod's own cluster."""
     if url.members:
         return url
     files = {"tls_ca": f"{SERVICE_ACCOUNT}/ca.crt", "token_file": f"{SERVICE_ACCOUNT}/token"}
@@ -88,6 +90,8 @@ class _Objects:
 
 
 class _Secret:
+    """The `Register` for `object_store`: the field `state` of one Secret."""
+
     def __init__(self, objects: _Objects) -> None:
         self._objects = objects
         self._last: Any = None
@@ -130,7 +134,8 @@ class _Leases(HeartbeatLocks):
         now = datetime.fromtimestamp(self._clock.wall_s(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = lease["spec"] | {
             "holderIdentity": new.owner,
-            # client-go notices a renewal only when renewTime reaches another whole second.
+            # client-go notices a renewal only when renewTime reaches another whole second, so a new
+            # holder, whose record has no version, adds one second. Renewals keep that duration.
             "leaseDurationSeconds": int(new.ttl_s) + (new.version is None),
             "leaseTransitions": new.token,
             "renewTime": now,

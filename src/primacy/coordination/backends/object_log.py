@@ -54,11 +54,15 @@ Entry = tuple[bytes, bytes]
 
 _TERM = Term(1)
 _SESSION = SessionId(1)
+"""The state machine expects a term and a session, so all entries use these fixed ones."""
 
 
 class Document(msgspec.Struct, frozen=True):
+    """The stored value. `snapshot` and `log` are compressed, and the log ends at `last_index`."""
+
     format: int
     identity: bytes
+    """Chosen at random by the first writer, so that a replaced object is noticed."""
     snapshot: bytes
     snapshot_index: int
     log: bytes
@@ -78,7 +82,7 @@ class ObjectLog:
 
     def follow(self, data: bytes | None) -> dict[bytes, object] | None:
         """Apply the stored value. Return the replies by request id, or None if some were missed."""
-        is_new = self.kv.index == 1
+        is_new = self.kv.index == 1  # Only the entry that opens the session has been applied.
         if data is None and is_new:
             return {}
         try:
@@ -105,6 +109,7 @@ class ObjectLog:
             return {}
         entries = from_msgpack(_expanded(document.log), list[Entry])
         first_index = document.last_index - len(entries) + 1
+        # The log no longer reaches back to this copy, so start again from the snapshot.
         has_gap = first_index > self.kv.index + 1
         if has_gap:
             pieces = from_msgpack(_expanded(document.snapshot), list[bytes])
@@ -121,7 +126,12 @@ class ObjectLog:
         return None if has_gap else replies
 
     def has_space_for(self, request: Request) -> bool:
-        """Renewals, deletions and elections always fit. Applications cannot crowd out a cluster."""
+        """Whether the store has room for this request.
+
+        Renewals, deletions and the keys in `ALWAYS_ADMITTED` always fit. The cluster's other keys
+        and those of a queue's consumer have a higher limit, so that applications cannot crowd them
+        out.
+        """
         ops = (*request.txn.then, *request.txn.otherwise) if isinstance(request, Commit) else ()
         keys = [
             op.key for op in ops if isinstance(op, Put) and not ALWAYS_ADMITTED.fullmatch(op.key)
@@ -135,11 +145,15 @@ class ObjectLog:
         return not keys or len(self._snapshot) <= limit
 
     def quota(self) -> Quota:
-        """The size is that of the last snapshot, which a running cluster renews within a minute."""
+        """Return the use of the applications' quota.
+
+        The size is that of the last snapshot, which a running cluster renews within a minute.
+        """
         return key_quota(self.kv, len(self._snapshot), APPLICATION_BYTES_MAX)
 
     def extended(self, requests: Sequence[tuple[bytes, Request]]) -> bytes:
         """Return the value to store so that these requests take effect next."""
+        # These are the entries since the last snapshot.
         unsaved = self._entries[len(self._entries) - (self.kv.index - self._snapshot_index) :]
         if _size(unsaved) > SEGMENT_BYTES:
             self._take_snapshot()
@@ -148,6 +162,7 @@ class ObjectLog:
             if isinstance(request, Renew | Expire):
                 entries.append((request_id, encoded(request)))
             else:
+                # The index serves as the sequence number, and also releases all earlier replies.
                 entries.append((request_id, encoded(Write(_SESSION, index, index, request))))
         log = zlib.compress(msgspec.msgpack.encode(entries), 1)
         last_index = self.kv.index + len(requests)

@@ -59,6 +59,7 @@ from primacy.model import Revision
 
 OBJECT_NAME = "primacy-state"
 WITHIN_S = 8.0
+"""How long a call waits for its reply."""
 WATCH_POLL_S = 0.2
 BACKOFF_S = 0.02
 ID_BYTES = 12
@@ -106,6 +107,8 @@ class ObjectStore:
         self._log = ObjectLog(secrets.token_bytes(ID_BYTES))
         self._calls: dict[bytes, _Call] = {}
         self._expiries: dict[Expire, float] = {}
+        """For the last renewal of each lease, the command that ends it and when that may be sent.
+        """
         self._watch_count = 0
         self._wake = asyncio.Event()
         self._refreshed = asyncio.Event()
@@ -188,6 +191,7 @@ class ObjectStore:
                 raise OutcomeUnknown(what, hint=MAY_STILL_APPLY)
             raise Unavailable(what, hint="Check the URL and that the service is running.")
         reply = call.reply.result()
+        # `Renew` has one reply for each lease, and this store renews one at a time.
         reply = reply[0] if isinstance(reply, tuple) else reply
         if isinstance(reply, Failure):
             raise raised_by(reply)
@@ -231,6 +235,10 @@ class ObjectStore:
         return True
 
     def _next_batch(self) -> list[tuple[bytes, Request]]:
+        """Return the expiries that are due and the waiting writes that fit, each with its id.
+
+        An expiry has an empty id, since no call waits for it.
+        """
         now_s = self._clock.now_s()
         due = [expire for expire, at_s in self._expiries.items() if at_s <= now_s]
         batch: list[tuple[bytes, Request]] = [(b"", expire) for expire in due]
@@ -247,6 +255,7 @@ class ObjectStore:
         return batch
 
     def _follow(self, data: bytes | None) -> None:
+        """Apply the stored value, answer the calls whose requests it has, and time new renewals."""
         replies = self._log.follow(data)
         if replies is None:
             self._abandon_sent("the outcome of a write is no longer in the store's log")
@@ -261,10 +270,12 @@ class ObjectStore:
         self._refreshed = asyncio.Event()
 
     def _abandon_sent(self, reason: str) -> None:
+        """Fail with `OutcomeUnknown` the writes that may have reached the service."""
         sent = [key for key, call in self._calls.items() if call.was_sent]
         self._answer({key: OutcomeUnknown(reason, hint=MAY_STILL_APPLY) for key in sent})
 
     def _answer(self, replies: dict[bytes, object]) -> None:
+        """Complete the calls with these ids. A read gets None, and then reads the local copy."""
         for request_id, reply in replies.items():
             if call := self._calls.pop(request_id, None):
                 call.reply.set_result(reply)

@@ -41,6 +41,7 @@ _TEMPORARY = re.compile(
 )
 """Error codes, and the classes that redis-py puts in their place."""
 _REDIS_PY_OWNER = re.compile("[0-9a-f]{32}")
+"""The value that redis-py's own `Lock` stores."""
 
 # KEYS are the lock and its counter. ARGV are the owner, the TTL in milliseconds, and whether a new
 # counter expires. A counter stays for ever if the user may not use the shared key. A client
@@ -53,6 +54,8 @@ _KEEP_COUNTER = f"""if (tonumber(redis.pcall('pttl', KEYS[2])) or 0) > 0 then
     redis.call('set', KEYS[2], redis.call('get', KEYS[2]))
   end
 end """
+# `pcall` returns an error as a table, which is how the script learns that the user may not read the
+# shared key.
 _ACQUIRE = f"""redis.call('set', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 {_IF_OWNER}
 redis.call('pexpire', KEYS[1], ARGV[2])
@@ -177,6 +180,7 @@ class _Locks(LockBackend):
             if keys := [key for key in keys if key != COUNTER_PREFIX]:
                 names = [key.removeprefix(COUNTER_PREFIX) for key in keys]
                 values = await self.call("MGET", *names, *keys)
+                # The first half of `values` has the owners, and the second half the counters.
                 holders += map(_holder, names, values, values[len(names) :])
             if not cursor:
                 return by_name(holders)
@@ -191,6 +195,7 @@ def _holder(name: str, owner: str | None, token: str | None) -> Holder | None:
         return None
     if token is None:  # Without a counter, the key could be any application's data.
         return Holder(name, owner, None) if _REDIS_PY_OWNER.fullmatch(owner) else None
+    # An owner without primacy's suffix is another library's, so the counter is not its token.
     return Holder(name, value_in(owner), None if value_in(owner) == owner else int(token))
 
 

@@ -4,6 +4,8 @@ Nodes and administrators may do everything. A user may use only the key prefixes
 `GRANTS_PREFIX`, and can never write cluster state. Session and lease ids are log indexes and easy
 to guess, so a user must show the ticket that came with an id: otherwise it could end the primary's
 lease, or read the answers cached for another session.
+
+A *ticket* is a signature of the id and the user's name, made with a secret of the members.
 """
 
 from collections.abc import Callable, Iterator
@@ -46,6 +48,7 @@ class Grants(msgspec.Struct, frozen=True):
     write: tuple[str, ...] = ()
 
     def permits(self, key: str, *, is_prefix: bool, is_write: bool) -> bool:
+        """Whether the user may read or write `key`, or with `is_prefix` all keys under it."""
         if not is_write:
             # A client needs the feature level to decide which formats it may write.
             return key.startswith(self.read + self.write) or (key == LEVEL_KEY and not is_prefix)

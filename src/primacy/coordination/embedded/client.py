@@ -99,6 +99,7 @@ class _Session:
 
     @property
     def done_below(self) -> int:
+        """The lowest sequence number that may still be sent. The store can drop earlier replies."""
         return next(iter(self._open), self._last_sequence + 1)
 
 
@@ -310,6 +311,7 @@ class StoreClient:
 
     async def _write(self, body: Body) -> Answer:
         async with self._writes:
+            # If the store has evicted the session, try once more in a new one.
             for _ in range(2):
                 session = self._session or await self._opened()
                 sequence = session.begin()
@@ -324,6 +326,7 @@ class StoreClient:
     async def _write_once(self, session: _Session, sequence: int, body: Body) -> Answer | None:
         """Send one write, with retries. Return None if its session is gone and it had no effect."""
         last: PrimacyError | None = None
+        # This becomes true once an attempt may have been applied without an answer.
         is_lost_on_the_way = False
         async for _ in self._attempts():
             node = self._leader
@@ -380,6 +383,10 @@ class StoreClient:
             yield batches
 
     async def _batches(self, asked: WatchKeys) -> AsyncGenerator[WatchBatch, None]:
+        """Yield a watch's batches, moving to the next member whenever one fails.
+
+        A watch that falls behind on a shared connection continues on a connection of its own.
+        """
         next_revision = asked.from_revision
         delays = self._delays_s()
         node = self._near or self._rng.choice(self._nodes)
@@ -439,6 +446,7 @@ class StoreClient:
     async def _ask_patiently(
         self, node: NodeId, connection: Connection, body: RequestBody
     ) -> Answer:
+        """Wait for a renewal's answer beyond `attempt_s`, while new requests go elsewhere."""
         timer = asyncio.get_running_loop().call_later(self._attempt_s, self._try_next, node)
         try:
             return await connection.ask(body, within_s=self._renewal_s, is_patient=True)
@@ -463,6 +471,7 @@ class StoreClient:
             return connection
 
     def _follow(self, leader: str | None, *, instead_of: NodeId) -> None:
+        """Send further requests to the leader that was named, or else to the next member."""
         if leader is not None and NodeId(leader) in self._addresses:
             self._leader = NodeId(leader)
         else:
@@ -512,6 +521,7 @@ class StoreClient:
 
 
 def _accepted(answer: Answer) -> Answer:
+    """Return the answer, or raise the exception for a `Failure`."""
     if isinstance(answer, Failure):
         raise raised_by(answer)
     return answer

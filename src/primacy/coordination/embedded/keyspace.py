@@ -64,6 +64,7 @@ class KeySpace:
         return self._items.get(key)
 
     def holds(self, compare: Compare) -> bool:
+        """Whether the comparison is true of the current keys."""
         item = self._items.get(compare.key)
         if compare.field is Field.VALUE and item is None:
             return compare.test is Test.NOT_EQUAL
@@ -191,6 +192,7 @@ def matches(batch: WatchBatch, key: str, *, is_prefix: bool) -> WatchBatch | Non
 
 
 def batch_of(revision: Revision, changes: dict[str, KeyValue | None]) -> WatchBatch:
+    """Build a watch's batch from the new state of each changed key, which is None if deleted."""
     return WatchBatch(revision, tuple(map(Change, changes, changes.values())))
 
 

@@ -88,6 +88,7 @@ class Kv:
         self.membership: Membership | None = None
         """The last Raft configuration that was applied, kept for snapshots."""
         self._frozen: tuple[Revision, Iterator[KeyValue | LeaseRecord]] | None = None
+        """The revision and the contents of the last view that `DIGEST_KEY` has asked for."""
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -201,6 +202,7 @@ class Kv:
         return Applied(batch=self._end(lease))
 
     def _end(self, lease: LeaseId) -> WatchBatch | None:
+        """End a lease and delete its keys. Return that change, or None if it had no keys."""
         keys = self.leases.remove(lease)
         if not keys:
             return None
@@ -312,6 +314,7 @@ class Kv:
             self.leases.detach(before.lease, key)
 
     def _advance(self, changes: dict[str, KeyValue | None]) -> WatchBatch:
+        """Count a new revision, and add its changes to the history. None stands for a deletion."""
         self.revision = Revision(self.revision + 1)
         batch = batch_of(self.revision, changes)
         self.history.add(batch)
@@ -322,7 +325,10 @@ class Kv:
         return batch
 
     def take_frozen(self) -> tuple[Revision, Iterator[KeyValue | LeaseRecord]] | None:
-        """Return once the keys and leases as they were when `DIGEST_KEY` was written."""
+        """Hand over the keys and leases as they were when `DIGEST_KEY` was written.
+
+        Return None if there is no such view, or it has been taken already.
+        """
         frozen, self._frozen = self._frozen, None
         return frozen
 

@@ -3,6 +3,9 @@
 A lease may expire one ttl after the leader appended its last applied renewal, or noted a later one
 in memory. An election, restart or snapshot can delay that but never advance it. This module only
 finds expired leases; an `Expire` entry ends them. See docs/contributors/protocols/lease.md.
+
+A renewal *in memory* is confirmed by a round of heartbeats instead of a log entry, as `renewals.py`
+explains.
 """
 
 import heapq
@@ -95,6 +98,7 @@ class LeaseStamps:
         self._ending: dict[LeaseId, LogIndex] = {}
         """Like `_proposed`, but for every expiry of this term that may be in the log."""
         self.noted = NotedRenewals(now_s)
+        """The times of the renewals in memory that this member knows of."""
         self._table = table
         self.installed(now_s, table)
         self.appended(now_s, entries)
@@ -110,7 +114,9 @@ class LeaseStamps:
         """Timestamp new entries, including those that replace an earlier one."""
         for entry in entries:
             self._appended_s[entry.index] = now_s
-            if membership_in(entry.data) is not None:  # Its majorities may have missed renewals.
+            # A majority of the new members may have missed earlier renewals in memory, so assume
+            # that any lease has been renewed until now.
+            if membership_in(entry.data) is not None:
                 self.noted.unknown_until_s = now_s
 
     def applied(self, now_s: float, index: LogIndex, renewed: Sequence[LeaseId]) -> None:
@@ -122,6 +128,7 @@ class LeaseStamps:
         if max(len(self._heap), len(self._ending)) > 2 * len(self._table) + HEAP_SLACK:
             self._rebuild()
         if len(self.noted) > len(self._table) + HEAP_SLACK:
+            # A lease's id is the index of its grant, so a higher one may not be applied yet.
             self.noted.forget(lambda lease: lease <= index and self._table.get(lease) is None)
 
     def lead(self, *, has_renewals_in_memory: bool) -> None:
@@ -133,7 +140,10 @@ class LeaseStamps:
         self.propose_again()
 
     def may_renew_in_memory(self, lease: LeaseId) -> bool:
-        """Whether the lease exists and no expiry is on its way, which only the log can order."""
+        """Whether the lease exists and no expiry of it has been proposed.
+
+        Otherwise the renewal must go through the log, which decides which of the two comes first.
+        """
         record = self._table.get(lease)
         return record is not None and self._ending.get(lease) != record.renewal
 

@@ -21,10 +21,12 @@ class Limits(NamedTuple):
 
 
 FIRST = Limits(VALUE_BYTES_MAX, LEASE_KEYS_MAX)
+"""The limits below `RAISED_AT_LEVEL`: the size of a value, and the keys on one lease."""
 RAISED = Limits(3 << 19, DELETE_KEYS_MAX)
 """What kube-apiserver needs: etcd's 1.5 MiB, and more than 1,000 keys on a lease."""
 RAISED_AT_LEVEL = 4
 RENEWED_IN_MEMORY_AT_LEVEL = 7
+"""From this level on, a Raft leader confirms the renewals of leases without a log entry."""
 
 
 def limits_at(level: KeyValue | None) -> Limits:

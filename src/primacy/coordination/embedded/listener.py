@@ -5,6 +5,10 @@ every `PROGRESS_S` while the member knows a leader. A client that stops reading 
 resumes by revision. Requests of store users are checked by `access`.
 
 Not thread-safe: use it from the member's event loop.
+
+A request has two numbers: the client's `number`, which its response repeats, and the id under which
+the member knows it. Its `cost` is an estimate of its work. Requests with a cost wait in a queue, so
+that applications cannot delay the cluster's own, whose cost is 0.
 """
 
 import asyncio
@@ -61,6 +65,7 @@ is idle, the new one is refused.
 """
 
 REFUSED_S = 2.0
+"""How long a refused client has to send the request whose answer tells it why."""
 
 WATCHES_MAX = 4000
 """The watch limit of one member. A client that is refused tries another member."""
@@ -75,13 +80,18 @@ STALLED_REVISIONS_MAX = 1000
 """How far a watch may fall behind while its client is not reading."""
 
 DISK_WAIT_MAX_S = 1.0
-"""A member applies only what it has synced. If its disk takes longer, its watches move on."""
+"""If the member has waited longer for its disk, its watches are ended.
+
+It applies only what it has synced, so their clients get changes sooner from another member.
+"""
 
 PROGRESS_REVISIONS = 1000
 """A watch gets a progress message after this many revisions without a matching change."""
 
 
 class _Watch:
+    """One watch. `sent_revision` is that of its last message, or 0 before the first."""
+
     __slots__ = ("is_prefix", "key", "next_revision", "number", "sent_revision")
 
     def __init__(self, number: int, asked: WatchKeys) -> None:
@@ -104,6 +114,7 @@ class Connection(asyncio.Protocol):
         self.outstanding_count = 0
         self.is_writable = True
         self.uses_cluster_keys = False
+        """Whether it has sent a request for cluster keys only, and so belongs to the cluster."""
         self.user: UserAccess | None = None
         """None for a client with all rights."""
 
@@ -158,6 +169,7 @@ class Connection(asyncio.Protocol):
             self.cut()
 
     def cut(self) -> None:
+        """Close the connection at once, discarding unsent responses."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -171,6 +183,7 @@ class _Refused(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(REFUSED_S, transport.abort)
 
     def data_received(self, _data: bytes) -> None:
+        # A client numbers its requests from 1, so this answers the first.
         self._transport.write(encode_frame(payload_of(Response(1, self._refusal))))
         self._transport.close()
 
@@ -193,6 +206,12 @@ class StoreListener:
         secret: bytes = b"",
         disk_wait_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        """Create the listener.
+
+        `post` returns False if the member has no room for a request. `secret` signs the tickets by
+        which users prove that a session or lease is theirs. `disk_wait_s` says how long the member
+        has been waiting for its disk.
+        """
         self._disk_wait_s = disk_wait_s
         self.network = network
         self._secret = secret or secrets.token_bytes(32)
@@ -204,6 +223,7 @@ class StoreListener:
         self._connections: dict[Connection, None] = {}
         """Ordered from least to most recently used."""
         self._asked: dict[int, tuple[Connection, int, int]] = {}
+        """The connection, the client's number and the cost of each request that the member has."""
         self._queue: quota.WorkQueue[tuple[Connection, int, RequestBody]] = quota.WorkQueue()
         self._last_id = 0
         self._server: asyncio.Server | None = None
@@ -301,6 +321,7 @@ class StoreListener:
         self._events(Event(name, {"reason": reason}))
 
     def on_request(self, connection: Connection, request: Request) -> None:
+        """Mark the connection as recently used, check a user's rights, and handle the request."""
         if connection in self._connections:
             del self._connections[connection]
             self._connections[connection] = None
@@ -310,7 +331,11 @@ class StoreListener:
             self._dispatch(connection, request)
 
     def _if_current(self, request: Request, refusal: Failure) -> Failure:
-        """A follower may not have applied a new grant yet, so it defers to the leader if it can."""
+        """Return the refusal of a user's request, or else a redirection to the leader.
+
+        A follower may not have applied a new grant yet, so only the leader refuses for good. A
+        request that any member may serve is refused by one that knows a leader.
+        """
         leader = self._member.raft.leader
         match request.body:
             case WatchKeys() | ReadStatus() | Read(is_serializable=True):
@@ -340,12 +365,13 @@ class StoreListener:
 
     def _schedule(self, connection: Connection, number: int, body: RequestBody) -> None:
         """Start the cluster's own requests at once, and queue those of applications."""
-        cost = quota.cost_of(body)
-        if cost is None:  # It names no key, so go by what the connection has done before.
+        cost = quota.cost_of(body)  # It is 0 if all keys are the cluster's.
+        if cost is None:
+            # The request names no key. Only an application's grant or revocation of a lease waits.
             is_exempt = connection.uses_cluster_keys or not isinstance(body, Write)
             cost = 0 if is_exempt else quota.OPERATION_COST
         elif cost == 0 and connection.user is not None:
-            cost = quota.PREFIX_COST
+            cost = quota.PREFIX_COST  # A user waits even to read the cluster's keys.
         elif cost == 0:
             connection.uses_cluster_keys = True
         if cost == 0:
@@ -365,6 +391,7 @@ class StoreListener:
                 self._queue.finish(cost)
 
     def _start(self, connection: Connection, number: int, body: RequestBody, cost: int) -> None:
+        """Pass a request to the member, unless it would exceed the applications' quotas."""
         self._last_id += 1
         self._asked[self._last_id] = (connection, number, cost)
         is_limited = cost and self._member.is_ready_leader
@@ -389,6 +416,7 @@ class StoreListener:
             self._send_progress(connection, watch)
 
     def catch_up(self, connection: Connection) -> None:
+        """Send each of the connection's watches the changes that it has not received yet."""
         for watch in tuple(connection.watches.values()):
             self._catch_up_watch(connection, watch)
 

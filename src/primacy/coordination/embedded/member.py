@@ -98,6 +98,7 @@ class _Slot(msgspec.Struct, frozen=True):
 
     request_ids: tuple[int, ...]
     term: Term = Term(0)
+    """The term in which the entry was appended, or 0 while it is only proposed."""
 
 
 UNKNOWN = Failure(
@@ -142,11 +143,13 @@ class StoreMember:
         self._cluster_id = cluster_id
         unapplied = [entry for entry in restored.entries if entry.index > kv.index]
         self._stamps = LeaseStamps(now_s, kv.leases, unapplied)
+        """When each lease was last renewed, on this member's clock."""
         self._now_s = now_s
         self._applied_term = restored.snapshot.term
         self._ready_term = Term(0)
         self._installing: SnapshotMeta | None = None
         self._held: list[Entry] = []
+        """The committed entries that wait while a snapshot is being installed."""
         self._excluded: Excluded | None = None
 
         self._writes: list[tuple[int, Command]] = []
@@ -154,6 +157,7 @@ class StoreMember:
         self._reads: list[ClientRequest] = []
         self._proposed: dict[int, list[_Slot]] = {}
         self._expiring: set[int] = set()
+        """The ids of the open proposals that end leases."""
         self._waiting: dict[LogIndex, _Slot] = {}
         self._confirming: dict[int, list[ClientRequest]] = {}
         self._confirmed: list[tuple[LogIndex, list[ClientRequest]]] = []
@@ -161,6 +165,7 @@ class StoreMember:
         self._last_id = 0
         self._expire_not_before_s = now_s
         self._grown_entries = self._grown_bytes = 0
+        """How much has been applied since the last snapshot."""
         self._effects: list[MemberEffect] = []
         self.wake_at_s = raft.wake_at_s
 
@@ -253,6 +258,7 @@ class StoreMember:
         return isinstance(self._raft, Raft) and level >= RENEWED_IN_MEMORY_AT_LEVEL
 
     def _finished(self) -> list[MemberEffect]:
+        """End a step: work out when the member must next be woken, and return the effects."""
         effects, self._effects = self._effects, []
         wake_at_s = self._raft.wake_at_s
         if self._writes or self._renewals or self._reads:
@@ -265,6 +271,7 @@ class StoreMember:
     # ---- requests -------------------------------------------------------------------------
 
     def _take(self, request: ClientRequest) -> None:
+        """Answer a request at once if possible, and otherwise queue it for the next `_flush`."""
         self._open_count += 1
         refusal = self._refusal_of(request)
         if refusal is not None:
@@ -359,11 +366,12 @@ class StoreMember:
         self._drive(Propose(tuple(encoded(command) for command in commands), self._last_id))
 
     def _propose_ends(self) -> None:
+        """As the leader, propose to end the leases that have expired."""
         if not self.is_ready_leader or self._now_s < self._expire_not_before_s:
             return
         ended = self._stamps.ended(self._now_s)
         if ended:
-            self._expiring.add(self._last_id + 1)
+            self._expiring.add(self._last_id + 1)  # The id that `_propose` is about to use.
             self._propose(ended, [_Slot(()) for _ in ended])
 
     def _next_id(self) -> int:
@@ -373,6 +381,7 @@ class StoreMember:
     # ---- Raft -----------------------------------------------------------------------------
 
     def _drive(self, event: Event[Message]) -> None:
+        """Pass an event to the consensus member, and handle its effects."""
         led_term = self._raft.term if self._raft.state is State.LEADER else None
         for effect in self._raft.step(self._now_s, event):
             self._on_effect(effect)
@@ -409,7 +418,11 @@ class StoreMember:
                 self._effects.append(self._with_renewals(effect))
 
     def _with_renewals(self, effect: MemberEffect) -> MemberEffect:
-        """A later round of heartbeats also confirms a read, so each names all open renewals."""
+        """Add what is known about renewals in memory to an outgoing heartbeat or vote.
+
+        Every heartbeat names all unconfirmed renewals, because a later round also confirms an
+        earlier one. A vote carries the ages of the noted renewals to the next leader.
+        """
         match effect:
             case Send(to, Heartbeat() as heartbeat) if self._confirming:
                 bodies = (each.body for group in self._confirming.values() for each in group)
@@ -476,6 +489,7 @@ class StoreMember:
         if slot is None:
             return
         match applied.reply:
+            # Another leader's entry has taken this index.
             case _ if slot.term != entry.term:
                 for request_id in slot.request_ids:
                     self._answer(request_id, UNKNOWN)

@@ -22,9 +22,11 @@ T = TypeVar("T")
 
 APPLICATION_SHARE = 0.9
 CONSUMER_SHARE = 0.92
+"""The shares of the store's limits up to which applications, and a queue's consumer, may write."""
 CONSUMER_KEY = re.compile(r"primacy/queues/[^/]+/(leaders|attempts)/")
 """A queue's consumer writes these before it can delete an item, so they get a little more room."""
 RESERVED_WATCHES = 400
+"""How many watches of cluster keys a member serves beyond its limit."""
 
 # Work is measured in bytes written. The constants convert other work to that unit.
 OPERATION_COST = 2 << 10

@@ -47,7 +47,10 @@ async def write_store(
     index: LogIndex,
     revision: Revision,
 ) -> None:
-    """Replace `directory` with a store whose only voter is `node`. The keys must have no leases."""
+    """Replace `directory` with a store whose only voter is `node`. The keys must have no leases.
+
+    The store consists of one snapshot, and continues from `index` and `revision`.
+    """
     shutil.rmtree(directory, ignore_errors=True)
     with MemberStorage.open(directory, cluster=cluster, node=node) as storage:
         pieces = pieces_of(

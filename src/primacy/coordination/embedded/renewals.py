@@ -36,7 +36,10 @@ class NotedRenewals:
         return max(self._noted_s.get(lease, -math.inf), self._overflowed_s)
 
     def note(self, at_s: float, leases: Iterable[int]) -> None:
-        """The leases need not be known here, since this member's log may be behind."""
+        """Record that the leases were renewed at `at_s`.
+
+        They need not be known here, since this member's log may be behind.
+        """
         for lease in map(LeaseId, leases):
             self._noted_s[lease] = max(at_s, self.noted_s(lease))
         if len(self._noted_s) > NOTES_MAX:
@@ -57,5 +60,6 @@ class NotedRenewals:
                 self.note(now_s - age_s, (lease,))
 
     def added_to(self, vote: VoteReply, now_s: float) -> VoteReply:
+        """Return the vote with this member's notes, as ages, since the members' clocks differ."""
         ages_s = tuple((lease, now_s - at_s) for lease, at_s in self._noted_s.items())
         return replace(vote, noted_for_s=now_s - self.unknown_until_s, renewal_ages_s=ages_s)

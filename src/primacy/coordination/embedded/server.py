@@ -227,6 +227,7 @@ class StoreServer:
             self._transport = None
 
     async def _report_lossy_links(self, transport: TcpTransport) -> None:
+        """Tell a leader which of its links lose packets, so that it can hand over to a peer."""
         timing = self._settings.timing
         window = LossWindow(math.ceil(timing.election_timeout_max_s / timing.heartbeat_s))
         while self._member is not None and self._host is not None:
@@ -256,6 +257,7 @@ class StoreServer:
         return Kv.from_restorer(restorer, ttl_min_s=self._settings.ttl_min_s)
 
     def _assembled(self, restored: Restored, kv: Kv) -> StoreMember:
+        """Build the consensus member and the state machine from what was read from the disk."""
         settings = self._settings
         now_s = self._clock.now_s()
         new_raft = partial(Raft, learners=settings.non_voters, limits=Limits(doubts_own_disk=True))

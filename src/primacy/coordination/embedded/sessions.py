@@ -37,6 +37,7 @@ class SessionRecord(msgspec.Struct, frozen=True):
 
     session: SessionId
     floor: int
+    """The client has finished all writes with a lower sequence number."""
     answers: tuple[tuple[int, Outcome], ...]
     is_first: bool
 

@@ -124,6 +124,8 @@ class Restorer:
         self._tail: Tail | None = None
         self._keys = KeySpace()
         self._held: list[KeyValue] = []
+        """The keys that have a lease. They are attached at the end, since the leases follow them.
+        """
         self._leases = LeaseTable()
         self._sessions = Sessions()
 
@@ -146,6 +148,7 @@ class Restorer:
                 self._tail = piece
 
     def _next(self, data: bytes) -> Piece:
+        """Decode a piece, and check that `Head` is the first and that none follows `Tail`."""
         try:
             piece = _DECODER.decode(data)
         except msgspec.DecodeError as error:

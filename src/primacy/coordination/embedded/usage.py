@@ -8,7 +8,7 @@ from primacy.coordination.embedded.keyspace import weight_of
 from primacy.coordination.embedded.kv import Kv
 
 SAMPLED_KEYS = 5000
-"""Reading all keys of a large store would delay the renewal of leases."""
+"""How many keys are examined. Reading all keys of a large store would delay lease renewals."""
 
 _PREFIX_PARTS = {"cluster": 2, "primacy": 3}
 """How many parts of a key name a kind of record or a recipe. Other keys are grouped by one part."""
@@ -17,7 +17,10 @@ _PREFIX_PARTS = {"cluster": 2, "primacy": 3}
 def key_quota(
     kv: Kv, used: int, limit: int, weight: Callable[[KeyValue], int] = weight_of
 ) -> Quota:
-    """Describe a limit to which each key contributes its `weight`."""
+    """Describe the use of a limit, naming the heaviest prefix if it is nearly used up.
+
+    `weight` gives each key's contribution to the limit.
+    """
     if not (quota := Quota(used, limit)).is_nearly_used:
         return quota
     weights: Counter[str] = Counter()
@@ -27,6 +30,7 @@ def key_quota(
 
 
 def _prefix_of(key: str) -> str:
+    """Return the group of a key, such as `primacy/queues/mail/` or `cluster/history/`."""
     if not (folders := key.split("/")[:-1]):
         return key
     return "/".join(folders[: _PREFIX_PARTS.get(folders[0], 1)]) + "/"

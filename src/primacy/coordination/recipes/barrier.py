@@ -42,12 +42,17 @@ class Barrier:
                 await finish(self._delete_unneeded_mark, within_s=RELEASE_WITHIN_S)
 
     async def _delete_unneeded_mark(self) -> None:
+        """Delete the mark if none of the parties that it has released is still there."""
         items = (await read_all(self._store, self._prefix)).items
         mark = next((each for each in items if each.key == self._mark_key), None)
         if mark and not any(each.lease and each.create <= int(mark.value) for each in items):
             await self._store.txn(Txn((unchanged(mark.key, mark.mod),), (Delete(mark.key),)))
 
     async def _wait_for_release(self) -> None:
+        """Create this party's key, and wait until the mark covers it.
+
+        `own.token` is the revision that created the key. Only the parties' keys have a lease.
+        """
         store = self._store
         prefix = self._prefix
         size = b"%d" % self._parties

@@ -26,6 +26,7 @@ SCHEDULE_CHARS_MAX = 1000
 SLEEP_MAX_S = 10.0
 """The wall clock is read at least this often, because it can jump."""
 GAP_MIN_S = 300
+"""The shortest time between two claims that is recorded as a gap."""
 
 _ALIASES = {
     "@hourly": "0 * * * *",
@@ -57,6 +58,7 @@ class Schedule:
             hint = "Use a name such as Europe/Berlin."
             raise Rejected(f"unknown time zone {timezone!r}", hint=hint) from error
         self._text = _ALIASES.get(text.strip(), text.strip())
+        # This raises if the schedule is invalid.
         self.after(0)
 
     def after(self, time_s: float) -> int:
@@ -80,14 +82,20 @@ class Schedule:
         return period_s
 
     def _ticks_near(self, time_s: float) -> Iterator[int]:
+        """Yield the ticks from about `time_s` on.
+
+        A schedule for every hour is computed in the time zone. Any other is computed in times of
+        day, each of which is then placed at its first occurrence.
+        """
         now = datetime.fromtimestamp(time_s, self._zone)
         times_of_day = CronSim(self._text, now.replace(tzinfo=None))
-        minute, hour = self._text.split()[-5:-3]
+        minute, hour = self._text.split()[-5:-3]  # A field for seconds may come first.
         if len(times_of_day.hours) == 24 and "*" in (minute[0], hour[0]):
             return (int(each.timestamp()) for each in CronSim(self._text, now))
         return map(self._first_occurrence_s, times_of_day)
 
     def _first_occurrence_s(self, local: datetime) -> int:
+        """Return when the clocks first show `local`, or the next minute that they do not skip."""
         while True:
             time_s = int(local.replace(tzinfo=self._zone, fold=0).timestamp())
             if datetime.fromtimestamp(time_s, self._zone).replace(tzinfo=None) == local:
@@ -184,7 +192,10 @@ class _Claims:
 
 
 def _parsed(value: bytes) -> tuple[int, str, Gaps]:
-    """A missing key, or one that something else has written, counts as a claim of time 0."""
+    """Return the latest tick, the claim's id and the gaps from a key's value.
+
+    A missing key, or one that something else has written, counts as a claim of time 0.
+    """
     text = value.decode(errors="replace")
     if (match := re.match(r"([0-9]{12}) (\w+)", text)) is None:
         return 0, "", ()

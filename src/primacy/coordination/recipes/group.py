@@ -31,6 +31,7 @@ def assign(members: Collection[str], partitions: int) -> list[str]:
     counts: Counter[str] = Counter()
     owners = []
     for partition in range(partitions):
+        # `spare` members can still get one partition more than `share`.
         free = (each for each in members if counts[each] < share + (spare > 0))
         owner = min(free, key=lambda name: hashlib.sha256(f"{partition}/{name}".encode()).digest())
         counts[owner] += 1
@@ -79,7 +80,10 @@ class Group:
                 raise group.exceptions[0] from None
 
     async def _wait_for_name(self, member: str) -> None:
-        """A killed process's lease on this name ends within one TTL, which a store can delay."""
+        """Wait for a while if the name is taken, since a killed process may still have it.
+
+        That process's lease ends within one TTL, which a store can delay.
+        """
         key = self._members + member
         with suppress(TimeoutError):
             async with asyncio.timeout(2 * self._ttl_s):
@@ -87,6 +91,7 @@ class Group:
                     await next_change(self._store, key, found.revision, is_prefix=False)
 
     async def _run(self, own: HeldKey, partitions: int, worker: Worker) -> None:
+        """Start and stop workers as the members change, giving up the owner keys of moved ones."""
         running: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks, snapshots(self._store, self._members) as states:
             async for items in states:
@@ -136,6 +141,7 @@ async def _cancelled_once(work: Callable[[], Awaitable[None]]) -> None:
 
 
 def _share(items: dict[str, KeyValue], own: HeldKey, partitions: int) -> set[int]:
+    """Return this member's partitions, given the keys of all members."""
     if own.key not in items:
         raise lost(own.key)
     value = items[own.key].value

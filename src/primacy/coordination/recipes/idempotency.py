@@ -39,6 +39,8 @@ under steady use about one record in nine has expired."""
 
 
 class _Record(msgspec.Struct, frozen=True):
+    """The record of one key. `request` is a digest, and `result` is None until the action ends."""
+
     expires_s: float
     request: bytes = b""
     result: bytes | None = None
@@ -62,6 +64,7 @@ class IdempotencyStore:
         self._keep_s = keep_s
         self._ttl_s = ttl_s
         self._time = TimeOfDay(clock.wall_s, clock.now_s)
+        """Bounds on the time of day, which differ for a while after the wall clock has jumped."""
         self._prefix = line_prefix("idempotency", name)
         self._clock = clock
         self._calls_until_purge = 0
@@ -166,6 +169,7 @@ def _comes_from_primacy(error: Exception) -> bool:
 
     An error that only passes through one of primacy's `with` blocks is still the action's own.
     """
+    # The first frame is that of `run`, which has caught the error.
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)][1:]
     for frame in frames:
         is_primacy = frame.f_globals.get("__name__", "").partition(".")[0] == "primacy"

@@ -40,6 +40,7 @@ class _GuardedLease:
 
     @owned_context
     async def taken(self) -> AsyncIterator[None]:
+        """Guard the block of the task that takes the lease."""
         async with self._takers_guard:
             await self._takers_guard.enter_async_context(self.keeper.guarding())
             yield
@@ -48,6 +49,10 @@ class _GuardedLease:
 
     @owned_context
     async def guarding(self) -> AsyncIterator[None]:
+        """Guard a block.
+
+        If it is another task's, the task that took the lease is no longer guarded.
+        """
         if asyncio.current_task() is not self._taker:
             await self._takers_guard.aclose()
         async with self.keeper.guarding():

@@ -28,6 +28,7 @@ CHECKS_PER_TTL = 4
 
 _LABEL = re.compile(r"[a-z0-9][a-z0-9-]{0,61}")
 _HOST = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
+"""A host name of up to 253 characters, whose labels have up to 63, such as `db1.example.com`."""
 
 
 class Instance(msgspec.Struct, frozen=True, order=True):

@@ -36,6 +36,7 @@ RECORD_TTL_S = 1
 RECORDS_MAX = 128
 """A larger service is answered with a random sample."""
 UDP_BYTES_MAX = 1232
+"""The largest UDP answer that is not fragmented on any IPv6 link."""
 DOMAIN_BYTES_MAX = 128
 TCP_IDLE_S = 10.0
 RESOLVE_EVERY_S = 30.0
@@ -56,12 +57,15 @@ class Zone:
             raise invalid from error
         if not 1 < len(str(self._origin)) <= DOMAIN_BYTES_MAX:
             raise invalid
+        # The name server, mailbox, serial number, refresh, retry and expiry times, and the TTL of a
+        # negative answer.
         self._soa = f"{self._origin} {self._origin} 1 60 60 60 {RECORD_TTL_S}"
         self._records: Records = {}
 
     def load(self, instances: Iterable[Instance], addresses: dict[str, set[str]]) -> None:
         """Replace all records. `addresses` has the IP addresses of host names."""
         records: Records = defaultdict(set, {self._origin: {("SOA", self._soa)}})
+        # These names have no records, but must exist because names below them do.
         records |= {self._name("_tcp"): set(), self._name("_ip"): set()}
         for each in instances:
             if packed := packed_ip(each.host):
@@ -71,7 +75,7 @@ class Zone:
                 target = name.from_text(each.host)
                 ips = addresses.get(each.host, set())
             hosts = {("AAAA" if ":" in ip else "A", ip) for ip in ips}
-            srv = ("SRV", f"0 1 {each.port} {target}")
+            srv = ("SRV", f"0 1 {each.port} {target}")  # Priority 0 and weight 1.
             if packed:
                 records[target] = hosts
             records[self._name(each.service)] |= {srv, *hosts}
@@ -84,12 +88,14 @@ class Zone:
             query = message.from_wire(wire)
             response = message.make_response(query, our_payload=UDP_BYTES_MAX, pad=0)
             response.set_rcode(self._fill(query, response))
+            # Every client accepts 512 bytes over UDP, and 65,535 over TCP.
             size = min(max(query.payload, 512), UDP_BYTES_MAX) if is_udp else 65535
             return response.to_wire(max_size=size, prefer_truncation=True)
         except (DNSException, ValueError):
             return None
 
     def _fill(self, query: message.Message, response: message.Message) -> rcode.Rcode:
+        """Add the records to `response`, and return its result code."""
         if query.opcode() != opcode.QUERY or len(query.question) != 1:
             return rcode.NOTIMP
         if query.edns > 0:
@@ -155,6 +161,7 @@ class DnsServer(asyncio.DatagramProtocol):
         with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
             while True:
                 async with asyncio.timeout(TCP_IDLE_S):
+                    # Over TCP, each message follows its length in two bytes.
                     query = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
                     if (response := self._zone.answer(query, is_udp=False)) is None:
                         return
@@ -170,6 +177,7 @@ class DnsServer(asyncio.DatagramProtocol):
         return decode_instances((p + k, value) for p, cache in caches for k, value in cache.items())
 
     async def _reload(self, *, resolve_all: bool = False) -> None:
+        """Look up the new host names, or with `resolve_all` all of them, and rebuild the zone."""
         hosts = {each.host for each in self._instances() if not packed_ip(each.host)}
         due = hosts if resolve_all else hosts - self._addresses.keys()
         self._addresses = {host: self._addresses.get(host, set()) for host in hosts}

@@ -49,7 +49,11 @@ async def in_turn(
     rule: Rule = _is_alone,
     stays_with_task: Callable[[], bool] = lambda: True,
 ) -> AsyncIterator[HeldKey]:
-    """Queue under `prefix` until `rule` admits this contender."""
+    """Queue under `prefix` until `rule` admits this contender, and hold its key during the block.
+
+    `stays_with_task` says whether only the entering task can leave the block. If so, that task gets
+    `AlreadyHeld` when it would wait for itself.
+    """
     async with ephemeral_key(store, prefix + uuid.uuid4().hex, value, ttl_s=ttl_s) as held:
         has_successor = await _Place(held, prefix, value, rule).wait()
         _OWNERS[held.key] = asyncio.current_task(), stays_with_task
@@ -77,7 +81,11 @@ class _Place:
         self._rule = rule
 
     async def wait(self) -> bool:
-        """Return when the contender may enter, with whether a later one has arrived."""
+        """Return when the contender may enter, with whether a later one has arrived.
+
+        The first loop runs while the predecessor is itself waiting, and watches only its key. The
+        second runs once this contender is the first waiter, and watches the whole queue.
+        """
         store = self._held.store
         while True:
             line = await retried(lambda: read_snapshot(store, self._prefix))
@@ -168,7 +176,11 @@ class Semaphore:
 
 
 class _Slot(AbstractAsyncContextManager[HeldKey]):
-    """Notes how it is entered, because a task may wait for slots that it has handed to others."""
+    """A semaphore's slot, which notes whether it is entered by an `async with` statement.
+
+    Such a slot is released by the same task, which must therefore not wait for it. One that is
+    entered in another way may have been handed to another task.
+    """
 
     def __init__(
         self, make: Callable[[Callable[[], bool]], AbstractAsyncContextManager[HeldKey]]
@@ -192,7 +204,7 @@ class _Slot(AbstractAsyncContextManager[HeldKey]):
 
 
 def _is_block(code: CodeType, offset: int) -> bool:
-    """Whether this is the head of an `async with` in a coroutine, which its own task must leave."""
+    """Whether the instruction at `offset` is the head of an `async with` in a coroutine."""
     awaits = [
         each.arg
         for each in dis.get_instructions(code)

@@ -65,6 +65,7 @@ class QueueLeader:
         await self._held.write(Delete(self._items + item.id), Delete(self._attempts + item.id))
 
     async def _refill(self) -> None:
+        """Add the items created since the last read. If there are none, wait for a change."""
         found = await retried(lambda: read_all(self._store, self._items))
         new = (each for each in found.items if self._read_revision < each.create <= found.revision)
         self._ready.extend(sorted(new, key=lambda each: each.create))
