@@ -1,4 +1,7 @@
-"""The situations that a large batch of seeds should reach, so that every check is exercised."""
+"""The situations that a large batch of seeds should reach, so that every check is exercised.
+
+Each name is a counter that the simulator raises with `trace.sometimes(name)`.
+"""
 
 from primacy.sim.parameters import EngineName
 

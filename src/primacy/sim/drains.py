@@ -21,6 +21,10 @@ LATE_SHARE = 0.15
 
 
 async def report_drains(world: World, setup: Setup, store: Store, clock: Clock) -> None:
+    """Answer each switchover request for the data nodes' routers, some late and some never.
+
+    A report consists of the request's revision, written under the node's name.
+    """
     rng: random.Random = world.stream("drains")
     reported = 0
     while True:

@@ -32,6 +32,7 @@ class LivenessCheck:
         self._policy = policy
         self._invariants = invariants
         self._spoiled = spoiled
+        """The voters that have lost their store disk."""
         self._end: tuple[NodeId, int] | None = None
         """The primary and its log's end at the last check, which the replicas must reach."""
 
@@ -107,6 +108,7 @@ class LivenessCheck:
         if record is None:
             return "there is no primary record"
         primary = self._nodes[record.node].engine
+        # The primary keeps writing, so the replicas are compared with its log at the last check.
         asked, self._end = self._end, (record.node, primary.files.synced)
         if asked is None or asked[0] != record.node:
             return "the primary has just been found"

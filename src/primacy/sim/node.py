@@ -47,6 +47,7 @@ class Parts:
 
     @property
     def member(self) -> StoreParts:
+        """The store's parts, with the behaviours of Raft that this feature level enables."""
         limits = replace(
             self.store.limits,
             doubts_own_disk=self.level >= Level.V5,
@@ -201,6 +202,7 @@ class Node:
         self._network.forget_flows(self.name, STORE_FLOWS)
 
     def abandon(self) -> None:
+        """Close the tasks of all the host's event loops, at the end of a run."""
         for loop in self._loops:
             loop.abandon()
 
@@ -216,6 +218,7 @@ class Node:
         loop.run_inside(self._assemble)
 
     def _assemble(self) -> None:
+        """Build the real agent with a simulated store client, and start it on the newest loop."""
         world, process = self._world, self.agent_process
         loop = self._loops[-1]
         clock = SimClock(world, process)

@@ -32,11 +32,15 @@ class Verdict:
     at_s: float
     """The simulated time at which the run ended."""
     digest: int
+    """A hash of all events, which is the same in every run of the seed."""
     events_count: int
     commits_count: int
     checked_count: int
+    """The number of the store's responses that were checked."""
     lost_count: int
+    """The number of acknowledged writes that were lost while the policy allowed it."""
     counters: Counter[str]
+    """How often each situation of interest was reached."""
     choices: Choices
     """The run's random choices, with which it can be replayed exactly."""
 

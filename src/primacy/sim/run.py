@@ -169,6 +169,7 @@ class Run:
         self._add_contest()
 
     def _observe(self, data: list[Node]) -> None:
+        """Give the checks access to the data nodes' servers and guards."""
         self.invariants.ledger.engines = {node.name: node.engine for node in data}
         self.invariants.ledger.ack_on = self.setup.ack_on
         self.invariants.guards = {node.name: node.guard for node in data}
@@ -226,6 +227,7 @@ class Run:
         ]
 
     def _add_contest(self) -> None:
+        """Add the store clients whose overlapping requests are checked for linearizability."""
         setup, world = self.setup, self.world
         self._contest = Contest(
             world,
@@ -388,6 +390,7 @@ class Run:
         self._loop.run_inside(ask)
 
     def _write(self, op: Op) -> None:
+        """Queue an operator's write to the store. The first one starts the task that sends them."""
         if self._operator is None:
             self._operator = asyncio.Queue()
             requests = self._operator
@@ -395,6 +398,7 @@ class Run:
         self._loop.run_inside(partial(self._operator.put_nowait, op))
 
     def _spawn(self, client: Client) -> None:
+        """Run a coroutine on the clients' host, with a store client of its own."""
         store = self._new_store(NodeId(CLIENT_HOST), self.client)
         self._loop.run_inside(
             lambda: self._loop.create_task(

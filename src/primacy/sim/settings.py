@@ -184,7 +184,10 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
 
 
 def _of_damage(seed: int, engine: EngineName) -> Setup:
-    """Use the default policy, and lose no messages, because the other nodes must count as up."""
+    """Derive the setup of a seed that damages disks: three data nodes and the default policy.
+
+    No messages are lost, because the other nodes must count as up.
+    """
     setup = _mixed(seed)
     rng = random.Random(f"{seed}/damage")
     nodes = setup.nodes[:3]
@@ -205,7 +208,10 @@ def _of_damage(seed: int, engine: EngineName) -> Setup:
 
 
 def _of_partial_failures(seed: int, engine: EngineName) -> Setup:
-    """Use the default lease. In odd seeds, the planner takes positions for PostgreSQL's bytes."""
+    """Derive the setup of a seed with partial failures, stalls or forks, and the default lease.
+
+    In odd seeds, the planner treats positions as bytes, as it does for PostgreSQL.
+    """
     setup = _of_damage(seed, engine)
     policy = Policy(data_nodes=setup.nodes, position_unit="bytes" if seed % 2 else "transactions")
     timing = Timing.for_lease(policy.lease_ttl_s)
@@ -227,7 +233,10 @@ def _with_operations(setup: Setup, engine: EngineName) -> Setup:
 
 
 def _with_upgrades(setup: Setup) -> Setup:
-    """A rolling upgrade needs a spare replica, and another node that can be primary."""
+    """Make a third of the faults upgrades.
+
+    They are rolling only if there is a spare replica and every node can be primary.
+    """
     policy = setup.policy
     is_spare = len(policy.ack_nodes) > policy.acks + 1 and not policy.never_promote
     kind = "rolling-upgrade" if setup.seed in ROLLING_SEEDS and is_spare else "convert"
@@ -265,6 +274,7 @@ def _with_sites(setup: Setup) -> Setup:
     policy = replace(
         setup.policy,
         acks=min(setup.policy.acks, 2),
+        # Each letter is the location of one node.
         ack_sites=dict(zip(nodes, rng.choice(["xxyyz", "xxyzz", "xxyyy"]), strict=True)),
         passive=reserved,
         never_promote=reserved,
@@ -307,6 +317,7 @@ def _drawn(seed: int) -> Setup:
 
 
 def _of_late_knowledge(setup: Setup) -> Setup:
+    """Specialize a seed to one of `LATE_MOMENTS`, with slow changes of upstream."""
     follow_s = random.Random(f"{setup.seed}/follow").uniform(*FOLLOW_S)
     setup = _of_one_moment(setup, LATE_MOMENTS, every=LATE_EVERY)
     return replace(
@@ -315,6 +326,7 @@ def _of_late_knowledge(setup: Setup) -> Setup:
 
 
 def _of_one_moment(setup: Setup, moments: Kinds, *, every: int = SPECIAL_EVERY) -> Setup:
+    """Keep a single kind of fault, with its policy. Successive such seeds take them in turn."""
     name, policy = moments[setup.seed // every % len(moments)]
     return replace(
         setup,

@@ -293,6 +293,7 @@ def without_nodes(choices: Choices, gone: Sequence[str]) -> Choices:
         choices,
         nodes=tuple(node for node in choices.nodes if node not in gone),
         strikes=tuple(each for each in choices.strikes if each.node not in gone),
+        # A client that belongs to a node ends with its name, as in `direct-a`.
         clients=tuple(each for each in choices.clients if each.name.split("-")[-1] not in gone),
     )
 

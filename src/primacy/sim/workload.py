@@ -66,6 +66,7 @@ class RouterModel:
     def _on_reply(
         self, record: Record | None, epoch: Epoch, client: Process, answer: Callable[[bool], None]
     ) -> None:
+        """Pass a commit on to the client, unless the deadline page no longer allows its epoch."""
         if record is None or not self._passes(epoch):
             return
         self._witness.on_passed(self.node, epoch)
@@ -113,6 +114,7 @@ class Writer:
         self._rng: random.Random = world.stream(f"load/{name}")
         self._place = 0
         self._waiting = 0
+        """The id of the write that awaits its answer, or 0."""
 
     def start_s(self) -> float:
         """Draw a random start time."""
@@ -173,6 +175,7 @@ class DirectWriter:
         self._every_s = every_s
         self._rng: random.Random = world.stream(f"load/{name}")
         self._waiting = 0
+        """The id of the write that awaits its answer, or 0."""
 
     def start_s(self) -> float:
         """Draw a random start time."""
@@ -203,7 +206,10 @@ AGAIN_S = 0.2
 
 
 async def write_once(store: SimStore, clock: SimClock, name: str, every_s: float) -> None:
-    """Keep writing numbered keys to the store, sending each only once."""
+    """Keep writing numbered keys to the store, sending each only once, and read some back.
+
+    The checks fail if one of these keys gets a second version.
+    """
     number = 0
     while True:
         number += 1

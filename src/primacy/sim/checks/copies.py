@@ -1,4 +1,9 @@
-"""Checks `intact-copy-survives`: no intact copy is replaced by a damaged or older one."""
+"""Checks `intact-copy-survives`: no intact copy is replaced by a damaged or older one.
+
+A *mark* is the cluster's record that a copy is wrong or disputed. `Files` is the modelled disk,
+which knows the truth: `has_bad_page` is damage that a node's own check finds, and `flip` a wrong
+value that only a comparison reveals.
+"""
 
 from collections.abc import Callable
 
@@ -11,14 +16,14 @@ NAME = "intact-copy-survives"
 
 
 class Copies:
-    """Judges by the disks. The marks in the store only say what the cluster could have known."""
+    """Compares the cluster's marks and clones with the true state of the modelled disks."""
 
     def __init__(self, fail: Callable[[str, str], None]) -> None:
         self._fail = fail
         self._marked: set[Member] = set()
 
     def marked(self, record: SuspectRecord, files: Files) -> None:
-        """Check that no intact copy is called wrong."""
+        """Note a new mark, and check that it does not call an intact copy wrong."""
         self._marked.add(Member(record.node, record.incarnation))
         is_intact = not files.is_damaged and not files.is_older
         if record.is_wrong and is_intact and files.incarnation == record.incarnation:
@@ -34,6 +39,7 @@ class Copies:
             return
         incarnation = donor.files.incarnation
         is_known = incarnation is not None and Member(donor.node, incarnation) in self._marked
+        # `mismatch` means that a log record has already shown the two copies to differ.
         if copy.has_bad_page or is_known or old.mismatch:
             self._fail(NAME, f"{node} replaces its intact data by the damaged data of {donor.node}")
         else:

@@ -36,7 +36,7 @@ class StoreHistory:
         return self._latest_seen
 
     def read(self, asked: Revision, key: str, result: RangeResult) -> None:
-        """Check the response to a linearizable read."""
+        """Check the response to a linearizable read. `asked` is what `begin` returned for it."""
         self._follows(asked, result.revision)
         for item in result.items:
             held = self._value_at(item.key, result.revision)
@@ -54,6 +54,7 @@ class StoreHistory:
         self._follows(asked, revision)
 
     def _follows(self, asked: Revision, revision: Revision) -> None:
+        """Check that a revision exists and is no older than any seen before the request."""
         self.checked_count += 1
         if revision < asked:
             raise InvariantBroken(

@@ -128,6 +128,7 @@ class Invariants:
     def on_raft(
         self, raft: Consensus, event: Event[Any], effects: Sequence[Effect[Any]], was: State
     ) -> None:
+        """Check one step of a consensus member, whose role before the step is `was`."""
         try:
             self._history.observe(raft, effects, event)
         except InvariantBroken as broken:
@@ -218,12 +219,15 @@ class Invariants:
     # ---- the primary
 
     def _on_switch(self, first_epoch: Epoch, batch: WatchBatch) -> None:
+        """Tell the ledger that a restore or an upgrade has begun a new history at `first_epoch`."""
         written = (each.after for each in batch.changes if each.key == UPGRADE_KEY)
         records = [decoded(UpgradeRecord, each.value) for each in written if each is not None]
+        # After an upgrade, unlike a restore, the new history must have all the old writes.
         is_continued = any(each.bridged_epochs(first_epoch) for each in records)
         self.ledger.switched(first_epoch, is_continued=is_continued)
 
     def _on_primary(self, change: Change) -> None:
+        """Check a change of the primary record: one primary per epoch, and the old one fenced."""
         old = self.primary
         new = decoded(PrimaryRecord, change.after.value) if change.after is not None else None
         self.primary = new
@@ -277,6 +281,7 @@ class Invariants:
             )
 
     def _on_durability(self, record: DurabilityRecord) -> None:
+        """Check a new durability record. One with `heirs` was written by a claim."""
         if record.heirs:
             self._on_heir(record)
             return

@@ -6,6 +6,9 @@ acknowledgement against the seal in the store and on the replica's disk.
 The modelled servers report their steps to the `on_...` methods, and `invariants.py` passes on the
 store's records. Each write has a unique `uid`. The central check has two halves: `on_commit` adds a
 write to `acknowledged`, and `on_epoch` requires each new primary's log to have all of those.
+
+In a modelled server, `epoch` is 0 unless it is the primary. Its `files.log` is numbered from 1, so
+record n is `log[n - 1]`, and the first `files.synced` records are durable.
 """
 
 from collections.abc import Callable
@@ -70,7 +73,11 @@ class Ledger:
         self.restores.check_current(self.engines[node].files, epoch, f"{node} was elected")
 
     def switched(self, first_epoch: Epoch, *, is_continued: bool = False) -> None:
-        """A restore in place gives up every earlier write, which must be archived by now."""
+        """Note that a restore or an upgrade has begun a new history, and forget the old writes.
+
+        `Restores` checks that they are archived, or with `is_continued` that the new history has
+        them.
+        """
         kept = () if self._is_loss_in_force else self.acknowledged.values()
         self.restores.switched(first_epoch, kept, is_continued=is_continued)
         self.acknowledged.clear()
@@ -90,6 +97,7 @@ class Ledger:
             )
 
     def recorded(self, record: DurabilityRecord) -> None:
+        """Note a new durability record, and check that it names all who already acknowledge."""
         before = self.durability.get(record.epoch)
         self.durability[record.epoch] = record
         trace = self._world.trace
@@ -153,6 +161,7 @@ class Ledger:
         if not self.durability:
             return True
         record = self.durability[max(self.durability)]
+        # After a restore in place, some other node that can be promoted needs the new history.
         first = self.restores.first_epoch
         if first and not any(
             min(each.files.history, each.files.sealed_epoch) >= first
@@ -183,6 +192,7 @@ class Ledger:
         return record.is_lossy or len(record.members) == len(others)
 
     def _is_on_disk(self, node: NodeId, incarnation: Incarnation, record: Record) -> bool:
+        """Whether a copy has the record durably, and also applied if `ack_on` requires that."""
         files: Files = self.engines[node].files
         log, end = files.log, files.synced
         if files.incarnation != incarnation:
@@ -241,6 +251,7 @@ class Ledger:
         self._moments.has_come(Trigger.COUNTED, node)
 
     def on_welcomed(self, source: ObservedServer, engine: ObservedServer) -> None:
+        """Note that `source` has compared its log with that of `engine`, and accepted it."""
         self._welcomed[engine.node] = _history_of(source), engine.starts
 
     def on_reported(self, source: ObservedServer, node: NodeId, epoch: Epoch) -> None:

@@ -123,6 +123,8 @@ class Search(Generic[State, Request, Answer]):
         )
         count = len(events)
         self._end = count + 1
+        # These four lists are indexed by entry. `_place` is the index of the entry's operation in
+        # `answered`, and `_call` and `_return` lead from that index back to the entries.
         self._next = list(range(1, count + 3))
         self._previous = list(range(-1, count + 1))
         self._place = [-1] * (count + 2)
@@ -153,6 +155,8 @@ class Search(Generic[State, Request, Answer]):
         For each operation in the current order, `trail` holds its remaining alternatives and the
         masks from before it.
         """
+        # `done` and `used` are bit masks of the answered and the open operations that are placed.
+        # `seen` has the values of `used` with which each point has been reached.
         seen: dict[tuple[int, State], list[int]] = {}
         count = len(self._answered)
         for state, used in starts:
@@ -168,6 +172,7 @@ class Search(Generic[State, Request, Answer]):
                     now_done = done if is_open else done | 1 << place
                     now_used = used | 1 << (place - count) if is_open else used
                     ways = seen.setdefault((now_done, state), [])
+                    # This point was reached before with a subset of these open operations.
                     if any(each & now_used == each for each in ways):
                         continue
                     ways.append(now_used)
@@ -203,6 +208,7 @@ class Search(Generic[State, Request, Answer]):
         model = self._model
         answered = self._answered
         kinds = self._kinds
+        # Of each kind of operation that may come next, take the one that was answered first.
         soonest: dict[int, int] = {}
         while not self._is_answer[entry]:
             place = self._place[entry]
@@ -211,6 +217,7 @@ class Search(Generic[State, Request, Answer]):
             if answered[place].answered_s <= answered[other].answered_s:
                 soonest[kind] = place
             entry = self._next[entry]
+        # The earliest remaining response. Nothing that was called after it can come next.
         blocking = self._place[entry]
         last = answered[blocking]
         choices: list[tuple[int, State]] = []
@@ -233,6 +240,7 @@ class Search(Generic[State, Request, Answer]):
         choices = []
         for number, operation in enumerate(self._opens):
             twin = self._twins[number]
+            # Of equal open operations, only the first unused one is tried.
             is_next = not used >> number & 1 and (twin is None or used >> twin & 1)
             if not is_next or operation.called_s > blocking.answered_s:
                 continue
@@ -257,6 +265,7 @@ class Search(Generic[State, Request, Answer]):
     # ---- the linked list
 
     def _lift(self, place: int) -> None:
+        """Take an operation's call and response out of the list, because it has been placed."""
         for entry in (self._call[place], self._return[place]):
             before = self._previous[entry]
             after = self._next[entry]
@@ -309,6 +318,7 @@ def components(
 
     An operation on several keys puts them in one part. Operations without keys are dropped.
     """
+    # A union-find structure over the keys.
     root: dict[str, str] = {}
 
     def root_of(key: str) -> str:

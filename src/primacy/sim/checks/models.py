@@ -92,6 +92,7 @@ class LockState(msgspec.Struct, frozen=True):
     token: int = 0
     """The last holder's token, or a lower bound for it if the response was lost."""
     is_known: bool = True
+    """False if the last token went to a request whose response was lost."""
 
 
 class Lock(Model[LockState, LockRequest, int]):

@@ -2,6 +2,9 @@
 
 Each modelled disk names the history of its data, and clones inherit the name. The nodes cannot
 read it.
+
+A history is named by its first epoch, and a write by its `uid`. An upgrade also begins a new
+history, but its data *inherits* the writes of the old one, so they need not be archived.
 """
 
 from collections.abc import Callable, Iterable
@@ -25,14 +28,20 @@ class Restores:
     def switched(
         self, first_epoch: Epoch, acknowledged: Iterable[Record], *, is_continued: bool = False
     ) -> None:
-        """`is_continued` means that the new history claims to have the old one's writes."""
+        """Note the start of a new history, and check that the old one's writes are accounted for.
+
+        `is_continued` means that the new history claims to have them, as after an upgrade.
+        """
         self.first_epoch = first_epoch
         self._is_continued = is_continued
         for record in acknowledged:
             self._check_archived(record)
 
     def is_discarded_commit(self, record: Record) -> bool:
-        """A deposed primary may still report a commit, but only of a write that is archived."""
+        """Return whether a commit belongs to an earlier history, and if so check it.
+
+        A deposed primary may still report one, but only of a write that is archived or inherited.
+        """
         if record.epoch >= self.first_epoch:
             return False
         self._check_archived(record)
@@ -49,6 +58,7 @@ class Restores:
             self._fail("no-acknowledged-write-lost", f"{what} without write {min(missing)}")
 
     def _check_archived(self, record: Record) -> None:
+        """Require the write to be in the archive, or after an upgrade expect it in the new data."""
         if self._is_continued:
             self._inherited.add(record.uid)
         elif record.uid not in self._archived:

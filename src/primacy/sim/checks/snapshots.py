@@ -20,7 +20,7 @@ COMPARED_MAX = 50
 
 
 class SeenKv(Kv):
-    """A `Kv` that records the entries applied since its last snapshot."""
+    """The store's state machine with checks added. Each override calls the real method."""
 
     on_written: Callable[[Write, LogIndex], None] | None = None
     """Called for each write that changed the store."""
@@ -43,6 +43,7 @@ class SeenKv(Kv):
         return applied
 
     def _expire(self, lease: LeaseId, renewal: LogIndex) -> Applied:
+        """Report a lease to `on_expired` if this command really ends it."""
         record = self.leases.get(lease)
         applied = super()._expire(lease, renewal)
         if record is not None and self.leases.get(lease) is None and self.on_expired is not None:
@@ -50,6 +51,7 @@ class SeenKv(Kv):
         return applied
 
     def _end(self, lease: LeaseId) -> WatchBatch | None:
+        """Check that the end of a lease deletes exactly the keys that are bound to it."""
         bound = {each.key for each in self._keys.frozen() if each.lease == lease}
         batch = super()._end(lease)
         gone = set() if batch is None else {change.key for change in batch.changes}

@@ -102,6 +102,7 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
         return not any(isinstance(op, Put | Delete) for op in ops)
 
     def is_hopeless(self, state: StoreState, request: StoreRequest, answer: StoreAnswer) -> bool:
+        """Whether the answer is older than the state, or shows a value that is gone for good."""
         del request
         if answer.revision < state.floor:
             return True
@@ -144,6 +145,7 @@ def _answered(state: StoreState, ops: Sequence[Op], answer: TxnResult) -> Sequen
     items = dict(state.items)
     revision = answer.revision
     is_changing = _changes(items, ops)
+    # A transaction that changes something takes a new revision.
     if revision < state.floor + is_changing or len(answer.results) != len(ops):
         return ()
     is_changed = False
@@ -161,6 +163,7 @@ def _answered(state: StoreState, ops: Sequence[Op], answer: TxnResult) -> Sequen
                 is_changed = is_changed or bool(gone)
             case Range(), RangeResult():
                 seen = _read(items, op, result)
+                # A read before the transaction's first change shows the previous revision.
                 is_before = is_changing and not is_changed
                 if seen is None or result.revision != revision - is_before:
                     return ()
@@ -235,6 +238,7 @@ def _one_holds(held: Held | None, compare: Compare) -> bool | None:
     number = _number(held, compare.field)
     if number >= 0:
         return _test(number, compare.test, operand)
+    # The revision is unknown but at least `-number`, which can still decide the comparison.
     if operand < -number and compare.test in (Test.EQUAL, Test.LESS):
         return False
     return None
@@ -305,6 +309,7 @@ def _reconciled(held: Held, item: KeyValue) -> Held | None:
 
 
 def _fits(known: int, shown_revision: int) -> bool:
+    """Whether a response's revision agrees with a known one, or with a negated lower bound."""
     return known == shown_revision if known >= 0 else shown_revision >= -known
 
 

@@ -6,6 +6,8 @@ state that earlier windows may have left. The result equals one check of the who
 
 Unlike `history`, this check uses only what clients saw. It therefore also finds a refused write
 that took effect, and a write that took effect twice.
+
+An operation is *open* if its response was lost, so that it may take effect at any later time.
 """
 
 from collections.abc import Callable, Iterable
@@ -124,6 +126,7 @@ class Histories:
     def _ends(
         self, group: Group, window: Iterable[StoreOperation], opens: Iterable[StoreOperation]
     ) -> set[Config[StoreState]]:
+        """Return the states in which the window can end, or none if it is not linearizable."""
         ordered = sorted(window, key=lambda each: each.called_s)
         return Search(self._model, ordered, list(opens)).ends(group.configs)
 
@@ -150,6 +153,7 @@ class Histories:
         """Explain a window that cannot be linearized, for the failure's message."""
         smallest, spared = self._smallest(group)
         states = sorted({str(state) for state, _ in group.configs})
+        # Show only the open writes that have not taken effect in every possible state.
         used = [used for _, used in group.configs]
         opens = [
             each

@@ -128,6 +128,7 @@ class Luck:
         self._happened: dict[str, list[int]] = {}
 
     def strikes(self, kind: str, rng: random.Random, rate: float) -> bool:
+        """Return whether a mishap of this kind occurs now. `rate` is its probability."""
         number = self._asked[kind] = self._asked.get(kind, 0) + 1
         is_drawn = rng.random() < rate
         is_so = is_drawn if self._replayed is None else number in self._replayed.get(kind, ())
@@ -184,7 +185,10 @@ class Chooser:
     def next_strike(
         self, now_s: float, every_s: float, fault_of: Callable[[random.Random], str]
     ) -> Striking | None:
-        """Return the next fault, or None when a replay has no more."""
+        """Return the next fault, or None when a replay has no more.
+
+        `every_s` is the mean interval between faults, and `fault_of` draws a fault's name.
+        """
         place = len(self._strikes)
         if self.replayed is None:
             lot = self._lot(place)

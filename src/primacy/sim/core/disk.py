@@ -74,6 +74,7 @@ class Disk:
         self.is_full = False
 
     def _keep_some(self, unsynced: list[Write]) -> None:
+        """Make a random prefix of the writes durable, without notifying their writers."""
         if not unsynced:
             return
         kept = self._rng.randrange(len(unsynced) + 1)
@@ -83,6 +84,7 @@ class Disk:
             self._world.trace.sometimes("crash lost unsynced data")
 
     def _sync(self) -> None:
+        """Begin an fsync of all waiting writes, which ends in `_synced` after a random time."""
         self._syncing, self._waiting = self._waiting, []
         delay_s = self._rates.fsync_s * (0.5 + self._rng.expovariate(1.0)) * self.slowness
         stall = self._rates.stall
@@ -91,6 +93,7 @@ class Disk:
         self._world.after(delay_s, self._owner, self._synced)
 
     def _synced(self) -> None:
+        """End the fsync, fail it, or try again later if the disk is frozen or waits for space."""
         if self.frozen_at_s is not None or (self.is_full and self.waits_for_space):
             self._world.after(FULL_RETRY_S, self._owner, self._synced)
             return
@@ -101,6 +104,7 @@ class Disk:
         self._report_done(self._committed())
 
     def _committed(self) -> list[Write]:
+        """Make the synced writes durable, begin the next fsync, and return those writes."""
         done, self._syncing = self._syncing, []
         for write in done:
             write.commit()

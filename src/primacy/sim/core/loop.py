@@ -53,6 +53,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._world = world
         self._process = process
         self._generation = process.generation
+        """The instance of the process to which this loop belongs. A kill or a start changes it."""
         self._numbers = 0
         self.tasks: list[asyncio.Task[Any]] = []  # Any: the result types differ.
         """Keeps a dead process's tasks from being collected, which would run `finally` blocks."""
@@ -107,12 +108,14 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Task[T]:
         self._numbers += 1
         task = SimTask(coro, number=self._numbers, loop=self, name=name or "task", context=context)
+        # Drop the finished tasks now and then, so that the list stays short.
         if len(self.tasks) > 64:
             self.tasks = [each for each in self.tasks if not each.done()]
         self.tasks.append(task)
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:  # Any: asyncio's own type.
+        """Raise a callback's error, which fails the run, unless the process has died."""
         error = context.get("exception")
         if error is not None and self._generation == self._process.generation:
             raise error
@@ -184,6 +187,7 @@ class SimClock:
 
     def wall_s(self) -> float:
         clock = self._process.clock
+        # Every run begins at the same arbitrary date.
         return 1_700_000_000.0 + clock.wall_rate * self._world.now_s + clock.wall_offset_s
 
     async def sleep(self, delay_s: float) -> None:

@@ -49,6 +49,7 @@ class Network:
         self._world = world
         self._rng: random.Random = world.stream("network")
         self._last_arrival_s: dict[tuple[str, str, str], float] = {}
+        """When the latest message of each flow arrives. Later ones may not overtake it."""
 
     def is_cut(self, source: str, target: str, flow: str = "") -> bool:
         return self._is_severed(source, target, flow)
@@ -154,6 +155,7 @@ class Network:
         return self.lags_s.get(key, 0.0) if self.lags_s else 0.0
 
     def _delay_s(self) -> float:
+        """Draw a message's delay: half the median, plus an exponential tail, and rarely a spike."""
         rng, rates = self._rng, self.rates
         delay_s = rates.delay_s * (0.5 + rng.expovariate(1.0) * 0.7)
         if rates.spike and self._world.luck.strikes("spike", rng, rates.spike):

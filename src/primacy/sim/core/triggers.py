@@ -56,5 +56,6 @@ class Triggers:
         self._waiting.clear()
 
     def has_come(self, moment: Trigger, node: NodeId) -> None:
+        """Fire a trigger: call the callbacks that wait for it, and forget them."""
         for action in self._waiting.pop(moment, ()):
             action(node)

@@ -67,9 +67,11 @@ class Process:
         self.clock = clock
         self.number = number
         self.generation = 0
+        """Rises at each start and kill, so that the events of an earlier instance are dropped."""
         self.is_up = False
         self.is_paused = False
         self.backlog: list[Due] = []
+        """The events that became due while the process was paused."""
 
     @property
     def is_running(self) -> bool:
@@ -83,6 +85,7 @@ class World:
         """A different `salt` gives different random streams for the same seed."""
         self.seed = seed
         self.luck = luck or Luck()
+        """Decides whether a message is lost or an fsync stalls, and records that for a replay."""
         self._streams_of = f"{seed}+{salt}" if salt else str(seed)
         self.now_s = 0.0
         self.trace = trace

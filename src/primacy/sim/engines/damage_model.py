@@ -13,12 +13,16 @@ class ModelDamage:
 
     def __init__(self, world: World, agent: Process, files: Callable[[], Files]) -> None:
         self.finding = ""
+        """What the last check has found, or an empty string. The agent clears it when it reports.
+        """
         self.kept: frozenset[str] = frozenset()
+        """The names of the replaced data directories that are kept for an operator."""
         self._world = world
         self._agent = agent
         self._files = files
 
     def request_check(self, why: str) -> None:
+        """Check the data after `CHECK_S`, unless the agent dies first."""
         del why
         if self._agent.is_up:
             self._world.after(CHECK_S, self._agent, self._check)
@@ -29,6 +33,7 @@ class ModelDamage:
             self.finding = "a page fails its checksum"
 
     async def keep_old_data(self, name: str) -> str:
+        """Keep the data that a clone has set aside, and return its name, or "" if there is none."""
         files = self._files()
         if files.has_old_data:
             files.has_old_data = False

@@ -2,6 +2,10 @@
 
 Records are numbered from 1 and carry the epoch of the primary that wrote them. Engines compare
 (epoch, sequence), while the checks compare whole records.
+
+The tables are not modelled, except for one row that faults can damage. `Files.flip` is a copy's
+version of that row, and a record that changes it carries its author's version. If the two differ,
+the applier stops at that record, which is a *mismatch*.
 """
 
 from collections.abc import Callable, Sequence
@@ -83,10 +87,13 @@ class Files:
         """The writes of earlier histories that an upgrade has carried over."""
         self.log: list[Record] = []
         self.synced = 0
+        """The sequence of the last durable record."""
         self.applied = 0
+        """The sequence of the last record that has been applied to the tables."""
         self.committed = 0
         """The last record that awaits no acknowledgement. `recover` may truncate the rest."""
         self.sealed_epoch = Epoch(0)
+        """The node refuses primaries of lower epochs."""
         self.led_epoch = Epoch(0)
         """The last epoch that was begun here, until this node follows again."""
         self.led_from = 0
@@ -96,8 +103,11 @@ class Files:
         self.broken_at: int | None = None
         """The sequence of a record that cannot be applied, because its rows do not match."""
         self.is_cut = False
+        """Whether the log has been truncated since the node was last primary."""
         self.has_old_data = False
+        """Whether a clone has set the previous data aside."""
         self.excluded: set[NodeId] = set()
+        """The replicas that may not connect."""
         self.flip = 0
         """Identifies a wrong value in a row, which no check of this copy alone can find, or 0."""
         self.has_bad_page = False
@@ -107,6 +117,7 @@ class Files:
         self.is_mismatched = False
         """Whether the record at `broken_at` has another version of the row than this copy."""
         self.overruled_epoch = Epoch(0)
+        """Records up to this epoch are applied despite a mismatch, since their author was wrong."""
 
     @property
     def is_damaged(self) -> bool:
@@ -130,6 +141,7 @@ class Files:
 
     @property
     def mismatch(self) -> str:
+        """A description of the mismatch at which the applier has stopped, or an empty string."""
         is_stopped = self.is_mismatched and self.is_applier_broken
         return f"the row of record {self.broken_at} differs" if is_stopped else ""
 
@@ -170,7 +182,10 @@ class Files:
 
     @property
     def is_row_in_the_way(self) -> bool:
-        """Whether the applier's error looks like divergence (1062, 1032), as half of them do."""
+        """Whether the applier's error looks like divergence: a duplicate key or a missing row.
+
+        The model gives such an error to every record with an even sequence.
+        """
         return self.broken_at is not None and self.broken_at % 2 == 0
 
     def has_applied(self, sequence: int) -> bool:
@@ -222,7 +237,11 @@ class Files:
         )
 
     def still_published(self) -> Position:
-        """Return the published position, which only truncating the node's own epoch can lower."""
+        """Return the position below which this node may not seal.
+
+        That is the last one that it has published, unless it has since truncated records of the
+        epoch that it led, and only those. The end of its log then takes that place.
+        """
         end = self.position(self.synced)
         is_own = self.is_cut and self.led_from > 0 and self.published.epoch == self.led_epoch
         is_void = is_own and end.sequence >= self.led_from - 1

@@ -6,6 +6,9 @@ One agent calls one method at a time. A call fails if the server exits.
 that the real agent calls. `_pass` lets virtual time go by, during which a fault can strike, so the
 methods check again afterwards that the server is running. `trace.sometimes` counts a situation for
 the report on coverage.
+
+`engines/api.py` says what each method must do. `files` is the disk (`engine_log.py`), `fleet` has
+the servers of all nodes, and `witnesses` are the checks of the invariants.
 """
 
 import asyncio
@@ -91,6 +94,7 @@ class ModelEngine(ModelServer):
         await self._note(epoch)
 
     def _install_empty(self, epoch: Epoch) -> None:
+        """Replace the data by an empty log of the history that begins at `epoch`."""
         files = self.files_type()
         files.incarnation = self._new_incarnation()
         files.history = epoch
@@ -127,7 +131,7 @@ class ModelEngine(ModelServer):
         self.witnesses.on_cloned(self)
 
     def _check_copy(self, copy: Files) -> None:
-        """A damaged copy is better than none, but it replaces nothing."""
+        """Refuse a copy that fails its own check, unless this node has no data at all."""
         if copy.has_bad_page and not self.files.is_absent:
             self.world.trace.sometimes("damaged copy refused")
             raise DamagedCopy("the copy is damaged", hint="Clone from another node.")
@@ -260,6 +264,7 @@ class ModelEngine(ModelServer):
         files = self.files
         published = self.files.still_published()
         theirs = primary.files
+        # Where the next epoch begins in the primary's log, or 0 if there is none.
         later = next((each.sequence for each in theirs.log if each.epoch > published.epoch), 0)
         if later:
             end = min(published.sequence, later - 1)
@@ -303,6 +308,7 @@ class ModelEngine(ModelServer):
         files = self.files
         files.led_epoch = epoch
         files.led_from = 0
+        # An earlier call may have written the epoch row already.
         for record in reversed(files.log):
             if record.epoch < epoch:
                 break
@@ -316,6 +322,7 @@ class ModelEngine(ModelServer):
         self.sender.forget()
         files.excluded.clear()
         self.epoch = epoch
+        # Clients' writes have positive ids, so the negated epoch is a unique one.
         record = self._append(Kind.EPOCH_ROW, -epoch, None)
         await self._synced()
         self._require_running()  # A paused agent may get the reply much later.
@@ -400,6 +407,7 @@ class ModelEngine(ModelServer):
         self._abdicate()
 
     def _abdicate(self) -> None:
+        """Stop being the primary, and disconnect all replicas."""
         self.acks = 0
         self.epoch = Epoch(0)
         self.sender.forget()
@@ -413,9 +421,11 @@ class ModelEngine(ModelServer):
     # ---- helpers
 
     async def _pass(self, local_s: float) -> None:
+        """Let `local_s` seconds go by on the agent's clock."""
         await self._clock.sleep(local_s)
 
     async def _until_thawed(self) -> None:
+        """Wait for as long as a fault keeps the disk from completing writes."""
         while self.disk.frozen_at_s is not None:
             await self._pass(START_S)
 

@@ -15,11 +15,14 @@ from primacy.sim.engines.engine_model import NOTE_S, START_S
 from primacy.sim.engines.stopping_model import StoppingModel
 
 PANIC_AFTER_S = 1.5
+"""How long a server runs after it has stored records beyond a hole."""
 RECOVERY_S = 1.0
 SOURCE_SILENT_S = 20.0
 
 
 class ForkingFiles(Files):
+    """A data directory that can have a partial record, a hole or an unfinished rewind."""
+
     __slots__ = ("hole_after", "is_rewinding", "is_unusable", "removed_until", "torn_after")
 
     def __init__(self) -> None:
@@ -31,6 +34,7 @@ class ForkingFiles(Files):
         self.removed_until = 0
         """The last record that is no longer available to a rewound node."""
         self.is_rewinding = False
+        """Whether a rewind has begun and not finished, after which only a clone helps."""
         self.is_unusable = False
         """Whether no server starts on this data, for a reason that no check finds."""
 
@@ -52,9 +56,11 @@ class ForkingModel(StoppingModel):
         return replace(seen, received=self._replayable(), is_torn=self.files.is_rewinding)
 
     def holds_up_copies(self) -> bool:
+        """A copy of PostgreSQL does not wait for commits, unlike one of MariaDB."""
         return False
 
     def _replayable(self) -> Position:
+        """Return the end of the durable log, or the last record before a hole."""
         files = self.files
         return files.position(min(files.synced, files.hole_after or files.synced))
 
@@ -62,6 +68,7 @@ class ForkingModel(StoppingModel):
         return min(super()._applicable(), self.files.hole_after or self.files.synced)
 
     def received(self, records: tuple[Record, ...]) -> None:
+        """Append records. If a new epoch follows a partial record, leave a hole and crash soon."""
         super().received(records)
         files = self.files
         for record in records:
@@ -75,6 +82,7 @@ class ForkingModel(StoppingModel):
             self.crash()
 
     async def _before_following(self) -> None:
+        """Also erase a partial record, which is what prevents the hole."""
         await super()._before_following()
         if self.files.torn_after is not None:
             await self._erase_torn_record()
@@ -86,6 +94,7 @@ class ForkingModel(StoppingModel):
         self.world.trace.sometimes("torn record erased")
 
     async def start(self, *, as_primary: bool) -> None:
+        """Start without truncating anything, whatever the role, as PostgreSQL does."""
         del as_primary
         self._refuse_rewinding()
         if self.files.is_unusable:
@@ -98,13 +107,14 @@ class ForkingModel(StoppingModel):
         return await super().seal(epoch)
 
     async def _prepare_seal(self) -> None:
-        """The end of the log is read from the files."""
+        """Do nothing. The end of the log is read from the files, so the server need not run."""
 
     def _refuse_rewinding(self) -> None:
         if self.files.is_rewinding:
             raise Conflict("a rewind was interrupted", hint="Clone the node.")
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
+        """Cut the log, and then wait for the primary's log, without which the data is unusable."""
         await self.kill()
         self.files.is_rewinding = True
         await super().rewind(found, primary, epoch)
@@ -118,6 +128,7 @@ class ForkingModel(StoppingModel):
         await self.start(as_primary=True)
 
     def _is_served_by(self, node: NodeId) -> bool:
+        """Whether `node` is running and still has the log that follows this node's."""
         source = self.fleet[node]
         removed = source.files.removed_until if isinstance(source, ForkingModel) else 0
         return source.process.is_running and removed <= len(self.files.log)

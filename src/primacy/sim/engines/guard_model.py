@@ -17,6 +17,7 @@ from primacy.sim.core.world import Process, World
 
 ANSWER_WITHIN_S = 0.5
 LOCAL_S = 0.0002
+"""The delay of a message between the agent and the guard."""
 
 
 class Guarded(Protocol):
@@ -145,6 +146,7 @@ class SimGuard:
         self._world.after(delay_s, self.process, self._judge, self.page.deadline_s)
 
     def _judge(self, deadline_s: float) -> None:
+        """At a deadline, kill the database, unless the deadline has been raised or lifted."""
         page = self.page
         is_lifted = page.state == "closed" and not page.is_deadline_kept
         if is_lifted or deadline_s < page.deadline_s:

@@ -33,7 +33,7 @@ SILENCE_MAX_S = 1.0
 
 
 class Stream:
-    """A sender's state for one receiver."""
+    """A sender's state for one receiver: the last sequences that are `sent` and `acked`."""
 
     __slots__ = ("acked", "connection", "incarnation", "is_acknowledging", "node", "sent")
 
@@ -228,6 +228,7 @@ class Receiver:
         self.error: str | None = None
         self._epoch = Epoch(0)
         self._connection = 0
+        """The number of the current connection, or 0 if there is none."""
         self._connections = 0
         self._heard_at_s = 0.0
 
@@ -277,6 +278,7 @@ class Receiver:
         self._connection = 0
 
     def on_let_in(self, connection: int) -> None:
+        """After the login, ask the source for the records that follow this log's last one."""
         engine = self._engine
         if connection != self._connection or self.upstream is None:
             return
@@ -306,6 +308,7 @@ class Receiver:
             self._engine.world.trace.sometimes("diverged log")
 
     def on_alive(self, connection: int, sent: int) -> None:
+        """Handle a keepalive, which names the last record that the source has sent."""
         if connection != self._connection:
             return
         self._heard_at_s = self._engine.world.now_s

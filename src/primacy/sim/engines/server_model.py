@@ -5,6 +5,8 @@
 This is MariaDB's semi-synchronous replication with AFTER_SYNC, generalized to any k
 acknowledgements. Replicas apply records later. The server does not check who may be primary or
 acknowledge, since that is the job of the code under test. `sqlite_model` overrides what differs.
+
+`files` is the disk (`engine_log.py`), and `witnesses` are the checks of the invariants.
 """
 
 import asyncio
@@ -44,6 +46,7 @@ class ModelServer:
     """Whether a killed server does not exit, as when it waits for a disk."""
     refuses_writes = False
     heartbeat_error = ""
+    """Faults set these two to make the writes of clients and the heartbeats fail."""
 
     def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
@@ -67,7 +70,7 @@ class ModelServer:
         self.files = self.files_type()
         self.seeds: set[str] = set()
         """The attempts of a restore in place whose data is on this disk."""
-        self.fleet: dict[NodeId, ModelServer] = {}
+        self.fleet: dict[NodeId, ModelServer] = {}  # The servers of all nodes, including this one.
         self.is_read_only = True
         self.acks = 0
         self.ack_on: AckOn = "received"
@@ -76,16 +79,18 @@ class ModelServer:
         self.cannot_start: str | None = None
         """If set, the error with which the server exits during startup."""
         self.commits: deque[Commit] = deque()
-        self.slowness = 1.0
+        self.slowness = 1.0  # The factor by which a fault slows the applier down.
         self.receiver = self.receiver_type(self)
         self.sender = self.sender_type(self)
         self.starts = 0
         self.needs_salvage = False
+        """Whether the server has started with records that are only in its relay log."""
         self.following_epoch = Epoch(0)
         self.heartbeat = 0
         self._heartbeat_at_s = 0.0
-        self._closed_at: int | None = None
+        self._closed_at: int | None = None  # The end of the log when writes were disabled.
         self._calls: list[asyncio.Future[None]] = []
+        """The agent's calls that wait for an fsync. A crash fails them."""
         self._clock = SimClock(world, agent)
         self._rng = world.stream(f"engine/{node}")
         self._copying = world.stream(f"copies/{node}")
@@ -224,6 +229,7 @@ class ModelServer:
     def _append(
         self, kind: Kind, uid: int, reply: Callable[[Record | None], None] | None
     ) -> Record:
+        """Append a record as the primary, and queue its commit. `uid` is a client's write id."""
         files = self.files
         record = files.new_record(self.epoch, kind, uid)
         files.log.append(record)
@@ -263,6 +269,7 @@ class ModelServer:
         self.files.committed = len(self.files.log)
 
     def schedule_apply(self) -> None:
+        """Have the applier take its next step soon, if it has something to apply."""
         files = self.files
         if self._is_apply_due or self.needs_salvage or files.applied >= self._applicable():
             return
@@ -270,6 +277,7 @@ class ModelServer:
         self.world.after(0.001 * self.slowness, self.process, self._apply)
 
     def _apply(self) -> None:
+        """Apply up to 50 records, and schedule the next step."""
         self._is_apply_due = False
         files = self.files
         reached = min(self._applicable(), files.applied + 50)
@@ -281,7 +289,7 @@ class ModelServer:
         self.schedule_apply()
 
     def _has_applied(self) -> None:
-        """Hook called after the applier has advanced."""
+        """Do nothing. The SQLite model overrides this to commit and to report its progress."""
 
     def _applicable(self) -> int:
         """Return the last sequence that the applier can reach."""
@@ -289,6 +297,7 @@ class ModelServer:
         return files.synced if files.broken_at is None else min(files.synced, files.broken_at - 1)
 
     def _beaten(self, record: Record) -> None:
+        """Note that a heartbeat has been written or applied."""
         self.heartbeat = record.sequence
         self._heartbeat_at_s = self.process.clock.local_s(self.world.now_s)
 

@@ -4,6 +4,10 @@ A server starts idle, and becomes a replica by `follow` or the primary by `begin
 returns to idle when it is demoted or a commit is in doubt. Starting neither truncates nor applies
 the log's tail. A replica applies it after its source has compared the logs, and a new primary
 applies all of it. Records are saved, and the fact persisted, before they are truncated or undone.
+
+The *tail* is the part of the log that is not applied. A commit is *in doubt* if it is in the log
+but the deadline page no longer allows it. `_pass` lets virtual time go by, during which a fault can
+strike, and `witnesses` are the checks of the invariants.
 """
 
 from collections.abc import Sequence
@@ -58,6 +62,7 @@ class SqliteModel(ModelEngine):
 
     @property
     def data(self) -> SqliteFiles:
+        """`files` with its actual type. The next two do the same for `sender` and `receiver`."""
         return cast("SqliteFiles", self.files)
 
     @property
@@ -96,6 +101,7 @@ class SqliteModel(ModelEngine):
             self.pipeline.release()
 
     def has_committed(self, commit: Commit) -> None:
+        """Finish one write of a group that the pipeline has committed, and reply to its client."""
         record = commit.record
         self.files.committed = record.sequence
         if record.kind is Kind.BEAT:
@@ -144,6 +150,7 @@ class SqliteModel(ModelEngine):
         return self.is_in_doubt
 
     def _run_primary(self) -> Pipeline:
+        """Return the write pipeline, or raise `Conflict` if this server is not the primary."""
         if self.pipeline is None:
             raise Conflict(f"{self.node} is not the primary", hint="Win an epoch.")
         return self.pipeline
@@ -151,6 +158,7 @@ class SqliteModel(ModelEngine):
     # ---- applying records
 
     def schedule_apply(self) -> None:
+        """Apply as usual, but stop replicating at a record that cannot be applied."""
         if self.pull.may_apply and self.data.is_applier_broken:
             self.give_up()
             self.receiver.stop()
@@ -163,9 +171,11 @@ class SqliteModel(ModelEngine):
         self.data.unfit = "a row does not match its log record"
 
     def _applicable(self) -> int:
+        """Apply nothing until the source has compared the logs."""
         return super()._applicable() if self.pull.may_apply else self.files.applied
 
     def _has_applied(self) -> None:
+        """Commit what the applier has reached, and report it to the source."""
         if self.pull.may_apply:
             self._applied_to(self.files.applied)
             self.pull.report()
@@ -240,9 +250,11 @@ class SqliteModel(ModelEngine):
         self.pull_source.ship_all()
 
     def holds_up_copies(self) -> bool:
+        """A copy of SQLite does not wait for commits, unlike one of MariaDB."""
         return False
 
     def can_be_copied(self) -> bool:
+        """Only a primary or a replica serves a copy, and not an idle server."""
         is_at_work = self.pipeline is not None or self.receiver.upstream is not None
         return self.process.is_running and is_at_work
 
@@ -319,6 +331,7 @@ class SqliteModel(ModelEngine):
         if not self.is_begun:
             self.is_begun = True
             self.witnesses.on_epoch(self, epoch)
+        # Return the sequence of the epoch row, counting from 1.
         is_row = ((each.kind, each.epoch) == (Kind.EPOCH_ROW, epoch) for each in self.files.log)
         return 1 + list(is_row).index(True)
 
@@ -331,6 +344,7 @@ class SqliteModel(ModelEngine):
         self.is_begun = False
         self.pipeline = self.pipeline_type(self)
         self.pull_source.serve(epoch)
+        # Clients' writes have positive ids, so the negated epoch is a unique one.
         self.pipeline.append(Kind.EPOCH_ROW, -epoch)
 
     async def set_acks(self, acks: int, *, may_release: bool = False) -> None:

@@ -4,6 +4,9 @@
 
 One group is in progress at a time. It commits only when it is durable and acknowledged and the
 deadline page still allows it.
+
+If the page does not, the group is *in doubt*: it is in the log, and only the next primary decides
+whether it counts. The server then ends its role as primary.
 """
 
 from collections import deque
@@ -15,6 +18,7 @@ from primacy.sim.engines.replication import ReplicatingServer
 from primacy.sim.engines.sqlite_files import SqliteFiles
 
 Reply = Callable[[Record | None], None]
+"""Receives a write's record once it is committed, or None if it has failed or may have."""
 
 
 class Job(NamedTuple):
@@ -53,6 +57,7 @@ class Pipeline:
         self.go_on()
 
     def has(self, kind: Kind) -> bool:
+        """Whether a write of this kind is queued or in progress."""
         under_way = any(each.record.kind is kind for each in self._engine.commits)
         return under_way or any(each.kind is kind for each in self.inbox)
 
@@ -97,6 +102,7 @@ class Pipeline:
         self.go_on()
 
     def _is_held(self, sequence: int) -> bool:
+        """Whether the log up to `sequence` is durable, and acknowledged if the group needs that."""
         engine = self._engine
         if sequence > engine.data.synced:
             return False

@@ -4,6 +4,10 @@ After a handshake the receiver sends its epoch and last record. The source compa
 their chains, and either streams records or reports divergence, a purged log or a refusal. The
 receiver reports what is durable and applied; each report replaces the previous one. A session
 belongs to one epoch and ends with it. An accepted replica can serve that epoch to others.
+
+The classes extend those of `replication.py`. A message is a call of a method at the other end, with
+the number of its connection. A session begins with `login`, `on_let_in`, `prove` and `on_attached`,
+in that order.
 """
 
 from collections.abc import Mapping
@@ -56,6 +60,7 @@ class PullSource(Sender):
     def __init__(self, engine: ReplicatingServer) -> None:
         super().__init__(engine)
         self.serving = Epoch(0)
+        """The epoch whose log this source serves, or 0 if it serves none."""
         self._held: dict[NodeId, int] = {}
         """The last sequence that each node acknowledged, which stays valid after its session."""
         self._acks: Acks[None] = Acks(Epoch(0))
@@ -107,7 +112,7 @@ class PullSource(Sender):
     # ---- the handshake
 
     def login(self, node: NodeId, connection: int) -> None:
-        """Challenge any node. One that may not have the log is refused after its proof."""
+        """Let any node go on to `prove`, which refuses it if it may not have the log."""
         self._logins[node] = connection
         self._deliver(self._engine.fleet[node], self._receiver(node).on_let_in, connection)
 
@@ -136,6 +141,7 @@ class PullSource(Sender):
             self._keep_alive()
 
     def _may_have(self, node: NodeId, epoch: Epoch) -> bool:
+        """Whether the node follows the epoch that is served here, and is not excluded."""
         is_same = bool(self.serving) and self.serving == epoch
         return is_same and node not in self._engine.files.excluded
 
@@ -180,6 +186,7 @@ class PullSource(Sender):
         return [node for node, held in self._held.items() if held >= sequence]
 
     def _send_keepalive(self) -> None:
+        """Also disconnect the receivers that have been silent for too long."""
         late_s = self._engine.world.now_s - SILENCE_S
         for node in [each.node for each in self._sessions.values() if each.heard_at_s < late_s]:
             self._part(node)
@@ -199,7 +206,10 @@ class PullReceiver(Receiver):
         self._is_parted = False
 
     def observed(self) -> Replication:
-        """A replica that waits for disk space counts as acknowledging, as it resumes by itself."""
+        """Describe the replica for the agent.
+
+        One that waits for disk space counts as acknowledging, since it resumes by itself.
+        """
         is_well = self.error is None and self.trouble is None and not self._engine.disk.is_full
         return Replication(
             upstream=self.upstream,
@@ -238,6 +248,7 @@ class PullReceiver(Receiver):
     # ---- a session
 
     def on_let_in(self, connection: int) -> None:
+        """After the login, send the greeting with this log's last record."""
         engine = self._engine
         if connection != self._connection or self.upstream is None:
             return
@@ -249,6 +260,7 @@ class PullReceiver(Receiver):
         self._send_upstream("prove", greeting)
 
     def on_attached(self, connection: int) -> None:
+        """The source has accepted this log, so begin to apply it and to serve it to others."""
         if connection != self._connection:
             return
         super().on_attached(connection)
@@ -264,7 +276,11 @@ class PullReceiver(Receiver):
             self._engine.world.after(AGAIN_S, self._engine.process, self._again, connection)
 
     def on_parted(self, connection: int, source_end: Record | None) -> None:
-        """Report divergence, unless the source may only be behind this node."""
+        """Handle the answer that the source lacks this log's last record.
+
+        That is a divergence, unless the source, whose log ends with `source_end`, may only be
+        behind.
+        """
         if connection != self._connection:
             return
         files = cast(SqliteFiles, self._engine.files)
@@ -288,6 +304,7 @@ class PullReceiver(Receiver):
             self.report()
 
     def acknowledge(self, end: int) -> None:
+        """This protocol has no separate acknowledgement, so send a report."""
         del end
         self.report()
 
@@ -307,6 +324,7 @@ class PullReceiver(Receiver):
         return Report(files.synced, min(files.applied, files.synced), acknowledges)
 
     def _send_upstream(self, what: str, message: Greeting | Report) -> None:
+        """Send a message to the source's method that is named `what`."""
         engine = self._engine
         if self.upstream is None:
             return

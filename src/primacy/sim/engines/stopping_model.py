@@ -11,9 +11,13 @@ SHUTDOWN_S = 0.1
 
 
 class StoppingModel(ModelEngine):
-    """Implements `StopsForHandover`. An agent that restarts knows nothing of the shutdown."""
+    """Implements `StopsForHandover`. `_pass` lets virtual time go by."""
 
     has_handed_over = False
+    """Whether the server is down because it was shut down for a handover.
+
+    Only the agent remembers that, so `attach`, which a new agent calls, resets it.
+    """
 
     async def attach(self) -> bool:
         self.has_handed_over = False
@@ -26,6 +30,7 @@ class StoppingModel(ModelEngine):
         await self._pass(POLL_S)
 
     async def stop_for_handover(self, target: NodeId) -> int:
+        """Shut down, and return the last sequence. A marker stands for the shutdown checkpoint."""
         del target
         await self.disable_writes()
         checkpoint = await self.write_marker()
@@ -44,6 +49,7 @@ class StoppingModel(ModelEngine):
         await super().kill()
 
     async def demote(self) -> None:
+        """After a handover, start the stopped server again without truncating its log."""
         if not self.has_handed_over:
             return await super().demote()
         await self.kill()

@@ -1,6 +1,9 @@
 """A modelled server that can change its version, by a restart or by converting its data.
 
 Converted data has an empty log, and inherits the ids of the writes in the old one.
+
+`engines/upgrading.py` says what each method must do. An *attempt* is the id of one upgrade. Every
+step that installs data ends in `_replace`, which begins a new history at `epoch`.
 """
 
 from collections.abc import Sequence
@@ -31,6 +34,7 @@ class UpgradingModel(StoppingModel):
     _replaced: tuple[str, Epoch, Files] | None = None
     """The attempt, epoch and result of the last replacement, so that a repeat is harmless."""
     _end = 0
+    """The last sequence of the primary's log when it was shut down for the upgrade."""
 
     @property
     def upgrader(self) -> Self:
@@ -55,6 +59,7 @@ class UpgradingModel(StoppingModel):
             self.version = self.bin_dir = version
 
     async def stop_primary(self, replicas: Sequence[NodeId]) -> tuple[int, int]:
+        """Shut down, and return the last write and the end of the log, which are the same here."""
         del replicas
         if not self.has_handed_over:
             self._end = await self.stop_for_handover(self.node)
@@ -77,7 +82,7 @@ class UpgradingModel(StoppingModel):
         self._converted = attempt
 
     async def install(self, attempt: str, epoch: Epoch) -> None:
-        """A crash can use up the converted data without installing it."""
+        """Make the converted data current. A crash can use it up without installing it."""
         if not self._has(attempt, epoch):
             if self._converted != attempt:
                 raise NotFound("the converted data is gone", hint="Go back.")
@@ -85,12 +90,14 @@ class UpgradingModel(StoppingModel):
         await self._replace(attempt, epoch)
 
     async def link(self, attempt: str, donor: NodeId, epoch: Epoch) -> None:
+        """Upgrade this replica's files. The model only requires the donor to be reachable."""
         if not self.fleet[donor].can_be_copied() or self.network.is_cut(self.node, donor, "log"):
             raise Unavailable(f"{donor} does not answer", hint="Try again.")
         await self._replace(attempt, epoch)
         self.world.trace.sometimes("files linked")
 
     async def revert(self, attempt: str, epoch: Epoch, *, is_first: bool) -> None:
+        """Go back to the old data, unless the new version has already written to it."""
         del is_first
         is_old = self._stopped is not None and self._stopped[1] is self.files
         if not is_old and any(record.kind is not Kind.EPOCH_ROW for record in self.files.log):
@@ -98,12 +105,14 @@ class UpgradingModel(StoppingModel):
         await self._replace(attempt, epoch)
 
     async def carry_on(self, attempt: str, epoch: Epoch) -> None:
+        """Begin a new history from the present data, because a rollback has been given up."""
         if not self._has(attempt, epoch):
             await self.kill()
             self._stopped = attempt, self.files
         await self._replace(attempt, epoch)
 
     def _has(self, attempt: str, epoch: Epoch) -> bool:
+        """Whether the present data is already the result of this attempt for this epoch."""
         return self._replaced == (attempt, epoch, self.files)
 
     async def _replace(self, attempt: str, epoch: Epoch) -> None:

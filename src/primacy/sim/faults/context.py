@@ -159,6 +159,7 @@ class FaultContext:
     # ---- basic failures
 
     def crash_host(self, name: NodeId, longest_s: float | None = None, low_s: float = 0.02) -> None:
+        """Cut a host's power, and boot it again after `low_s` to `longest_s` seconds."""
         node = self.nodes[name]
         if node.is_up:
             node.crash()
@@ -180,6 +181,7 @@ class FaultContext:
             self.nodes[name].guard.crash()
 
     def revive(self, name: NodeId) -> None:
+        """Boot the host if it is down, or else start its agent if that is down."""
         node = self.nodes[name]
         if not node.is_up:
             self.world.note(name, "boot")
@@ -196,6 +198,7 @@ class FaultContext:
         *,
         low_s: float = 0.05,
     ) -> None:
+        """Pause processes like SIGSTOP, and resume them after `low_s` to `longest_s` seconds."""
         generations = [(each, each.generation) for each in processes if each.is_running]
         for each, _ in generations:
             self.world.pause(each)
@@ -219,6 +222,7 @@ class FaultContext:
         self.world.note(name, "resume")
 
     def cut(self, links: list[tuple[str, str]], longest_s: float | None = None) -> None:
+        """Block all messages on these links, given as (source, target), for a random time."""
         self.network.cuts.update(links)
         self.later(0.05, longest_s or 4 * self.ttl_s, self.network.cuts.difference_update, links)
 

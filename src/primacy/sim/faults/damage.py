@@ -85,12 +85,14 @@ class DamageFaults:
     # ---- damage
 
     def _bit_flip(self, name: NodeId) -> None:
+        """Give the node a wrong value of its own in one row, which only a comparison can find."""
         self._flips += 1
         self._files(name).flip = self._flips
         self._files(name).find_mismatch()
         self._disturb(name)
 
     def _bad_page(self, name: NodeId) -> None:
+        """Give the node damage that its own check finds."""
         self._files(name).has_bad_page = True
         self._disturb(name)
 
@@ -126,11 +128,13 @@ class DamageFaults:
         self._while_down(name, put_back)
 
     def _short_log(self, name: NodeId) -> None:
+        """Remove the last few records of a node's log while its host is down."""
         lost = self._context.rng.choice([1, 3, 30])
 
         def shorten() -> None:
             files = self._files(name)
             files.is_older = True
+            # The first record always stays.
             files.cut_from(max(2, len(files.log) - lost + 1))
 
         self._while_down(name, shorten)
@@ -150,6 +154,7 @@ class DamageFaults:
         context.after(after_s, self._crash, down, change)
 
     def _lag(self, links: list[tuple[str, str]], flows: tuple[str, ...]) -> None:
+        """Block these flows for 0.4 s, so that one node misses the last writes before the crash."""
         self._context.cut_flows(links, flows, low_s=0.4, high_s=0.4)
 
     def _crash(self, down: list[NodeId], change: Callable[[], None]) -> None:
@@ -158,6 +163,7 @@ class DamageFaults:
         self._context.after(DOWN_S + 0.2, self._boot, down, change)
 
     def _boot(self, down: list[NodeId], change: Callable[[], None]) -> None:
+        """Make the change to the disks while the hosts are down, and start them again."""
         context = self._context
         if not any(context.nodes[each].is_up for each in down):  # The run may have been healed.
             change()
@@ -170,6 +176,7 @@ class DamageFaults:
     # ---- comparisons, queries and the operator
 
     async def _watch(self, store: Store, clock: Clock) -> None:
+        """Compare the copies periodically, and decide a dispute that has lasted too long."""
         disputed_rounds = 0
         while True:
             try:
@@ -205,6 +212,7 @@ class DamageFaults:
         return any(not each.is_wrong for each in marks.values())
 
     async def _decide(self, store: Store) -> None:
+        """As an operator, request a new copy for each node whose data is really damaged."""
         for each in sorted(self._members(), key=str):
             if self._files(each.node).is_damaged:
                 self._context.world.trace.sometimes("dispute decided by an operator")

@@ -3,6 +3,10 @@
 They include permanent loss of a disk, a handover accepted as it is withdrawn, a missed deadline, a
 full disk, and decisions based on stale state. They run in dedicated seeds (see `settings`), in
 which a lost disk is not returned.
+
+Each fault is called with the primary as `name`. A function that is passed to `at_next` or `at_once`
+runs at the next such step of the protocol, and gets the node that took the step. A failure is
+repaired after a random time, of which `low_s` is the least.
 """
 
 from collections.abc import Callable, Mapping
@@ -87,6 +91,7 @@ class DataLossFaults:
         context.after(AHEAD_S, self._lose, name)
 
     def _lose_once_sealed(self, holder: NodeId, name: NodeId) -> None:
+        """Wipe `holder` if it is the node that has just sealed, and otherwise wait for the next."""
         if name == holder:
             self._lose(holder)
         else:
@@ -111,6 +116,7 @@ class DataLossFaults:
             context.ask_switchover(target)
 
     def _take_late(self, primary: NodeId, name: NodeId) -> None:
+        """Pause the target `name` past the offer's timeout, and cut the primary off just before."""
         context, offer_s = self._context, self._context.offer_s
         agent = context.nodes[name].agent_process
         context.pause(name, [agent], offer_s + 0.6 * context.ttl_s, low_s=offer_s + 0.1)
@@ -130,6 +136,7 @@ class DataLossFaults:
         context.cut_flows(context.both_ways(name), LOG_FLOWS, low_s=3.5, high_s=4.0)
 
     def _stand_still(self, times_left: int, name: NodeId) -> None:
+        """Pause the agent briefly, and do so again at the next `times_left` durability records."""
         context = self._context
         if times_left:
             again = partial(self._stand_still, times_left - 1)
@@ -146,6 +153,7 @@ class DataLossFaults:
         self._context.crash_engine(name)
 
     def _end_lead(self, old: NodeId, name: NodeId) -> None:
+        """Crash the new primary `name`, and later the old one, which has returned by then."""
         if name == old:
             return
         context = self._context
@@ -187,6 +195,7 @@ class DataLossFaults:
         context.after(0.5 * AHEAD_S, context.crash_engine, name)
 
     def _count_alone(self, old: NodeId, name: NodeId) -> None:
+        """Once the old primary acknowledges for its successor, make it the only one to receive."""
         context = self._context
         primary = self._context.primary()
         if name != old or primary is None or primary == old:

@@ -2,6 +2,10 @@
 
 Unlike a partition, a stalled connection keeps its messages. The sender reconnects and sends new
 requests, and the old ones arrive after them.
+
+A *swap* replaces the durability record, a *claim* makes a node the primary, and an *offer* hands
+that role over. A function that is passed to `at_once` or `at_next` runs at the next such step, and
+gets the node that took it.
 """
 
 import math
@@ -72,6 +76,7 @@ class DelayedRequests:
         self._context.network.lags_s.update(dict.fromkeys(links, lag_s))
 
     def _connect_anew(self, name: NodeId) -> None:
+        """Let the node's new requests overtake the delayed ones, as on a new connection."""
         self._context.network.end_lags(name)
         self._context.network.forget_flows(name, ("store",))
 
@@ -119,6 +124,7 @@ class DelayedRequests:
         context.at_once(Trigger.SWAP_SENT, turn)
 
     def _turn_round(self, cut: Cut, staying: list[NodeId], name: NodeId) -> None:
+        """Delay the swap, reconnect the replicas that it removes, and stop those that it keeps."""
         context = self._context
         self.late_requests(name)
         self._forget_or_die(name)
@@ -150,6 +156,7 @@ class DelayedRequests:
         self._context.crash_host(name, 6.0 * self._context.ttl_s)
 
     def _stop_replica(self, name: NodeId) -> None:
+        """Pause or crash a replica's server for at least one lease."""
         ttl_s = self._context.ttl_s
         if self._context.rng.random() < 0.5:
             engine = self._context.nodes[name].engine_process

@@ -15,6 +15,7 @@ from primacy.sim.faults.context import FaultContext
 SLOW = 50.0
 VERY_SLOW = 300.0
 SLOW_APPLIER = 200.0
+"""The factors by which these faults slow down a disk or an applier."""
 
 
 class DiskFaults:
@@ -128,12 +129,17 @@ class DiskFaults:
     # ---- loss and corruption of store disks
 
     def may_spoil(self, name: NodeId) -> bool:
-        """Return whether every voter has been admitted and a majority would keep its disks."""
+        """Return whether this voter may lose its store disk.
+
+        Every voter must have been admitted, which its own disk records, and a majority must keep
+        its disks.
+        """
         spoiled = self._context.spoiled | {name}
         is_known = all(each in self._hard_incarnations(each) for each in self._context.names)
         return is_known and 2 * len(spoiled) < len(self._context.names)
 
     def _hard_incarnations(self, name: NodeId) -> Mapping[NodeId, str]:
+        """Return the disk of each voter, as the store member of `name` has durably recorded it."""
         return self._context.nodes[name].member.files.hard.incarnations
 
     def wipe_store(self, name: NodeId) -> None:

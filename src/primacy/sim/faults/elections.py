@@ -1,4 +1,9 @@
-"""Faults in the store's elections: slow voters, stale candidates and late messages."""
+"""Faults in the store's elections: slow voters, stale candidates and late messages.
+
+A function that is passed to `at_next` runs at the next such step of the protocol, and gets the node
+that took it. `crash_agent` also crashes the store's member, and its optional arguments are the
+longest and the shortest time until the restart.
+"""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -42,6 +47,7 @@ class ElectionFaults:
         self._context.crash_agent(leader)
 
     def _stumble(self, name: NodeId) -> None:
+        """Crash a member that has just voted, sometimes wipe its disk, and restart it at once."""
         node = self._context.nodes[name]
         if not node.agent_process.is_running:
             return
@@ -81,6 +87,7 @@ class ElectionFaults:
         context.after(2 * context.ttl_s, context.network.flow_cuts.difference_update, cut)
 
     def _succeed_briefly(self, before: NodeId, cut: Cut, name: NodeId) -> None:
+        """Crash the new leader `name` after a moment, and reconnect the one from `before`."""
         context = self._context
         if name == before:
             return
@@ -104,6 +111,7 @@ class ElectionFaults:
         )
 
     def _connect_anew(self, name: NodeId, late: Cut) -> None:
+        """End the delay, so that new messages overtake those that are still on their way."""
         for link in late:
             self._context.network.lags_s.pop(link, None)
         self._context.network.forget_flows(name, ("raft",))

@@ -2,6 +2,9 @@
 
 They need `ForkingModel`. A host stays down until the other two should have resumed writes
 (`writes-resume`), and a torn record must cost no replica its data (`intact-copy-survives`).
+
+A *torn record* is one that was only partly written when the primary crashed. `forking_model.py`
+describes its effect, and that of a rewind whose source fails.
 """
 
 from collections.abc import Callable, Mapping
@@ -59,6 +62,7 @@ class ForkFaults:
             begin(self._engines[primary])
 
     def _stay_down(self, primary: ForkingModel, for_s: float = RESUME_WITHIN_S) -> None:
+        """Crash the primary's host for `for_s`, and expect writes to resume without it."""
         self._context.crash_host(primary.node, for_s, low_s=for_s)
         expect_writes(self._context, for_s, f"the crash of {primary.node}")
 
@@ -105,10 +109,12 @@ class ForkFaults:
             elif context.world.now_s < until_s:
                 context.after(RECOVERY_S / 2, watch)
 
+        # Keep the primary's records from all replicas until the crash.
         primary.sender.held.update(dict.fromkeys(context.replicas(), LinkView(is_busy=True)))
         context.after(UNSENT_S, crash)
 
     def _remove_log(self, primary: ForkingModel) -> None:
+        """Remove the log that a rewound node would need from this primary."""
         primary.files.removed_until = primary.files.synced
 
     def _no_usable_replica(self, primary: ForkingModel) -> None:

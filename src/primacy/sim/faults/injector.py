@@ -1,6 +1,6 @@
 """Chooses the faults of a simulated run, injects them and later repairs them.
 
-Half of the faults hit the current primary or the store's leader. Every random choice goes through
+Most faults hit the current primary or the store's leader. Every random choice goes through
 `FaultContext`, which records it so that the run can be replayed and shrunk.
 """
 
@@ -151,6 +151,7 @@ class FaultInjector:
         self._check_replayed()
 
     def start(self) -> None:
+        """Schedule the next fault. Each fault calls this again when it strikes."""
         if self._is_over:
             return
         world = self._context.world
@@ -198,6 +199,7 @@ class FaultInjector:
         self.start()
 
     def _target(self, rng: random.Random) -> NodeId:
+        """Choose the primary 40% of the time, the store's leader 20%, and otherwise any node."""
         draw = rng.random()
         primary = self._context.primary()
         if draw < 0.4 and primary is not None:

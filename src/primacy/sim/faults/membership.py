@@ -77,6 +77,7 @@ class MembershipFaults:
                 context.after(context.ttl_s, context.revive, name)
 
     def _change_voters(self, _name: NodeId) -> None:
+        """Ask for a random set of voters, and make most of the other nodes learners."""
         names, rng = self._context.names, self._context.rng
         if not self._is_replacing:
             voters = rng.sample(names, rng.randint(1, len(names)))
@@ -131,6 +132,7 @@ class MembershipFaults:
         node.set_policy(replace(node.policy, passive=frozenset() if self._is_healed else passive))
 
     def _want(self, voters: Collection[NodeId], learners: Collection[NodeId] = ()) -> None:
+        """Queue a write of the target with these voters and learners."""
         self._serial += 1  # Tells this write apart from earlier ones that are still queued.
         target = {"voters": sorted(voters), "learners": sorted(learners), "serial": self._serial}
         self._value = msgspec.msgpack.encode(target)
@@ -147,6 +149,7 @@ class MembershipFaults:
             now = member.kv.membership
             if now is None or not isinstance(member.raft, Raft) or member.raft.membership != now:
                 return False
+            # `outgoing` has the old voters for as long as a change is in progress.
             return not now.outgoing and not now.learners and list(now.voters) == voters
 
         self._want(voters)

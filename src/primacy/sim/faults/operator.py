@@ -31,6 +31,7 @@ class OperatorRequests:
         self._count = 0
         self._keys: set[str] = set()
         """The keys of the requests that may be in the store."""
+        # A change of the policy is listed twice, so that it is drawn twice as often.
         self._requests: list[Callable[[NodeId], None]] = [
             self._copy,
             self._restart_database,
@@ -53,6 +54,7 @@ class OperatorRequests:
             context.later(0.0, context.ttl_s, context.crash_host, context.primary() or name)
 
     def _ask(self, key: str, value: bytes, *, for_s: float) -> None:
+        """Write a request to the store, and delete it after `for_s`."""
         self._keys.add(key)
         self._context.write(Put(key, value))
         self._context.after(for_s, self._withdraw, key)
@@ -63,6 +65,7 @@ class OperatorRequests:
             self._context.write(Delete(key))
 
     def _copy(self, name: NodeId) -> None:
+        """Ask for a `reinit`. A task's field `of` names the data or the start that it replaces."""
         incarnation = self._context.nodes[name].engine.files.incarnation
         if incarnation is not None:
             task = NodeTask(request_id=f"o{self._count}", node=name, kind="reinit", of=incarnation)

@@ -1,4 +1,8 @@
-"""Process and host faults: crashes, pauses and failures to start."""
+"""Process and host faults: crashes, pauses and failures to start.
+
+Each fault gets the node that was drawn for it. `FaultContext` ends a crash or a pause after a
+random time.
+"""
 
 from collections.abc import Callable, Mapping
 
@@ -9,6 +13,7 @@ FREEZE_TTLS = 7.0
 """Long enough for a failover, a rejoin of the others, and a few more writes."""
 
 STAYS_DOWN_TTLS = 6.0
+"""The longest time for which a server fails to start, in leases."""
 
 
 class Outages:

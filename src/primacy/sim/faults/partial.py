@@ -3,6 +3,9 @@
 A failure is repaired only after `RESUME_WITHIN_S`, so the cluster must get around it by itself
 (`writes-resume`). A load, or the failure of a replica, must not end the epoch
 (`healthy-primary-stays`).
+
+`sender.held` lists the replicas to which a modelled server sends no records, each with what the
+kernel would report about the link.
 """
 
 from collections.abc import Callable, Mapping
@@ -31,6 +34,7 @@ RESUME_WITHIN_S = 15.0
 LAST_WRITE_S = 2.0
 """Writes have resumed if one was acknowledged this shortly before the limit."""
 QUIET_S = 3.0
+"""How long the cluster must have been healthy before a fault begins."""
 CRASH_EVERY_S = 0.7
 STAGGER_S = 0.3
 
@@ -122,7 +126,10 @@ class PartialFaults:
             context.cut_flows([link], ("log",), low_s=2.0, high_s=4.0)
 
     def _frozen_disk(self, engine: ModelEngine) -> None:
-        """The server still answers. The agent may get stuck while it excludes a replica."""
+        """Let no write to the data disk complete, although the server still answers.
+
+        Sometimes a replica is cut off too, so that the agent gets stuck while it excludes it.
+        """
         context = self._context
         engine.disk.frozen_at_s = context.world.now_s
         engine.is_unkillable = True
@@ -131,11 +138,12 @@ class PartialFaults:
             context.cut_flows([link], ("log",), low_s=3.0, high_s=4.0)
 
     def _frozen_host(self, engine: ModelEngine) -> None:
+        """Freeze the store's disk as well as the database's."""
         self._frozen_disk(engine)
         self._context.nodes[engine.node].member.disk.frozen_at_s = engine.world.now_s
 
     def _shared_stall(self, _primary: ModelEngine) -> None:
-        """The disks stop and resume at slightly different moments. Servers may stop answering."""
+        """Stop the disks of all hosts, at slightly different moments. The servers may hang."""
         context = self._context
         stall_s = context.rng.uniform(1.0, RESUME_WITHIN_S - QUIET_S)
         do_servers_hang = context.rng.random() < 0.7
@@ -172,7 +180,9 @@ class PartialFaults:
         crash()
 
     def _large_transaction(self, engine: ModelEngine) -> None:
+        """Keep the replicas from advancing while their links are busy, as a huge commit does."""
         engine.sender.held.update(dict.fromkeys(self._context.replicas(), LinkView(is_busy=True)))
 
     def _locked_heartbeat(self, engine: ModelEngine) -> None:
+        """Fail the heartbeats with an error that another primary would have too."""
         engine.heartbeat_error = "Lock wait timeout exceeded"

@@ -1,4 +1,9 @@
-"""Network partitions between hosts. Clients can still reach every host, even an isolated one."""
+"""Network partitions between hosts. Clients can still reach every host, even an isolated one.
+
+Each fault gets the node that was drawn for it, or the primary if it is wrapped in `when_settled`.
+`cut` blocks links, and `cut_flows` only the store's or the databases' traffic on them. Both end by
+themselves after a random time.
+"""
 
 from collections.abc import Callable, Mapping
 

@@ -25,6 +25,7 @@ from primacy.sim.faults.context import FaultContext
 POLL_S = 0.1
 STAGING_MAX_S = 1.5
 SILENT_TTLS = 2.0
+"""After this many leases without its agent, the restoring node is given up."""
 CANCELLED_SHARE = 0.15
 ARCHIVE_AHEAD_MAX = 3
 """How many epochs the archive of a cluster that rolls forward is ahead of the store."""
@@ -72,6 +73,7 @@ class RestoreFaults:
             context.after(DOWN_S, self._return_to_snapshots)
 
     def _return_to_snapshots(self) -> None:
+        """Shorten every log, as if all disks had gone back to snapshots, and boot the hosts."""
         context = self._context
         if not any(each.is_up for each in context.nodes.values()):  # The run may have been healed.
             context.world.trace.sometimes("all logs shortened")
@@ -103,6 +105,7 @@ class RestoreFaults:
             context.later(0.0, ttl_s, context.crash_host, context.primary() or name)
 
     async def _job(self, store: Store, clock: Clock) -> None:
+        """Poll the records and take one step at a time, until the restore's record is gone."""
         has_begun = False
         while self.is_running:
             with suppress(PrimacyError):
@@ -122,6 +125,7 @@ class RestoreFaults:
     async def _step(
         self, store: Store, clock: Clock, view: StoreView, record: RestoreRecord
     ) -> None:
+        """Take the job's next step for the attempt in `record`."""
         context, trace = self._context, self._context.world.trace
         node = context.nodes[record.node]
         if node.agent_process.is_running:
@@ -153,6 +157,7 @@ class RestoreFaults:
         return self._lot.choice(able)
 
     def _give_up_writes(self, view: StoreView, record: RestoreRecord) -> None:
+        """In a roll forward, count all existing writes as archived once no primary can add any."""
         context = self._context
         if record.stopped_at is None:
             if view.primary is not None:
@@ -164,6 +169,7 @@ class RestoreFaults:
         self._is_archived = True
 
     def _archive(self, view: StoreView, record: RestoreRecord) -> None:
+        """Archive the primary's log up to where it has stopped writes, once it has done so."""
         end = record.stopped_at
         if end is None or view.primary is None:
             return

@@ -1,4 +1,9 @@
-"""Sequences of faults timed to protocol steps that random timing rarely hits."""
+"""Sequences of faults timed to protocol steps that random timing rarely hits.
+
+A fault that is wrapped in `when_settled` is called with the primary as `name`. A function that is
+passed to `at_next` runs at the next such step of the protocol, and gets the node that took it. A
+crash or a pause ends by itself, and its optional numbers are the longest and the shortest duration.
+"""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -158,11 +163,13 @@ class FaultSequences:
             context.after(AHEAD_S, self._lead_and_die, name, heirs)
 
     def _lead_and_die(self, name: NodeId, heirs: list[NodeId]) -> None:
+        """Crash the primary, and then its successor and the slow replicas at the next record."""
         context = self._context
         context.at_next(Trigger.RECORDED, partial(self._die_with, heirs), within_s=AT_ONCE_S)
         context.crash_host(name, 6 * context.ttl_s)
 
     def _die_with(self, heirs: list[NodeId], name: NodeId) -> None:
+        """Crash the host of the primary `name` together with the servers of the slow replicas."""
         self._crash_host_for_long(name)
         for each in heirs:
             self._context.crash_engine(each)
@@ -247,6 +254,7 @@ class FaultSequences:
             context.at_next(moment, partial(self._on_some_node, action), within_s=context.ttl_s)
 
     def _on_some_node(self, action: Callable[[NodeId], None], name: NodeId) -> None:
+        """Apply a fault to `name`, the primary, a replica or the store's leader, at random."""
         context = self._context
         others = [context.primary(), context.a_replica(), context.leader()]
         action(context.rng.choice([name, *(each for each in others if each is not None)]))

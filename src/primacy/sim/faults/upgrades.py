@@ -33,6 +33,7 @@ from primacy.sim.faults.context import FaultContext
 POLL_S = 0.1
 SILENT_TTLS = 1.0
 HELD_MAX_S = 2.0
+"""The longest random wait before the held replica is released, or the upgrade is ended."""
 ROLLED_BACK_SHARE = 0.3
 
 
@@ -52,6 +53,7 @@ class UpgradeFaults:
         }
 
     def _begin(self, name: NodeId, phase: Phase) -> None:
+        """Start the job, and perhaps schedule crashes during it."""
         context, rng = self._context, self._context.rng
         if self.is_running or not context.ledger.durability:
             return
@@ -82,6 +84,7 @@ class UpgradeFaults:
             await clock.sleep(POLL_S)
 
     async def _roll(self, store: Store, view: StoreView, record: UpgradeRecord) -> None:
+        """Request the next restart of a replica, or a switchover, or end the rolling upgrade."""
         nodes = await read_prefix(store, records.NODES_PREFIX, NodeStatus)
         due = [n for n in nodes.values() if is_due(record, n.installed_version, n.bin_dir)]
         tasks = await store.range(records.TASKS_PREFIX, is_prefix=True)
@@ -119,6 +122,7 @@ class UpgradeFaults:
             return self._start(view, record, view.restore)
         if upgrade.live_attempt(view) is not None:
             return None
+        # One replica still holds the old version. Roll back to it, or release it.
         if record.holds:
             await clock.sleep(self._lot.uniform(0.0, HELD_MAX_S))
             if self._is_rolled_back and record.held is not None:
@@ -135,6 +139,7 @@ class UpgradeFaults:
             self._seen_s = context.world.now_s
         if restore.is_complete(view):
             return restore.end_txn(view)
+        # An attempt that has not made its switch yet is a rollback.
         if not attempt.first_epoch:
             return self._roll_back(view, record, attempt)
         is_silent = context.world.now_s - self._seen_s > SILENT_TTLS * context.ttl_s

@@ -56,6 +56,7 @@ class Cluster:
         self.sent: list[Packet] = []
         self._in_flight: list[Packet] = []
         self._queued: list[Packet] = []
+        """The packets that have arrived at a paused node."""
 
     def step(self, until_s: float) -> Packet | Node | None:
         """Return the next packet handled or node woken, or None on reaching `until_s`."""
@@ -78,6 +79,7 @@ class Cluster:
             pass
 
     def handle(self, node: Node, event: Event[Any]) -> None:
+        """Give a node an event, and put the messages that it sends in flight."""
         for send in node.step(self.now_s, event):
             delay_s = self._delay_s * (1 + self._random.uniform(-self._jitter, self._jitter))
             packet = Packet(
@@ -105,7 +107,11 @@ class Cluster:
         return [node for node in self.running() if node.leader == node.name]
 
     def acting_leaders(self) -> list[Node]:
-        """The claimants that nothing stops. A majority with a higher term stops a claimant."""
+        """The claimants that can still act, because no majority has moved to a higher term.
+
+        `token` is a node's term or ballot. Bully and Ring have none, so nothing stops their
+        claimants.
+        """
         return [
             claimant
             for claimant in self.claimants()

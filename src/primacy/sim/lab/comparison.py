@@ -33,7 +33,10 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compare(sizes: Iterable[int], seeds: int) -> Iterator[Row]:
-    """Messages and time are medians over the seeds; the numbers of leaders are maxima."""
+    """Yield one row for each size, scenario and algorithm.
+
+    Messages and time are medians over the seeds, and the numbers of leaders are maxima.
+    """
     for size in sizes:
         for scenario in SCENARIOS:
             for algorithm in ALGORITHMS:
@@ -61,16 +64,19 @@ class _Trial:
         self._max_leaders = self._max_claimants = 0
 
     def run(self, scenario: str) -> Row:
+        """Elect a leader, inject the scenario's fault, and measure the election that follows."""
         cluster = self._cluster
         leader = self._await_leader()
         others = [node for node in cluster.nodes.values() if node is not leader]
         if scenario in ("crash-lowest", "crash-highest"):
             self._favour(others[0 if scenario == "crash-lowest" else -1], others)
+        # Let the cluster settle, so that only the second election is counted.
         cluster.run(1.1)
         first = len(cluster.sent)
         began_s = cluster.now_s
         self._max_leaders = self._max_claimants = 0
         if scenario == "partition":
+            # Cut off the largest minority that includes the leader.
             cluster.isolated = {node.name for node in [leader, *others][: (self._size - 1) // 2]}
         else:
             leader.status = "paused" if scenario == "pause" else "down"
@@ -80,6 +86,7 @@ class _Trial:
         cluster.isolated = set()
         if scenario == "pause":
             cluster.revive(leader)
+        # The old leader is back after a partition or a pause, and may briefly act beside the new.
         self._await_leader()
         return Row(
             algorithm=self._algorithm,

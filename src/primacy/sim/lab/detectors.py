@@ -49,6 +49,10 @@ def compare_detectors(seeds: int) -> Iterator[DetectorRow]:
 
 
 def _adaptive_timeouts_s(gaps_s: list[float]) -> Iterator[float]:
+    """Yield before each gap the silence at which the detector would suspect the peer.
+
+    That is found by a binary search over the first minute, in steps of 10 ms.
+    """
     arrivals = Arrivals(0.0)
     silences_s = [step / 100 for step in range(6000)]
     for gap_s in gaps_s:

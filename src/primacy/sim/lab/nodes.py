@@ -30,6 +30,8 @@ class Node:
     ) -> None:
         self.name = name
         self.draw = draw
+        """Returns the random numbers from which the node's timeouts are drawn. It may be replaced.
+        """
         self.status: Status = "up"
         self.has_backoff = False
         self._algorithm = algorithm
@@ -82,6 +84,7 @@ class Node:
         )
 
     def _boot(self, now_s: float) -> Raft | MultiPaxos | Elector[Any] | Synod:
+        """Build the state machine from the disk. `synod` is single-decree Paxos."""
         restored, _ = self._files.restore()
         match self._algorithm:
             case "raft" | "paxos":

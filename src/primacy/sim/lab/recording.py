@@ -53,10 +53,12 @@ class Frame(msgspec.Struct, frozen=True, kw_only=True):
     """An index into `Recording.states`."""
     actions_done: int
     sent_count: int
+    """How many messages have been sent so far."""
     flight: int | None
     """The message that this frame handles, as an index into `Recording.flights`."""
     outcome: str
     fields: str
+    """The fields of the handled message, as text."""
 
 
 class Recording(msgspec.Struct):
@@ -95,6 +97,7 @@ class _Recorder:
         return self._recording
 
     def _advance(self, until_s: float, frames_max: int = FRAMES_MAX) -> None:
+        """Record a frame for each event until `until_s`, or until there are `frames_max` frames."""
         cluster, frames = self._cluster, self._recording.frames
         while len(frames) < frames_max and (event := cluster.step(until_s)) is not None:
             sent = sorted({packet.kind for packet in cluster.sent[frames[-1].sent_count :]})
@@ -134,12 +137,14 @@ class _Recorder:
         self._add("action", _ACTION_TEXTS[action.kind].format(subject))
 
     def _targets(self, action: Action) -> list[Node]:
+        """Return the node that an action names, or the members of its group, leaders first."""
         nodes = self._cluster.nodes
         if isinstance(action.target, int):
             return [nodes[NodeId(str(action.target))]]
         majority = majority_of(len(nodes))
         counts = {"leader": 1, "minority": max(1, len(nodes) - majority), "majority": majority}
         leaders_first = sorted(nodes.values(), key=lambda node: node.leader != node.name)
+        # "all" has no count, so the slice takes every node.
         return leaders_first[: counts.get(action.target)]
 
     def _write(self, nodes: list[Node]) -> None:
@@ -174,6 +179,7 @@ class _Recorder:
         ]
         if not states or state != states[-1]:
             states.append(state)
+            # An event that has changed a node's state is not routine after all.
             if kind == "routine":
                 kind = "timer" if packet is None else "message"
         frame = Frame(

@@ -107,6 +107,7 @@ class Contender:
     def _next_request(self, group: str, *, is_pair: bool) -> StoreRequest:
         keys = [f"{group}/x", f"{group}/y"] if is_pair else [f"{group}/x"]
         key = self._rng.choice(keys)
+        # Each entry is a weight and a function that makes the request for a key.
         requests: list[tuple[int, Callable[[str], StoreRequest]]] = [
             (6, Range),
             (3, lambda key: Txn(then=(self._put(key),))),
@@ -131,6 +132,7 @@ class Contender:
         return Txn((self._as_seen(key),), (self._put(key),), (Range(key),))
 
     def _as_seen(self, key: str) -> Compare:
+        """Return a comparison that holds if the key is as this client last read it."""
         item = self._seen.get(key)
         if item is None:
             return absent(key)
@@ -198,7 +200,11 @@ class Contest:
             loop.abandon()
 
     def group(self, rng: random.Random, kind: str) -> str:
-        """Return the current key group or, at times, the last one, where lost writes may land."""
+        """Return the prefix of the keys to use, which is a new one once the old group is used up.
+
+        Sometimes it is the previous prefix, where a write with a lost response may still take
+        effect.
+        """
         group = self.histories.group(f"contest/{self._round}/{kind}")
         if len(group.opens) >= OPENS_MAX or group.calls_count >= CALLS_MAX:
             self._round += 1

@@ -21,9 +21,11 @@ class MemberFiles:
     def __init__(self, incarnation: str) -> None:
         self.incarnation = incarnation
         self.hard = HardState()
+        """The term, the vote and the rest of the consensus state that must survive a crash."""
         self.entries: list[Entry] = []
         self.snapshot = SnapshotMeta()
         self.pieces: tuple[bytes, ...] = ()
+        """The encoded contents of `snapshot`."""
         self.older: tuple[SnapshotMeta, tuple[bytes, ...]] = (SnapshotMeta(), ())
         """The previous snapshot, which is kept as a fallback."""
         self.rotten: set[LogIndex] = set()
@@ -31,6 +33,7 @@ class MemberFiles:
         self.is_snapshot_rotten = False
 
     def persist(self, write: Persist, received: dict[SnapshotMeta, tuple[bytes, ...]]) -> None:
+        """Carry out one write of the consensus member. `received` has the snapshots from peers."""
         if write.hard is not None:
             self.hard = write.hard
         if write.snapshot is not None:
@@ -53,6 +56,7 @@ class MemberFiles:
     def save_snapshot(
         self, meta: SnapshotMeta, pieces: tuple[bytes, ...], *, trailing_entries: int
     ) -> None:
+        """Store a snapshot of this member's own, and drop all but `trailing_entries` before it."""
         if meta.index <= self.snapshot.index:
             return
         self._keep(meta, pieces)

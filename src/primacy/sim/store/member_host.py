@@ -316,6 +316,7 @@ class MemberHost:
     def _ship_snapshot(
         self, to: NodeId, term: int, meta: SnapshotMeta, pieces: tuple[bytes, ...]
     ) -> None:
+        """Send the snapshot, and report a failure later in case it is never confirmed."""
         peer = self.peers[to]
         self._network.send(
             self.node, peer.process, "snapshot", peer.on_snapshot, self, term, meta, pieces
@@ -365,6 +366,7 @@ class MemberHost:
         if due_s != self._wake_due_s:
             return  # An earlier timer has replaced this one.
         self._wake_due_s = float("inf")
+        # The tolerance covers rounding in the conversion between true and local time.
         if self.member is not None and self.member.wake_at_s <= self._now_s() + 1e-9:
             self.step(Tick())
         else:

@@ -63,6 +63,7 @@ WATCH_LOOK_S = 1.0
 PAUSE_S = 0.03
 
 NOTHING_APPENDED = {Refusal.NOT_LEADER, Refusal.UNAVAILABLE}
+"""The refusals after which a request has certainly had no effect."""
 
 
 class SimStore:
@@ -242,6 +243,7 @@ class SimStore:
         from_revision: Revision,
         generation: int,
     ) -> AsyncIterator[WatchBatch]:
+        """Yield the matching changes in order, and raise if a revision is missing."""
         next_revision = int(from_revision)
         while True:
             batch = await self._next(host, queue, generation)
@@ -264,6 +266,7 @@ class SimStore:
         sequence = self._sequence
         self._open.add(sequence)
         try:
+            # The lowest open sequence tells the store which replies it may forget.
             command = Write(session, sequence, min(self._open), body)
             answer = await self._persist(command, is_write=True)
         finally:
