@@ -115,11 +115,14 @@ class _Watched:
         self.applied: int = member.applied_index
         self.last: int = member.last_index
         self.led_term = -1
+        """The last term in which it was seen as the leader, or -1."""
         self.was_leader = False
         """Whether it led before the current step, in which it can both commit and step down."""
         self.term = self.hard_term = int(member.term)
+        """Its term and vote in memory. The `hard_` ones are those that its disk has confirmed."""
         self.vote = self.hard_vote = member.voted_for
         self.writes: list[Persist] = []
+        """The writes that it has requested and its disk has not confirmed yet."""
 
     def is_kept_by(self, member: Raft) -> bool:
         """Whether the restarted member still has the term and vote that its disk confirmed."""
@@ -340,6 +343,7 @@ class RaftHistory:
             self._disks.setdefault(node, _Disk()).take(write)
 
     def _note_entries(self, member: Raft, entries: Sequence[Entry]) -> None:
+        """Check that an index and term always have the same data and the same preceding term."""
         if not entries:
             return
         prev_term = member.log.term_at(entries[0].index - 1) or 0
@@ -351,6 +355,7 @@ class RaftHistory:
             prev_term = entry.term
 
     def _note_configuration(self, entry: Entry, prev_term: int) -> None:
+        """Record the configuration in effect at an entry, and check any change that it makes."""
         index, old = self._configurations.get((entry.index - 1, prev_term), (0, self._initial))
         new = membership_in(entry.data)
         if new is not None:
@@ -381,6 +386,7 @@ class RaftHistory:
             raise InvariantBroken("durable-before-applied", detail)
 
     def _on_leader(self, member: Raft, watched: _Watched) -> None:
+        """Check that a new leader is the only one of its term, and has all committed entries."""
         if watched.led_term == member.term:
             return
         watched.led_term = member.term

@@ -38,6 +38,7 @@ class Membership(msgspec.Struct, frozen=True):
 
     @property
     def is_stored(self) -> bool:
+        """Whether this configuration comes from the log, instead of being the initial one."""
         return bool(self.incarnations)
 
     @property
@@ -68,4 +69,5 @@ def membership_in(data: bytes) -> Membership | None:
 
 
 def _reached(voters: tuple[NodeId, ...], values: Mapping[NodeId, N]) -> N:
+    """Return the greatest value that a majority of `voters` has reached, which is the median."""
     return sorted([values[voter] for voter in voters], reverse=True)[len(voters) // 2]

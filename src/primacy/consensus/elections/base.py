@@ -42,9 +42,11 @@ class Elector(ABC, Generic[M]):
         self._timing = timing
         self._random = random
         self._rank = self._nodes.index
+        """Returns a node's rank, which is its index in `nodes`."""
         self._now_s = now_s
         self._heard_at_s = -math.inf
         self._effects: list[Effect[M | Heartbeat]] = []
+        # At `_due_s`, the leader sends its next heartbeat, and any other node starts an election.
         self.wake_at_s = self._due_s = self._timeout_at_s()
 
     def step(self, now_s: float, event: Event[M | Heartbeat]) -> list[Effect[M | Heartbeat]]:
@@ -104,6 +106,7 @@ class Elector(ABC, Generic[M]):
             self._start_election()
 
     def _live_leader(self) -> NodeId | None:
+        """Return the leader if it is this node, or has been heard within two heartbeats."""
         is_recent = self._now_s - self._heard_at_s < 2 * self._timing.heartbeat_s
         return self.leader if is_recent or self.leader == self.node else None
 

@@ -33,6 +33,7 @@ class Bully(Elector[Election | Alive | Coordinator]):
     """One participant in a Bully election."""
 
     _alive_due_s = math.inf
+    """When this node wins, unless a higher one has replied by then."""
 
     def _initiate(self) -> None:
         higher = self._nodes[self._rank(self.node) + 1 :]
@@ -56,5 +57,6 @@ class Bully(Elector[Election | Alive | Coordinator]):
         return self._alive_due_s if self.is_electing else math.inf
 
     def _on_no_reply(self) -> None:
+        """No higher node has answered, so become the leader and tell the lower ones."""
         self._on_claim(self.node)
         self._broadcast(self._nodes[: self._rank(self.node)], Coordinator())

@@ -65,6 +65,7 @@ class Ring(Elector[Election | Coordinator | Ack]):
         super().__init__(node, nodes, timing, random, now_s)
         after = self._rank(node) + 1
         self._successors = self._nodes[after:] + self._nodes[: after - 1]
+        """All other nodes, in the order of the ring from this one on."""
         self._unacknowledged: dict[int, _Hop] = {}
         self._last_hop = 0
         self._initiator = node
@@ -89,6 +90,7 @@ class Ring(Elector[Election | Coordinator | Ack]):
             self._join((*message.ids, self.node))
 
     def _join(self, ids: tuple[NodeId, ...]) -> None:
+        """Pass an election on. `ids` are the nodes that it has visited, ending with this one."""
         if self._live_leader() is None:
             self._set_leader(None)
             self.is_electing = True
@@ -97,6 +99,7 @@ class Ring(Elector[Election | Coordinator | Ack]):
         self._forward(Election(ids), self._successors)
 
     def _announce(self, ids: tuple[NodeId, ...]) -> None:
+        """End an election that has gone round, and send its winner to the nodes that took part."""
         # Nodes listed before this one were skipped on the way back here, so they are down.
         live = ids[ids.index(self.node) :]
         winner = max(live, key=self._rank)
@@ -120,5 +123,6 @@ class Ring(Elector[Election | Coordinator | Ack]):
         return min((hop.due_s for hop in self._unacknowledged.values()), default=math.inf)
 
     def _on_no_reply(self) -> None:
+        """Send the oldest unacknowledged message to the next node on its route."""
         hop = self._unacknowledged.pop(min(self._unacknowledged))
         self._forward(hop.message, hop.alternatives)

@@ -29,6 +29,7 @@ class _Changes:
 
     has_hard_state: bool = False
     first_slot: float = math.inf
+    """The first slot whose vote has changed, or infinity if none has."""
     snapshot: SnapshotMeta | None = None
 
 
@@ -55,6 +56,7 @@ class Acceptor:
             snapshot=snapshot if self.base and not self._votes else None,
         )
         self._saving = _UNCHANGED
+        """The changes of the write in progress, or `_UNCHANGED` itself if there is none."""
         self._write_id = 0
         self.saving_since_s = math.inf
         self._advance_received()

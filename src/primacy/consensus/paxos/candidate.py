@@ -21,10 +21,12 @@ class Candidate:
             vote.index: [vote] for vote in acceptor.votes(self._first, acceptor.last)
         }
         self._awaited = dict.fromkeys(group.peers, self._first)
+        """The peers whose promise is not complete, each with the first slot of its next page."""
         group.broadcast(Prepare(acceptor.promised, self._first))
 
     @property
     def has_won(self) -> bool:
+        # This includes the candidate's own promise.
         promises = len(self._group.voters) - len(self._awaited)
         return promises >= self._group.majority and self._acceptor.is_promise_durable
 
@@ -42,6 +44,7 @@ class Candidate:
     def recovered_values(self) -> list[bytes]:
         """What the new leader must propose in each open slot. A gap is filled with a no-op."""
         return [
+            # A vote of ballot 0 only stands for an empty slot.
             synod.value_to_propose((vote for vote in votes if vote.term), NO_OP)
             for _, votes in sorted(self._votes.items())
         ]

@@ -32,6 +32,7 @@ class Group:
         self._acceptor = acceptor
         self._unanswered = set(self.peers)
         self._held: dict[tuple[NodeId, type], Body] = {}
+        """The messages that wait for the disk, by receiver and kind."""
         if not self.is_admitted:
             acceptor.incarnations.clear()
         elif set(acceptor.incarnations) != set(voters):

@@ -36,7 +36,9 @@ class _Follower:
     next_slot: int
     heard_at_s: float
     durable: int = 0
+    """It has durably accepted every slot up to here."""
     round: int = 0
+    """The latest round of heartbeats that it has answered."""
     rewound_in_round: int = 0
     """Replies up to this round describe a loss that has already been handled."""
     is_receiving_snapshot: bool = False
@@ -132,6 +134,7 @@ class Leader:
             self._advance_reads()
 
     def _advance_reads(self) -> None:
+        """Answer the reads whose round a majority has confirmed, and start a round for the rest."""
         while self._confirming_reads or self._waiting_reads:
             if not self._confirming_reads:
                 self._confirming_reads, self._waiting_reads = self._waiting_reads, []

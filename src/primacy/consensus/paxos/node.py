@@ -55,6 +55,7 @@ class MultiPaxos:
         """While probing: the members that have no leader, and the ballot each has promised."""
         self._leader_heard_at_s = -math.inf
         self._acknowledged = 0
+        """The last durable slot that this follower has reported to its leader."""
         self._bridging = Bridging(timing)
         self._disk_lag = DiskLag(timing)
         if self.is_admitted and self._group.peers:
@@ -155,6 +156,10 @@ class MultiPaxos:
             self._leave_and_abstain(role)
 
     def _leave_and_abstain(self, role: Leader) -> None:
+        """Hand over to the follower that was heard last, and do not campaign for a while.
+
+        A leader does this if its links lose packets or its disk lags. `Bridging` limits how often.
+        """
         if self._bridging.try_leaving(self._now_s):
             heard_at_s = role.heard_at_s(without=self.node)
             successor = max(heard_at_s, key=heard_at_s.__getitem__)
@@ -230,6 +235,7 @@ class MultiPaxos:
                 missing = acceptor.received + 1 if acceptor.received < body.sent else 0
                 reply = messages.HeartbeatReply(body.ballot, acceptor.durable, body.round, missing)
                 group.send(sender, reply)
+                # Offer to take over if a voter that reaches this member is looking for a leader.
                 if self._limits.bridges_cut_links and self._bridging.should_offer(
                     sender, self._now_s
                 ):
@@ -260,6 +266,7 @@ class MultiPaxos:
             self._campaign(max(self._supporters.values()))
 
     def _campaign(self, above: Term) -> None:
+        """Start phase 1 with this member's next ballot above `above`."""
         self._observe(synod.next_ballot(above, self.node, self._group.voters))
         self._role = Candidate(self._group, self.acceptor)
 

@@ -20,6 +20,7 @@ of an election timeout.
 
 A member records its admission by storing its own incarnation. Once a configuration is stored in the
 log, it names each member's disk, and only a leader can admit a new one.
+`core.is_reconfigured` says that this is the case.
 """
 
 import math
@@ -78,7 +79,10 @@ class Admission:
         return is_peer and core.excluded_by is None and self._is_noted(sender, message)
 
     def _is_addressed_here(self, sender: NodeId, message: Heartbeat) -> bool:
-        """A leader whose stored configuration names this disk admits it."""
+        """Whether a heartbeat that names its receiver's disk names this one.
+
+        If so, the leader's stored configuration has this disk, which admits it.
+        """
         core = self._core
         if message.to_incarnation != core.incarnation:
             if not core.is_admitted:
@@ -93,8 +97,11 @@ class Admission:
         return True
 
     def _is_configured(self, sender: NodeId, message: Message) -> bool:
-        """Any leader is followed, since this member's configuration may be out of date. Votes and
-        acknowledgements count only from the disks that the configuration names."""
+        """Check the sender against the stored configuration.
+
+        Any leader is followed, since this member's configuration may be out of date. Votes and
+        acknowledgements count only from the disks that the configuration names.
+        """
         core = self._core
         if isinstance(message, Append | TimeoutNow):
             return True
@@ -178,6 +185,7 @@ class Admission:
             core.follow(core.term, None)
 
     def _admit(self) -> None:
+        """Record this member's admission, and campaign early if it is alone or the group is new."""
         core = self._core
         core.is_admitted = True
         core.note_incarnation(core.node, core.incarnation)

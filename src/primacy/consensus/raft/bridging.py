@@ -29,9 +29,12 @@ ABSTAIN_TIMEOUTS = 3
 
 
 class Bridging:
+    """One member's state for these rules. It decides, and the caller sends the messages."""
+
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
         self._searched_at_s: dict[NodeId, float] = {}
+        """When each voter last asked this member for support."""
         self._offer_due_s = math.inf
         self._may_leave_from_s = -math.inf
 

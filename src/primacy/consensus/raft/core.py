@@ -87,6 +87,7 @@ class Core:
     ) -> None:
         self.node = node
         self.is_joined = restored.hard.is_joined
+        """Whether this disk entered a running group instead of founding it."""
         self._initial = Membership() if self.is_joined else initial
         self.timing = timing
         self.limits = limits
@@ -118,6 +119,7 @@ class Core:
         self._use_newest_membership()
         self.is_admitted = _was_admitted(node, restored)
         self.excluded_by: NodeId | None = None
+        """The peer that has refused this member's disk, if any."""
         self.logs_owed = _owed_to(self.peers, restored)
         """The (term, index) at which each peer's log ended when this member was admitted."""
 
@@ -373,6 +375,7 @@ class Core:
         held: deque[tuple[int, Send[Message]]],
         needed_id: int,
     ) -> None:
+        """Send the replies now if the write `needed_id` is durable, or else hold them for it."""
         if needed_id <= self._durable_id:
             self.effects.extend(replies)
         else:

@@ -29,10 +29,14 @@ class DiskLag:
         """The index of the entry whose commit is being timed, and when it was appended."""
         self._commit_took_s = math.inf
         self._behind_since_s = math.inf
+        """Since when committed entries have waited for the current sync, or infinity."""
         self._late_syncs = 0
 
     def is_lasting(self, now_s: float, *, last: int, committed: int, durable: int) -> bool:
-        """Note the indexes after a step, and return whether another member would lead better."""
+        """Note the indexes after a step, and return whether another member would lead better.
+
+        The three indexes are the end of the log, what a quorum has synced, and what the leader has.
+        """
         took_s, timing = self._commit_time_s(now_s, last, committed), self._timing
         # Disks of equal speed that sync at different moments lag by up to one commit.
         lag_s = now_s - self._behind_since_s - took_s

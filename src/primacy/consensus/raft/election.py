@@ -248,6 +248,7 @@ class Election:
             self.leave_to_another()
 
     def _leave_and_abstain(self) -> None:
+        """Step down and do not campaign for a while, unless this member has done so recently."""
         core = self._core
         if self._bridging.try_leaving(core.now_s):
             self.leave_to_another()
@@ -261,6 +262,7 @@ class Election:
             core.send(leader, TimeoutNow(core.term, core.incarnation))
 
     def on_timeout_now(self, sender: NodeId) -> None:
+        """Campaign at once. On a leader, the message is instead a follower's offer to take over."""
         core = self._core
         if core.state is State.LEADER:
             others = (core.progress.keys() - {sender}).intersection(core.membership.voters)

@@ -20,6 +20,7 @@ class Reads:
         self._replication = replication
         self._waiting: list[int] = []
         self._confirming: list[int] = []
+        """The reads that wait for the heartbeat round `_round`, and are then served at `_index`."""
         self._round = 0
         self._index = LogIndex(0)
 
@@ -49,6 +50,7 @@ class Reads:
         self._start()
 
     def _start(self) -> None:
+        """Begin a round for the waiting reads, if none is running and this term has a commit."""
         core, replication = self._core, self._replication
         if self._confirming or not self._waiting:
             return

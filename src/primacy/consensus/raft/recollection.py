@@ -38,6 +38,7 @@ class Recollection:
         self._ends: list[tuple[float, tuple[int, int]]] = []
         """Until when each answer binds, and the term and index at which that log ends."""
         self._owed_index = 0
+        """No log that ends before this index is supported, until this member has it again."""
         self.forgotten_index = 0
         """An entry that this member has acknowledged and then lacked, or 0. It stays set."""
         self.abstains_through = Term(0)

@@ -78,6 +78,7 @@ class Reconfiguration:
         return core.commit_index >= needed and self._election.transfer_to is None
 
     def _is_settled(self) -> bool:
+        """Whether the configuration is stored, committed, not joint, and has this leader."""
         current = self._core.membership
         is_member = self._core.node in current.voters
         return current.is_stored and not current.outgoing and is_member and self._may_change()
@@ -106,6 +107,7 @@ class Reconfiguration:
             self._append(target.voters, learners, outgoing=current.voters)
 
     def _are_ready(self, voters: tuple[NodeId, ...]) -> bool:
+        """Whether all promoted learners, and a majority of `voters`, respond and have caught up."""
         core = self._core
         needed = max(self._caught_up_index, core.membership_index)
         since_s = core.now_s - core.timing.election_timeout_min_s

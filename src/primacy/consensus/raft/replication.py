@@ -216,6 +216,7 @@ class Replication:
             case Pace.SNAPSHOT:
                 return
         index, term = core.log.last_not_above(message.hint_index, message.hint_term)
+        # The search has ended at the compacted part of this log without a possible match.
         if message.hint_index < index or term > message.hint_term:
             index = LogIndex(min(message.hint_index, core.log.base_index - 1))  # Needs a snapshot.
         progress.probe(LogIndex(index + 1))
