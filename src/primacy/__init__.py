@@ -84,7 +84,8 @@ __all__ = [
     "transactional",
 ]
 
-# It comes first, or the `__pycache__` that a moved package leaves behind would pass for a package.
+# This finder serves the import paths of earlier releases. It comes first, or the `__pycache__` that
+# a moved package leaves behind would pass for a package.
 sys.meta_path.insert(0, MovedModules())
 
 _SHARDED = "primacy+shards:"
@@ -138,6 +139,7 @@ _COORDINATION = {
     "fence": "fencing",
     "FENCE_TABLE": "fencing",
 }
+"""The module of `primacy.coordination` that defines each of these names."""
 
 
 def __getattr__(name: str) -> Any:

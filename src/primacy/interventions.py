@@ -1,6 +1,9 @@
 """Describes everything that primacy does by itself, for docs/reference/interventions.md.
 
 The table only describes. The functions that it names decide, and its figures are their constants.
+
+A *pause* is the operator's `primacy pause`. *Back-off* begins after too many failovers in a short
+time, and *futile copies* are clones after which the replica did not stay healthy.
 """
 
 from dataclasses import dataclass
@@ -35,6 +38,7 @@ PAUSE = "A pause"
 PAUSE_OR_BACK_OFF = "A pause or back-off"
 _DEFAULT = Policy(data_nodes=())
 _T = "Two leases, and at least 5 s"
+"""The delay that several of the rules for stepping down share."""
 _PLAN = "cluster.planner.plan"
 _STEP_DOWN = "cluster.planner.plan_step_down"
 _REPLICA = "cluster.planner.plan_replica"

@@ -120,7 +120,7 @@ _MODULES = {
     "sharding.query.writes.key_locks": "sharding.query.key_locks",
     "web.dashboard.action_titles": "cluster.action_titles",
 }
-"""The modules of a package move with it, unless they have an entry of their own."""
+"""Old and current paths. A package's modules move with it, unless they have their own entry."""
 MOVED = {f"primacy.{old}": f"primacy.{new}" for old, new in _MODULES.items()}
 
 RENAMED = {
@@ -130,6 +130,7 @@ RENAMED = {
     "Shown": "AgentSnapshot",
     "Window": "SnapshotSlot",
 }
+"""The former names of classes, which a module under its old path still offers."""
 
 
 def current_name(name: str) -> str | None:

@@ -46,6 +46,7 @@ def ignore(_event: Event) -> None:
 
 def log_time(wall_s: float) -> str:
     """Return the time with which a log line begins, such as `2026-01-31T09:30:00.250Z`."""
+    # The slice removes the offset `+00:00`.
     return datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
 
 

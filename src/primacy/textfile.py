@@ -25,7 +25,10 @@ _MARKS = (  # The little-endian UTF-32 mark begins with the UTF-16 one, so it co
 
 
 def path_named(name: str) -> Path:
-    """A path that a text names. Its bytes are UTF-8 if the locale cannot express it."""
+    """Return the path that a text file names, with `~` expanded.
+
+    If the locale cannot express the name, its UTF-8 bytes are used.
+    """
     try:
         os.fsencode(name)
     except UnicodeEncodeError:

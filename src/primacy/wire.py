@@ -15,7 +15,9 @@ FRAME_BYTES_MAX = 20 << 20
 """Larger than the largest message between members: an append of a maximum-size transaction."""
 
 _HEADER = struct.Struct("<IBI")
+"""The payload's length, the version, and a CRC-32 of those two fields and the payload."""
 _CHECKED = struct.Struct("<IB")
+"""The part of the header that the checksum covers."""
 
 
 def encode_frame(*parts: bytes, size_max: int = FRAME_BYTES_MAX) -> bytes:

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 PROGRESS_BYTES = 1 << 20
 PROGRESS_TICKS = 50
-"""Half a second of processor time. An idle server takes a while to use as much as either limit."""
+"""Half a second of processor time. This much, or `PROGRESS_BYTES` of I/O, counts as progress.
+An idle server takes a while to use as much as either."""
 RUNNABLE_PER_CPU = 2
 LOOP_SAMPLES = 10
 LOOP_SAMPLE_S = 0.003
@@ -43,6 +44,7 @@ def activity(pid: int) -> Activity:
     while pending:
         pending += children(each := pending.pop())
         with suppress(OSError):
+            # The command name is in parentheses and may contain spaces, so count from its end.
             fields = Path(f"/proc/{each}/stat").read_bytes().rpartition(b")")[2].split()
             # The time in user and in kernel mode, and below, the bytes read and written.
             cpu_ticks += int(fields[11]) + int(fields[12])
@@ -53,6 +55,7 @@ def activity(pid: int) -> Activity:
 
 def is_overloaded(pid: int) -> bool:
     """Whether far more threads of a process tree want a processor than there are processors."""
+    # How many more runnable threads are tolerated. The search ends when it is exceeded.
     room = RUNNABLE_PER_CPU * len(os.sched_getaffinity(0))
     pending = [pid]
     while pending and room >= 0:
@@ -81,6 +84,7 @@ def is_loop_overloaded(pid: int) -> bool:
 
 
 def _is_runnable(thread: Path) -> bool:
+    """Whether the thread's state, which follows the command name in `stat`, is R."""
     return (thread / "stat").read_bytes().rpartition(b")")[2].startswith(b" R")
 
 
@@ -91,7 +95,9 @@ class ProgressWatch:
         """Work that takes longer than `within_s` to become noticeable does not count."""
         self._within_s = within_s
         self._pid = pid
+        # The times of the start, the last progress, the last measurement and `_counted`.
         self.began_s = self._advanced_s = self._measured_s = self._counted_s = now_s
+        # The totals at the last progress, and those from which further work is counted.
         self.done = self._counted = Activity()
 
     def idle_s(self, now_s: float) -> float:

@@ -16,6 +16,7 @@ LOADED = Path("/sys/kernel/security/apparmor/profiles")
 OWN_PROFILE = Path("/proc/self/attr/apparmor/current")
 
 _LOCAL_INCLUDE = re.compile(r"^\s*#?include\s+(?:if exists\s+)?<(local/[\w.-]+)>", re.MULTILINE)
+"""Matches `#include <local/usr.sbin.mysqld>`, and the same with `include if exists`."""
 _CHANGE_USER_RULES = ("capability setgid,", "capability setuid,")
 """The guard's child enters the profile as root, and gives up all capabilities before its `exec`."""
 
@@ -36,6 +37,7 @@ class Profile(NamedTuple):
     def rules(self, directory: Path) -> list[str]:
         """Return the rules that let the server use a directory, and let primacy start it."""
         place = _escaped(str(directory.resolve()))
+        # List the directory, and read, write and lock everything below it.
         access = [f'"{place}/" r,', f'"{place}/**" rwk,']
         return [*access, _execute_rule(self.program), *_CHANGE_USER_RULES]
 
@@ -45,6 +47,7 @@ def profile_of(program: str) -> Profile | None:
     if _text(ENABLED).strip() != "Y":
         return None
     path = os.path.realpath(program)
+    # Matches `/usr/sbin/mysqld {` and `profile NAME /usr/sbin/mysqld flags=(...) {`.
     header = re.compile(rf'^(?:profile +(?:(\S+) +)?)?"?{re.escape(path)}"? .*\{{', re.MULTILINE)
     for file in sorted(POLICY_DIR.glob(f"*{Path(path).name}")):
         text = _text(file)
@@ -81,11 +84,13 @@ def with_rules(text: str, owner: str, rules: list[str]) -> str:
     end = f"# End of the rules for {owner}.\n"
     block = "".join([begin, *(f"{rule}\n" for rule in rules), end]) if rules else ""
     # The block goes first, so that it does not depend on how the administrator's last line ends.
+    # An earlier block has only lines that begin with a quoted path or with `capability`.
     earlier = rf'{re.escape(begin)}(?:(?:"|capability ).*\n)*{re.escape(end)}'
     return block + re.sub(earlier, "", text)
 
 
 def _execute_rule(program: str) -> str:
+    """Return the rule that lets a process execute `program` and keep its profile (`ix`)."""
     return f'"{_escaped(program)}" ix,'
 
 

@@ -19,6 +19,7 @@ def group_folders(root: Path, controller: str, sibling: str = "") -> Iterator[Pa
         return
     mount = root / "sys/fs/cgroup"
     for line in lines:
+        # A line is `0::/path` in version 2, and for example `4:cpu,cpuacct:/path` in version 1.
         _, controllers, name = line.split(":", 2)
         own = Path(name.lstrip("/"))
         for group in (own.parent / sibling if sibling else own, *own.parents):
@@ -32,6 +33,7 @@ def usable_cores(root: Path = Path("/")) -> int:
     """Return the cores on which this process may run, or the lowest quota if that is less."""
     limits = [len(os.sched_getaffinity(0))]
     for folder in group_folders(root, "cpu"):
+        # Version 2 has the quota and its period in one file, and version 1 in two.
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
                 words = " ".join((folder / name).read_text() for name in names).split()

@@ -11,10 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+# The numbers of Landlock's system calls, and constants for their arguments.
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _ASK_VERSION = 1
 _PATH_BENEATH = 1
 _PR_SET_NO_NEW_PRIVS = 38
+# Access rights of <linux/landlock.h>. The last is for TCP, and the others are for files.
 _WRITE_FILE = 1 << 1
 _REMOVE_AND_MAKE = 0x1FF0
 _REFER = 1 << 13
@@ -40,6 +42,7 @@ def confinement(writable: Sequence[Path]) -> Iterator[Callable[[], None]]:
         yield lambda: None
         return
     writes = _WRITE_FILE | _REMOVE_AND_MAKE | _REFER | (_TRUNCATE if version > FILES_VERSION else 0)
+    # `landlock_ruleset_attr`: the file and TCP rights that are denied unless a rule allows them.
     handled = struct.pack("=QQ", writes, _BIND_AND_CONNECT if version >= TCP_VERSION else 0)
     ruleset = _checked(_libc.syscall(_CREATE_RULESET, handled, ctypes.c_size_t(len(handled)), 0))
 
@@ -57,6 +60,7 @@ def confinement(writable: Sequence[Path]) -> Iterator[Callable[[], None]]:
 
 
 def _allow(ruleset: int, path: Path, access: int) -> None:
+    """Add a rule that grants `access` to `path` and to everything below it."""
     fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:
         rule = struct.pack("=Qi", access, fd)

@@ -27,5 +27,6 @@ def from_msgpack(data: bytes | msgspec.Raw, kind: type[T]) -> T:
 
 @cache
 def _decoder(make: Callable[[Any], Any], kind: Any) -> Callable[[Any], object]:
+    """Create the decoder of a type once, under the lock, and return its `decode` method."""
     with _EXAMINING:
         return cast("Callable[[Any], object]", make(kind).decode)

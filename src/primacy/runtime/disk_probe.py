@@ -33,6 +33,7 @@ class DiskProbe:
         """Without `may_name_files`, a file system that lacks unnamed files is not probed."""
         self.directory = directory
         self.error: OSError | None = None
+        """The latest error, once `FAILURES_MIN` probes in a row have failed."""
         self._clock = clock
         self._may_name_files = may_name_files
         self._began_s: float | None = None
@@ -81,6 +82,10 @@ class DiskProbe:
         return took_s
 
     def _write(self) -> None:
+        """Write and sync one page in a new file.
+
+        After a failure, first create `RECOVERY_FILES` empty ones.
+        """
         with ExitStack() as stack:
             for _ in range(RECOVERY_FILES if self.error else 0):
                 stack.callback(os.close, self._create())
@@ -90,6 +95,7 @@ class DiskProbe:
             os.fdatasync(fd)
 
     def _create(self) -> int:
+        """Return the descriptor of a new file that has no name in the directory."""
         try:
             return os.open(self.directory, os.O_TMPFILE | os.O_WRONLY, 0o600)
         except OSError as error:

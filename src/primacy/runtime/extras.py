@@ -15,13 +15,16 @@ def install_command(*arguments: str) -> str:
 
 
 def install_hint(extra: str) -> str:
-    """Name the extra's own packages: primacy is on no index, where its name could be anyone's.
+    """Return an error's hint with the command that installs the packages of `extra`.
 
-    For a feature that has no extra, this names the packages that every installation needs.
+    It names those packages themselves, because primacy is on no package index, where its name could
+    be anyone's. For a feature that has no extra, it names the packages that every installation
+    needs.
     """
     from importlib import metadata
 
     try:
+        # A requirement looks like `NAME>=1.0; extra == 'postgres'`.
         requirements = [each.partition(";") for each in metadata.requires("primacy") or ()]
     except metadata.PackageNotFoundError:
         requirements = []

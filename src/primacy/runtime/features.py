@@ -65,7 +65,7 @@ class FeatureGate:
 
     @property
     def level(self) -> int:
-        """Reads the file until it shows the newest level, and costs nothing from then on."""
+        """The recorded level. The file is read each time, until it shows the newest level."""
         if self._level < NEWEST_LEVEL:
             try:
                 self._level = max(self._level, int(self._path.read_bytes()))

@@ -96,9 +96,10 @@ def new_file(path: Path, *, mode: int = PRIVATE) -> int:
 
 @contextmanager
 def without_links(top: Path, *names: str) -> Iterator[Path]:
-    """Yield a path that keeps leading to a directory below `top`, whatever its owner renames.
+    """Open the directory `top/NAME/...`, and yield a path that leads to it through /proc.
 
-    Raises `OSError` if one of the `names` on the way is a symbolic link.
+    The path stays valid whatever the directory's owner renames meanwhile. Raises `OSError` if one
+    of the `names` on the way is a symbolic link.
     """
     fd = os.open(top, os.O_PATH | os.O_CLOEXEC)
     try:
@@ -143,6 +144,7 @@ def write_behind(fd: int, start: int, end: int) -> None:
     Linux then starts to write the range to disk, and frees the earlier pages that are there by now.
     The sync has little left to do, and the file does not push other data out of the cache.
     """
+    # Act only when the write has crossed a multiple of `WRITE_STEP_BYTES`.
     if start // WRITE_STEP_BYTES < end // WRITE_STEP_BYTES and hasattr(os, "posix_fadvise"):
         last = end - end % WRITE_STEP_BYTES
         first = max(0, last - CACHED_STEPS * WRITE_STEP_BYTES)
@@ -160,7 +162,7 @@ def sync_tree(root: Path) -> None:
 
 
 def _sync_files(folder: Path, names: Iterable[str]) -> None:
-    """Other entries than regular files, such as symbolic links, are synced with the directory."""
+    """Sync the regular files among `names`. Symbolic links are synced with the directory."""
     for path in (folder / name for name in names):
         if stat.S_ISREG(path.lstat().st_mode):
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -192,6 +194,7 @@ def last_change_ns(paths: Iterable[Path]) -> int:
     """Return when any of these files or directories was last changed, replaced or removed."""
     newest_ns = 0
     for path in paths:
+        # A missing path was removed no later than the last change of its closest existing parent.
         for each in (path, *path.parents):
             with suppress(OSError):
                 newest_ns = max(newest_ns, each.stat().st_ctime_ns)

@@ -46,6 +46,7 @@ _TCP_INFO = struct.Struct("=44xI80xQ")
 """The fields last_data_sent and bytes_received of `struct tcp_info`."""
 
 _STATE_AND_SLEEPS = re.compile(rb"^(?:State|voluntary_ctxt_switches):\s+(\w+)", re.MULTILINE)
+"""Finds two values in a thread's `status` file: its state and its voluntary context switches."""
 _STATUS_BYTES_MAX = 1 << 16
 
 _now_s = SystemClock().boottime_s
@@ -85,7 +86,11 @@ class FreezeWatch:
             started.set()
 
     def _watch(self, sleeper: "_Sleeper", started: threading.Event) -> None:
-        """Two readings of the sleeper enclose those of the clock, so that no stop is missed."""
+        """Check for a freeze every `CHECK_EVERY_S`, and mark the waiting input after one.
+
+        The sleeper is read before the earlier reading of the clock and again after the later one,
+        so that no stop between the two is missed.
+        """
         status, checked_s = sleeper.status(), _now_s()
         while True:
             self._trust_until(checked_s + FREEZE_S)
@@ -149,6 +154,7 @@ class ClientInput:
         self._socket = sock
         self._events = events
         self._watch = watch = freeze_watch()
+        # The first `_stale_bytes` of the stream arrived before the end of a freeze.
         self._read_bytes = self._stale_bytes = 0
         watch.catch_up()
         watch.inputs.add(self)
@@ -176,6 +182,7 @@ class ClientInput:
         return True
 
     def _statistics(self) -> tuple[int, int]:
+        """Return the milliseconds since data was last sent, and the bytes received so far."""
         try:
             info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             return _TCP_INFO.unpack(info)
@@ -186,13 +193,19 @@ class ClientInput:
 def dropping_stale_input(
     factory: Factory, events: Sink, *, on_end: Callable[[], None] = lambda: None
 ) -> Factory:
-    """Apply the rule to a server's connections. It counts raw bytes, so it must enclose TLS."""
+    """Wrap a server's protocol factory, so that connections with stale input are reset.
+
+    It counts raw bytes, so it must enclose TLS. `on_end` is called when a connection is lost.
+    """
     freeze_watch()
     return lambda: _Filter(factory(), events, on_end)
 
 
 class _Filter(asyncio.Protocol):
-    """Stays the protocol of the TCP transport, also if the application changes its own."""
+    """Passes a connection's input to the application's protocol, unless it is stale.
+
+    It stays the protocol of the TCP transport, also if the application changes its own.
+    """
 
     def __init__(self, app: asyncio.Protocol, events: Sink, on_end: Callable[[], None]) -> None:
         self._app = app
@@ -229,7 +242,7 @@ class _Filter(asyncio.Protocol):
 
 
 class _Transport:
-    """The methods of a TCP transport, except for `set_protocol`."""
+    """A TCP transport whose `set_protocol` replaces the protocol behind the `_Filter`."""
 
     def __init__(
         self, raw: asyncio.Transport, set_protocol: Callable[[asyncio.Protocol], None]

@@ -36,7 +36,7 @@ class Usage(NamedTuple):
     """What the kernel says of a process."""
 
     states: str = ""
-    """The state of each thread, as in `ps`."""
+    """A letter for the state of each thread, as in `ps`: R is runnable, and T is stopped."""
     cpu_s: float = 0.0
     major_faults: int = 0
 
@@ -89,11 +89,13 @@ def judge(unanswered: Unanswered, reply: Reply, pid: int) -> str:
             reply = Reply.DROPPED  # It cannot even accept the connection.
     except OSError:  # The process or one of its threads has just ended.
         return ""
+    # Fields 11 and 12 are the clock ticks in user and in kernel mode.
     cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
     return unanswered.add(reply, Usage(states, cpu_s, major_faults=int(fields[9])))
 
 
 def _stat(folder: Path) -> list[str]:
+    """Return the fields of `stat` that follow the command name. The first is the state."""
     return (folder / "stat").read_bytes().rpartition(b")")[2].decode().split()
 
 

@@ -17,7 +17,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class DirectoryWatch:
-    """Raises `OSError` if one of the kernel's limits `fs.inotify.*` has been reached."""
+    """An inotify instance that watches some directories.
+
+    Creating it and `add` raise `OSError` if one of the kernel's limits `fs.inotify.*` is reached.
+    """
 
     def __init__(self) -> None:
         self._descriptor = _checked(_LIBC.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
@@ -32,7 +35,7 @@ class DirectoryWatch:
     async def changes(self) -> set[Path] | None:
         """Wait for changes. Return None if the kernel has dropped some.
 
-        A new file is reported when it is closed.
+        A new directory is reported at once, and a new file when it is closed.
         """
         loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._descriptor, is_readable.set)

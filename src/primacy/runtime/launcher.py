@@ -34,6 +34,7 @@ class Launcher:
         self._path = path
         self._children: dict[int, Watched] = {}
         self._is_ending = False
+        # A signal writes to this pipe, which ends the wait in `run`.
         self._wakeup, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(writer)
         signal.signal(signal.SIGTERM, self._on_sigterm)
@@ -75,6 +76,7 @@ class Launcher:
     # ---- requests
 
     def _serve(self) -> None:
+        """Accept a connection, read its one request and answer it."""
         connection, _ = self._listener.accept()
         with connection:
             connection.settimeout(REQUEST_WITHIN_S)
@@ -97,6 +99,7 @@ class Launcher:
                 _log(f"cannot send an answer: {error}")
 
     def _launched(self, wanted: Launch | None) -> dict[str, int | str]:
+        """Start the process. Return the answer to the client: its `pid`, or a `reason`."""
         if wanted is None or not wanted.argv:
             return {"reason": "not a request of this version"}
         if self._is_ending:
@@ -158,6 +161,10 @@ class Launcher:
 
 
 def _listen(path: Path) -> socket.socket:
+    """Listen on a Unix socket that only this user can open.
+
+    It is bound through /proc, because the path of a socket is limited to about 100 bytes.
+    """
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -38,7 +38,10 @@ def rotate_logs(state_dir: Path) -> None:
 
 
 def _rotate(path: Path) -> None:
-    """The database's user can replace some logs, so links and special files are left alone."""
+    """Copy the log to `PATH.1` and truncate it, if it is too large.
+
+    The database's user can replace some logs, so links and special files are left alone.
+    """
     log = os.open(path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         details = os.fstat(log)

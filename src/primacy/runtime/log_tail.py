@@ -14,6 +14,7 @@ READ_BYTES_MAX = 1 << 20
 """The most that one call reads from a file. A longer line is returned in pieces."""
 
 CURSOR = re.compile(r"([0-9]{1,20}):([0-9]{1,18})")
+"""The form of a cursor, `INODE:OFFSET`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,7 @@ def read_after(path: Path, cursor: str) -> Excerpt:
         raise Rejected("the cursor is invalid", hint="Pass the cursor of the previous answer.")
     inode, offset = map(int, place.groups())
     with _opened(path) as file, _opened(_rotated(path)) as older:
+        # If the cursor's file has been renamed to `PATH.1`, return the rest of it first.
         if older and older.inode == inode and (rest := _lines_from(older, offset)).lines:
             return rest
         if file is None:
@@ -59,7 +61,10 @@ def _rotated(path: Path) -> Path:
 
 @contextmanager
 def _opened(path: Path) -> Iterator[_File | None]:
-    """The database's user can replace some logs, so links and special files are refused."""
+    """Open a log for reading, or yield None if it does not exist.
+
+    The database's user can replace some logs, so links and special files are refused.
+    """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError:
@@ -78,13 +83,16 @@ def _opened(path: Path) -> Iterator[_File | None]:
 
 
 def _last_lines(file: _File) -> tuple[list[str], str]:
+    """Return the complete lines in the last `READ_BYTES_MAX`, and the cursor after them."""
     start = max(0, file.size - READ_BYTES_MAX)
     excerpt = _lines_from(file, start)
+    # A read that does not begin at the start of the file may begin in the middle of a line.
     return excerpt.lines[1:] if start else excerpt.lines, excerpt.cursor
 
 
 def _lines_from(file: _File, offset: int) -> Excerpt:
     data = os.pread(file.fd, READ_BYTES_MAX, offset)
+    # Leave out an unfinished last line, unless it fills the whole read.
     if b"\n" in data or len(data) < READ_BYTES_MAX:
         data = data[: data.rfind(b"\n") + 1]
     lines = data.decode(errors="replace").removesuffix("\n").split("\n") if data else []

@@ -17,6 +17,11 @@ SLOW_FOR_S = 10.0
 
 
 class LoopWrites:
+    """Says whether a write may run on the event loop, and times those that do.
+
+    `may_block` returns whether the loop has no client to keep waiting.
+    """
+
     def __init__(self, clock: Clock, may_block: Callable[[], bool]) -> None:
         self._clock = clock
         self._may_block = may_block
@@ -26,6 +31,7 @@ class LoopWrites:
         return self._clock.now_s() >= self._slow_until_s and self._may_block()
 
     def run(self, work: Callable[[], T]) -> T:
+        """Call `work` on the event loop. If it is slow, disallow such writes for `SLOW_FOR_S`."""
         began_s = self._clock.now_s()
         try:
             return work()

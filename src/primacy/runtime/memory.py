@@ -3,10 +3,14 @@
 import ctypes
 import gc
 
+# Parameters of mallopt(3).
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 REUSED_BYTES = 32 << 20
 HEAP_BUFFER_BYTES_MAX = 10 << 20
-"""A segment of a base backup fits. The larger chunks of log would leave holes in the heap."""
+"""Larger buffers are mapped separately, and are returned to the system when they are freed.
+
+A segment of a base backup fits. The larger chunks of log would leave holes in the heap.
+"""
 
 
 def use_one_heap() -> None:

@@ -86,6 +86,8 @@ def parsed(line: str) -> TcpSocket:
     columns = line.split()
     _, local_port = columns[_LOCAL].split(":")
     host, port = columns[_REMOTE].split(":")
+    # The address is in hexadecimal, as 32-bit words in host byte order: on x86, `0100007F` is
+    # 127.0.0.1.
     words = (int(host[start : start + 8], 16) for start in range(0, len(host), 8))
     packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
     return TcpSocket(
@@ -99,6 +101,7 @@ def parsed(line: str) -> TcpSocket:
 
 
 def _host(packed: bytes) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Parse an address. An IPv4 address that is mapped into IPv6 is returned as IPv4."""
     found = ipaddress.ip_address(packed)
     mapped = found.ipv4_mapped if isinstance(found, ipaddress.IPv6Address) else None
     return mapped or found
@@ -120,6 +123,7 @@ def _descriptors(process: Watched, inodes: set[int]) -> Iterator[int]:
 
 
 def _shut(process: Watched, number: int, inodes: set[int]) -> bool:
+    """Shut down the socket of the process's descriptor `number`. Return whether it did."""
     copy = _LIBC.syscall(_PIDFD_GETFD, process.fileno(), number, 0)
     if copy < 0:
         error = OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -31,6 +31,7 @@ READS_MAX = 8
 """Attempts to read a torn page. A write takes under a microsecond, so more would not help."""
 
 _FIELDS = struct.Struct("<8s16sIB3xQQqI")
+"""The fields in the order of `Page.encode`. A CRC-32 of them follows, and reveals a torn page."""
 _CHECKSUM = struct.Struct("<I")
 
 
@@ -54,12 +55,14 @@ class Page:
     """The contents of the page. `epoch` is a `primacy.model.Epoch` as a plain integer."""
 
     boot: bytes = bytes(16)
+    """The kernel's boot id. A deadline of another boot means nothing."""
     guard: ProcessName = ProcessName(0, 0)  # noqa: RUF009 -- a frozen value, shared on purpose
     state: PageState = PageState.CLOSED
     epoch: int = 0
     deadline_ns: int = 0
     """The deadline on CLOCK_BOOTTIME, or 0 if there is none."""
     sequence: int = 0
+    """The number of writes, modulo 2**32."""
 
     @property
     def highest_closed(self) -> int:
@@ -155,10 +158,11 @@ class PageReader:
         return max(0, self._deadline_ns - self._now_ns()) if self.permits(epoch) else 0
 
     def _remember(self, raw: bytes) -> None:
+        """Decode and cache what `permits` needs. `_open_epoch` is -1 if no epoch is open."""
         page = decode(raw)
         if page is None:
             page = self.read()
-            raw = b""
+            raw = b""  # The page was torn, so the next call must decode it again.
         is_open = page.state is PageState.OPEN and page.boot == self._boot
         self._open_epoch = page.epoch if is_open else -1
         self._deadline_ns = page.deadline_ns
@@ -244,6 +248,7 @@ class PageWriter:
         return self.page.state.name.lower()
 
     def _require(self, epoch: int) -> None:
+        """Raise `Conflict` unless `epoch` is armed or open."""
         if epoch <= self.page.highest_closed:
             raise _refused(f"epoch {epoch} was closed, and closed is final", "Demote.")
         if epoch != self.page.epoch or self.page.state is PageState.CLOSED:

@@ -34,5 +34,9 @@ def share_priority() -> None:
 
 
 def _raise_thread() -> None:
+    """Raise the priority of the calling thread, for which these calls take the id 0.
+
+    `SCHED_RESET_ON_FORK` keeps new processes and threads from inheriting it.
+    """
     os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
     os.setpriority(os.PRIO_PROCESS, 0, AGENT_NICENESS)

@@ -212,7 +212,10 @@ def _pids() -> list[int]:
 
 
 def read_proc_file(pid: int, name: str) -> bytes:
-    """Read the first page of a process's file. A file object would triple the cost of a search."""
+    """Read the first 4096 bytes of /proc/PID/NAME.
+
+    It uses no file object, which would triple the cost of a search through all processes.
+    """
     fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(fd, 4096)
@@ -221,6 +224,7 @@ def read_proc_file(pid: int, name: str) -> bytes:
 
 
 def _entry(pid: int) -> _Entry | None:
+    """Parse /proc/PID/stat. Return None if the process is gone or hidden."""
     try:
         text = read_proc_file(pid, "stat")
     except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last with `hidepid`.

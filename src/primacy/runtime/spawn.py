@@ -148,6 +148,7 @@ def received(sock: socket.socket) -> tuple[Launch | None, list[int]]:
 
 def peer_uid(sock: socket.socket) -> int:
     """Return the peer's user id, as reported by the kernel."""
+    # `struct ucred` has three integers of four bytes: the pid, the uid and the gid.
     credentials = array.array("i")
     credentials.frombytes(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return credentials[1]

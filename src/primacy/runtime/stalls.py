@@ -20,9 +20,13 @@ PERIOD_S = 0.050
 
 CALM_AFTER_S = 10.0
 CALM_PERIOD_S = 0.25
-"""Without stalls, fewer samples are taken: waking up is most of an idle process's work."""
+"""The time between samples once there has been no stall for `CALM_AFTER_S`.
+
+It is longer because waking up is most of an idle process's work.
+"""
 
 LONG_STALL_S = 0.25
+"""`StallSummary` never leaves out a stall that is at least this long."""
 SUMMARY_EVERY_S = 60.0
 
 

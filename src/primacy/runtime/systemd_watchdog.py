@@ -7,6 +7,7 @@ from contextlib import closing, suppress
 from primacy.clock import Clock
 
 LIMIT_S = 8
+"""systemd restarts the service after this long without a report."""
 REPORT_EVERY_S = 1.0
 
 
@@ -19,7 +20,10 @@ async def report_alive(clock: Clock) -> None:
 
 
 class Reporter:
-    """Keeps its socket, so that it can report while the process has no free descriptors."""
+    """Sends sd_notify(3) messages to systemd. `address` is empty if systemd expects none.
+
+    It keeps its socket, so that it can report while the process has no free descriptors.
+    """
 
     def __init__(self) -> None:
         name = os.environ.get("NOTIFY_SOCKET", "")  # noqa: TID251 - set by systemd, not by users.
@@ -28,7 +32,10 @@ class Reporter:
         self._socket.setblocking(False)  # noqa: FBT003 - it takes no keywords.
 
     def report(self) -> None:
-        """The process sets the limit itself, so that the time it takes to start does not count."""
+        """Tell systemd that the process is alive, and set the watchdog's limit.
+
+        The limit is set here instead of in the unit, so that the time to start does not count.
+        """
         if self.address:
             message = f"WATCHDOG_USEC={LIMIT_S * 1_000_000}\nWATCHDOG=1"
             with suppress(OSError):  # systemd is busy or is restarting.

@@ -12,7 +12,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 LOSS_SHARE = 0.1
-"""Congestion control keeps the losses of a link that is merely saturated well below this."""
+"""A link that loses this share of its packets counts as faulty.
+
+Congestion control keeps the losses of a link that is merely saturated well below this.
+"""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -75,6 +78,7 @@ def accepted_connections(port: int) -> list[TcpStatistics]:
 
 
 def _dump(family: int, port: int) -> Iterator[bytes]:
+    """Ask the kernel for the sockets on a local port, and yield its message about each."""
     extensions = 1 << (_INET_DIAG_INFO - 1)
     request = _REQUEST.pack(
         family, socket.IPPROTO_TCP, extensions, _SENDING_STATES, socket.htons(port)
@@ -89,14 +93,16 @@ def _dump(family: int, port: int) -> Iterator[bytes]:
                 length, kind, _ = _HEADER.unpack_from(data, offset)
                 body = data[offset + _HEADER.size : offset + length]
                 if kind in (_DONE, _ERROR):
+                    # The last message holds 0 or a negated errno.
                     if code := -struct.unpack_from("=i", body)[0]:
                         raise OSError(code, os.strerror(code))
                     return
                 yield body
-                offset += length + -length % 4
+                offset += length + -length % 4  # Messages are padded to four bytes.
 
 
 def _parse(message: bytes) -> TcpStatistics | None:
+    """Parse the message about one socket. Return None if it has no complete `tcp_info`."""
     family, address, cookie = _SOCKET.unpack_from(message)
     offset = _SOCKET.size
     while offset < len(message):

@@ -15,6 +15,7 @@ _ON_DISK = Path("/var/tmp")
 _SQLITE_VARIABLE = "SQLITE_TMPDIR"
 _environment = os.environ  # noqa: TID251 - these are the variables of the system and of SQLite.
 _chosen: list[Path] = []
+"""The directories of the `large_files_in` blocks that are active, innermost last."""
 
 
 def large_files_directory() -> Path:
@@ -56,9 +57,10 @@ def short_path_directory() -> Path:
 
 @contextmanager
 def large_files_in(directory: Path) -> Iterator[None]:
-    """Choose the directory for all threads, or its closest parent that exists.
+    """Within the block, put large temporary files in `directory` or its closest existing parent.
 
-    SQLite sorts there too if it is first imported inside the block, when it reads its variable.
+    This applies to all threads. SQLite sorts there too if it is first imported inside the block,
+    because it reads its variable at that moment.
     """
     directory = directory.absolute()
     _chosen.append(next(each for each in (directory, *directory.parents) if each.is_dir()))

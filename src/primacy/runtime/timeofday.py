@@ -14,6 +14,7 @@ STEP_S = 10.0
 """A smaller change of the wall clock against the monotonic one is followed at once."""
 
 TRUSTED_AFTER_S = 3600.0
+"""After a step, the new time is trusted once it has lasted this long."""
 
 GAPS_KEPT = 8
 """This many of the newest gaps are kept, and as many of the widest."""
@@ -28,7 +29,8 @@ class TimeOfDay:
     def __init__(self, wall_s: Callable[[], float], monotonic_s: Callable[[], float]) -> None:
         self._wall_s = wall_s
         self._monotonic_s = monotonic_s
-        self._since_s = monotonic_s()
+        self._since_s = monotonic_s()  # When the wall clock last stepped.
+        # The wall clock minus the monotonic one: its trusted value, and its latest.
         self._trusted_s = self._offset_s = wall_s() - self._since_s
 
     def earliest_s(self) -> float:

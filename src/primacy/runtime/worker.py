@@ -23,7 +23,7 @@ class Worker:
         self._thread: threading.Thread | None = None
 
     def run(self, work: Callable[[], T]) -> asyncio.Future[T]:
-        """Cancelling the future does not stop the call."""
+        """Queue a call, and return a future of its result. Cancelling it does not stop the call."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._calls.put((work, future))
         if self._thread is None:
@@ -39,6 +39,7 @@ class Worker:
             thread.join()
 
     def _serve(self) -> None:
+        """Run the queued calls, until `close` queues None."""
         for work, future in iter(self._calls.get, None):
             post = future.get_loop().call_soon_threadsafe
             try:

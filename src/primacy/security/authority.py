@@ -26,12 +26,17 @@ CA_DAYS = 3650
 CERTIFICATE_DAYS = 825
 """Apple's systems refuse a server's certificate that is valid for longer, whatever its CA."""
 SUCCESSOR_EVERY = timedelta(days=540)
+"""The time between the start of a certificate's period and that of its successor's."""
 SUCCESSOR_LABEL = b"PRIMACY SUCCESSOR-----"
 """Marks the certificates in a node's file that are not in use. TLS libraries skip such blocks."""
 CA_UNIT = "primacy-ca"
 SEPARATE_KEYS = x509.NameAttribute(NameOID.TITLE, "separate-database-keys")
-"""In the name of a CA that has certified no node's key which a database server was given."""
+"""A mark in the name of a CA: no node's key that it has certified was given to a database server.
+
+Earlier releases let the server use its node's key, which also gives access to the store.
+"""
 _DATABASE = x509.NameAttribute(NameOID.TITLE, Kind.DATABASE.value)
+"""Marks a database server's certificate, whose subject is otherwise that of its node."""
 _SERVERS = (Kind.NODE, Kind.DATABASE)
 CLOCK_SKEW = timedelta(days=1)
 """Certificates are backdated by this much, for hosts whose clocks are behind."""
@@ -55,6 +60,7 @@ def chain_pem(certificates: Iterable[x509.Certificate]) -> bytes:
 
 
 def successors_pem(certificates: Iterable[x509.Certificate]) -> bytes:
+    """Encode certificates as PEM blocks labelled `PRIMACY SUCCESSOR` instead of `CERTIFICATE`."""
     return chain_pem(certificates).replace(b"CERTIFICATE-----", SUCCESSOR_LABEL)
 
 
@@ -94,6 +100,7 @@ class Authority:
     def create(
         cls, cluster: str, previous: "Authority | None" = None, *, has_separate_keys: bool = False
     ) -> Self:
+        """Create a self-signed CA. `previous`, if given, signs it too, which gives its `links`."""
         key = new_key()
         marks = [SEPARATE_KEYS] if has_separate_keys else []
         subject = _subject(cluster, CA_UNIT, f"{cluster} CA {secrets.token_hex(4)}", *marks)
@@ -136,6 +143,7 @@ class Authority:
         return chain_pem((first, *self.links)) + successors_pem(later)
 
     def _periods(self, holder: Identity) -> list[Period]:
+        """Return overlapping periods from now until the CA expires. A client needs only one."""
         start, now = _period(0)
         end = self.certificate.not_valid_after_utc
         if end <= now:
@@ -198,6 +206,7 @@ def _period(days: int) -> Period:
 def _draft(
     subject: x509.Name, key: PublicKey, period: Period, *, is_ca: bool = False
 ) -> x509.CertificateBuilder:
+    """Return an unsigned certificate, which still lacks its issuer and serial number."""
     start, end = period
     usage = x509.KeyUsage(
         digital_signature=True,

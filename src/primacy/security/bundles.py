@@ -20,6 +20,7 @@ CA_KEY_FILE = "ca/ca.key"
 TOKEN_FILE = "primacy.token"
 BUNDLES = "bundles"
 PUBLIC = 0o644
+"""The mode of files that hold no secret."""
 ADMIN = Identity(Kind.ADMIN, "admin")
 
 
@@ -44,6 +45,7 @@ def current_authority(config: Config) -> Authority | None:
 
 
 def _is_trusted(authority: Authority, config: Config) -> bool:
+    """Whether the file of trusted CAs contains this one, or has not been written yet."""
     ca_file = config.directory / config.tls.ca_file
     return not ca_file.exists() or authority.certificate in read_certificates(ca_file)
 
@@ -112,7 +114,8 @@ def write_bundle(
 
     If the CA key is here, the certificates are issued anew, because the local copies may predate a
     rotation. Files that the configuration names outside its own directory are left out, and so are
-    reserved ones.
+    those that must never reach a host (`is_reserved`). The certificates of all nodes on the same
+    host are included.
     """
     files = [config.api.token_file or TOKEN_FILE, *(each.name for each in named_files(config))]
     files = [each for each in (*files, FIRST_USER_FILE) if not is_reserved(config, each)]

@@ -40,7 +40,10 @@ def _file_problems(tls: Tls, expected: Identity) -> Iterator[Problem]:
 
 
 def catch_up(tls: Tls | None) -> None:
-    """Replace a certificate that has expired while its node was down with its successor."""
+    """If a certificate has expired while its node was down, switch to its successor.
+
+    A successor is a later certificate for the same key, which was issued in advance.
+    """
     if tls is not None and not is_valid(tls):
         from primacy.security.successors import advance  # Slow to import at startup.
 
@@ -79,6 +82,10 @@ def is_valid(tls: Tls) -> bool:
 
 
 def _verified_holder(tls: Tls, *, is_database: bool = False) -> Identity | None:
+    """Run a TLS handshake in memory, with these files at both ends. Return the client's identity.
+
+    Raises `Rejected` or `ssl.SSLError` if the files cannot be loaded or are refused.
+    """
     client = TlsSession(tls, is_server=False, is_to_database=is_database)
     server = TlsSession(tls, is_server=True)
     while not server.is_established:
@@ -112,7 +119,7 @@ def admin_expiry_s(config: Config) -> float:
 
 
 def certificates_in(path: Path) -> list["Certificate"]:
-    """Return no certificates for a file that cannot be read."""
+    """Return the certificates in a PEM file, or an empty list if it cannot be read."""
     from primacy.security.authority import read_certificates  # Slow to import at startup.
 
     try:
@@ -122,7 +129,10 @@ def certificates_in(path: Path) -> list["Certificate"]:
 
 
 def valid_until_s(chain: Sequence["Certificate"], trusted: Sequence["Certificate"]) -> float:
-    """When the first certificate expires on the way from a holder's own to a trusted CA."""
+    """Return the earliest expiry on the way from a holder's certificate to a trusted CA.
+
+    `chain` begins with the holder's own. The result is 0 if it is empty.
+    """
     ends = []
     for link in chain:
         ends.append(link.not_valid_after_utc)

@@ -27,27 +27,42 @@ _STATEMENT = re.compile(
     rf"""(?i:\b(?:statement|query)(?: \(\w+\))?: ['"]?)"""
     rf"""|(?:(?<=: )|(?<=['"(]))(?=(?i:{_VERBS})[\s/(])|\b(?=(?:{_VERBS})\b)"""
 )
-"""It ends where a statement begins in the middle of a message."""
+"""Ends where a statement begins in the middle of a message.
+
+That is after a label such as `Query: `, before a verb that follows a colon, a quote or a
+parenthesis, or before any verb in capitals.
+"""
 _VALUES = re.compile(
     r"""(\bnear |\)=|\bcontains (?=\()|Duplicate entry |\bvalue:? (?=['"])).*""", re.DOTALL
 )
-"""Error messages that go on with a piece of the statement, or with the values of a row."""
+"""Error messages that go on with a piece of the statement, or with the values of a row.
+
+Examples are `near 'x'`, `Key (id)=(1)`, `Failing row contains (1, x)` and `Duplicate entry 'x'`.
+"""
 
 _MISQUOTED_PASSWORD = re.compile(
     rf"""(?isx) (\b(?:PASSWORD|IDENTIFIED\s+BY)\b[\s=]*+)
     (?!{re.escape(REMOVED)}|[(,)]|(?:NULL|EXPIRE|PASSWORD)\b) .+"""
 )
-"""It matches once the literals are gone. A password in the wrong quotes, or in none, makes its
-statement fail, which is why the server logs it."""
+"""Matches whatever follows PASSWORD or IDENTIFIED BY, unless it is `[removed]` or harmless syntax.
+
+It is applied once the literals are gone. A password in the wrong quotes, or in none, makes its
+statement fail, which is why the server logs it.
+"""
 _SYNTAX_ERROR = "syntax error at or near "
 
 _POSTGRESQL_FIELD = re.compile(r"\b([A-Z]{3,9}[1-5]?):  ")
+"""The label of a field in PostgreSQL's log, such as `ERROR:` or `DEBUG1:`, and two spaces."""
 _POSTGRESQL_STATEMENT = re.compile(
     r"(?:duration: [\d.]+ ms  )?(?:statement|(?:execute|parse|bind) [^:'\n]*): "
 )
+"""What precedes a logged statement, such as `statement: ` or `execute S_1: `."""
 _POSTGRESQL_DATA = re.compile(r"""'|\$\w*\$|(?<=: )(?=")""")
+"""Where a user's text begins: at a single quote, a dollar quote, or a double quote after `: `."""
 _POSTGRESQL_FURTHER = ("DETAIL", "HINT", "CONTEXT", "LOCATION", "QUERY", "STATEMENT")
+"""The fields that continue a message. Any other field begins a new one."""
 _MYSQL_MESSAGE = re.compile(r"\n(?=\d{4}-\d\d-\d\d[ T] ?\d+:\d\d:\d\d|\d{6} +\d+:\d\d:\d\d)")
+"""A line break before a message's timestamp, such as `2026-01-31 9:30:00` or `260131 9:30:00`."""
 
 
 def clean_message(message: str, engine: str) -> str:
@@ -63,7 +78,10 @@ def clean_lines(text: str, engine: str) -> str:
 
 
 def clean_server_log(text: str, engine: str, *, is_cut: bool) -> str:
-    """Clean a database server's log. If it `is_cut`, it may begin in the middle of a literal."""
+    """Clean a database server's log.
+
+    If it `is_cut`, it may begin in the middle of a literal, so its first message is dropped.
+    """
     if engine == "postgresql":
         return "\n".join(_clean_postgresql(re.split(r"\n(?!\t)", text)[is_cut:]))
     messages = text.split("\n") if engine == "sqlite" else _MYSQL_MESSAGE.split(text)
@@ -107,6 +125,7 @@ def _clean_postgresql(records: list[str]) -> list[str]:
             continue
         if field[1] not in _POSTGRESQL_FURTHER:
             message_start = len(cleaned)
+            # The text that a syntax error quotes, without its double quotes, or "".
             unparsed = record.partition(_SYNTAX_ERROR)[2][1:].rpartition('"')[0]
         logged = _POSTGRESQL_STATEMENT.match(record, field.end())
         if logged is None and field[1] not in ("STATEMENT", "QUERY"):

@@ -37,10 +37,11 @@ class NodeCertificates:
         self._database_file = Path(tls.database.cert_file)
         self._is_builtin = is_builtin
         self._next_key, self._next_database_key = new_key(), new_key()
+        # The `ident` of the last request that was handled, and why it failed, if it did.
         self._request = self._problem = ""
 
     def advance(self) -> None:
-        """Switch to the successors of the certificates, if that is due; see `authority.py`."""
+        """Switch to the next of the certificates that were issued in advance, if that is due."""
         advance(Path(self._tls.cert_file))
         advance(self._database_file)
 
@@ -62,7 +63,7 @@ class NodeCertificates:
         )
 
     def _install(self, request: CertificateRequest) -> str:
-        """Write the requested files, or return why that is not possible."""
+        """Write the requested files. Return "" on success, or else why it is not possible."""
         tls = self._tls
         if not os.access(Path(tls.cert_file).parent, os.W_OK):
             return f"the agent may not write to {Path(tls.cert_file).parent}"
@@ -89,7 +90,10 @@ def _public_pem(key: PrivateKey) -> bytes:
 
 
 def _drop_retired_links(path: Path, trusted: list[x509.Certificate]) -> None:
-    """Stop showing the current CA as signed by a retired one, which clients must not trust."""
+    """Remove from a certificate file any copy of a trusted CA that a retired CA has signed.
+
+    Such a link served clients that knew only the old CA, which they must no longer trust.
+    """
     subjects = {each.subject for each in trusted}
     content = kept = path.read_bytes()
     for link in read_certificates(path)[1:]:

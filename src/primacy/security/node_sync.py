@@ -61,6 +61,7 @@ class NodeSync:
             if self._certificates is not None:  # Without a valid one, the store does not answer.
                 await asyncio.to_thread(self._certificates.advance)
             try:
+                # Read the store's revision first, so that the watch misses no later change.
                 revision = (await self._records.store.range(USERS_KEY)).revision
                 is_done = await self._apply()
                 await self._wait_for_change(revision, REFRESH_S if is_done else RETRY_S)
@@ -79,7 +80,10 @@ class NodeSync:
                         return
 
     async def _apply(self) -> bool:
-        """Return False while a request waits for the database server to load its files."""
+        """Apply the store's records, and publish this node's report if it has changed.
+
+        Return False while a certificate request waits for the database server to load its files.
+        """
         records = self._records
         key = REPORTS_PREFIX + self._node
         request = None
@@ -108,11 +112,13 @@ class NodeSync:
             await records.store.txn(Txn((unchanged(USERS_KEY, mod),), (put,)))
         elif local != stored:
             await asyncio.to_thread(self._write_users, path, stored)
+        # This file exists from the agent's start until the users have been read from the store.
         outdated = self._config.state_dir(self._node) / OUTDATED_FILE
         await asyncio.to_thread(outdated.unlink, missing_ok=True)
         return stored.version
 
     async def _apply_tokens(self) -> int:
+        """Like `_apply_users`, for the HTTP API's tokens."""
         records = self._records
         path = self._config.state_dir(self._node) / FILE_NAME
         stored, mod = await records.get(TOKENS_KEY, Tokens)

@@ -33,8 +33,11 @@ class CertificateRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """Asks a node to trust these CAs, and either to make a key or to install its certificate."""
 
     ident: str
+    """A random name, which the node repeats in its report."""
     trusted: bytes
+    """The certificates of the CAs, in PEM format."""
     chain: bytes = b""
+    """The node's new certificates. It is empty if the request only sets the trusted CAs."""
     database_chain: bytes = b""
 
 
@@ -44,9 +47,11 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     users_version: int = 0
     tokens_version: int = 0
     chain: bytes = b""
+    """Its current certificates, in PEM format."""
     request: str = ""
     """The last `CertificateRequest` that it has finished, or failed with `problem`."""
     public_key: bytes = b""
+    """The public key for its next certificate."""
     database_key: bytes = b""
     """The public key for its database server's next certificate, if that can have its own."""
     problem: str = ""
@@ -61,6 +66,7 @@ class Records:
         self._cipher = AESGCM(hmac.digest(secret, b"security-records", "sha256"))
 
     def put(self, key: str, record: object, lease: LeaseId = NO_LEASE) -> Put:
+        """Return the operation that stores a record. It can be decrypted only under this key."""
         nonce = os.urandom(_NONCE_BYTES)
         sealed = self._cipher.encrypt(nonce, msgspec.msgpack.encode(record), key.encode())
         return Put(key, nonce + sealed, lease)

@@ -13,7 +13,9 @@ SECRET_MIN = 6
 """Shorter secrets are ignored, because removing them would also remove ordinary words."""
 
 _WORDS = "passw(?:or)?d|passphrase|secret|token|api_?key|private_?key"
+# A name that contains one of these words, such as `db.password_hash`.
 _NAMES = rf"[\w.-]*(?:{_WORDS})[\w.-]*"
+# A string in double or in single quotes, with escaped or doubled quotes inside.
 _DOUBLE, _SINGLE = r'"(?:[^"\\\n]|\\.|"")*"', r"'(?:[^'\\\n]|\\.|'')*'"
 _VALUE = rf"""(?:{_DOUBLE}|{_SINGLE}|[^\s,;}}\]]+)"""
 # password = VALUE, or "api_key": VALUE
@@ -24,10 +26,12 @@ _ARGUMENT = re.compile(
 )
 # Bearer TOKEN, or Authorization: SCHEME TOKEN
 _SCHEME = re.compile(r"""(?i)\b(Bearer\s+|Authorization:\s*\w+\s+)[\w.~+/=-]{6,}""")
+# IDENTIFIED BY 'x', PASSWORD('x'), or IDENTIFIED VIA plugin USING 'x'
 _SQL = re.compile(
     r"(?i)\b(IDENTIFIED\s+BY(?:\s+PASSWORD)?\s+|PASSWORD\s*\(\s*"
     rf"|IDENTIFIED\s+(?:VIA|WITH)\s+\w+\s+(?:USING|AS|BY)\s+)({_SINGLE}|{_DOUBLE})"
 )
+# A whole line of an option file: password = VALUE
 _OPTION = re.compile(rf"(?i)\s*({_NAMES})\s*=\s*(.+)$")
 # scheme://user:PASSWORD@
 _URL = re.compile(r"(?i)\b([a-z][a-z0-9+.-]*://[^\s/:@]+:)[^\s/@]+(@)")

@@ -35,6 +35,7 @@ class Rotation:
     records: Records
     timeout_s: float
     report: Callable[[str], None]
+    """Receives progress messages for the operator."""
 
     async def rotate(self, nodes: Sequence[NodeId], *, days: int | None, new_ca: bool) -> None:
         """Give `nodes` and the administrator new keys and certificates."""
@@ -109,7 +110,11 @@ class Rotation:
     async def _ask(
         self, chains: Mapping[NodeId, _Chains], trusted: Sequence[x509.Certificate]
     ) -> dict[NodeId, NodeReport]:
-        """Send one request to each node. The lease keeps a late node from acting on it."""
+        """Send one request to each node, wait for all reports, and return them.
+
+        A node that is given `_NO_CHAINS` only updates its trusted CAs, and reports its next public
+        keys. The requests are under a lease, which keeps a late node from acting on them.
+        """
         records = self.records
         ident = secrets.token_hex(8)
         pem = chain_pem(trusted)

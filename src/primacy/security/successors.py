@@ -15,8 +15,10 @@ from primacy.security.authority import SUCCESSOR_LABEL, chain_pem, successors_pe
 from primacy.security.bundles import write_file
 
 CHANGE_BEFORE = timedelta(days=180)
+"""A certificate gives way to a successor this long before it expires."""
 
 _SUCCESSOR = re.compile(b"-----BEGIN %s[^-]*-----END %s" % (SUCCESSOR_LABEL, SUCCESSOR_LABEL))
+"""A PEM block from `-----BEGIN PRIMACY SUCCESSOR-----` to its END line."""
 
 
 def successors_in(content: bytes) -> list[x509.Certificate]:
@@ -38,6 +40,7 @@ def advanced(content: bytes, now: datetime) -> bytes:
         each for each in (current, *successors_in(content)) if each.not_valid_before_utc <= now
     ]
     newest = max(begun, key=lambda each: each.not_valid_after_utc, default=current)
+    # The two change places, so the current certificate is kept as a successor.
     content = content.replace(successors_pem([newest]), successors_pem([current]))
     return content.replace(chain_pem([current]), chain_pem([newest]))
 

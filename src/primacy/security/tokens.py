@@ -34,6 +34,7 @@ class Token(msgspec.Struct, frozen=True):
 
 class Tokens(msgspec.Struct, frozen=True):
     version: int = 0
+    """Rises with each change, so that a node's file can be compared with the store."""
     named: dict[str, Token] = {}
     revoked: tuple[str, ...] = ()
     """The hashes of tokens from `api.token_file` that have been removed."""
@@ -76,6 +77,7 @@ def with_token(tokens: Tokens, name: str, token: Token) -> Tokens:
 
 
 def without_token(tokens: Tokens, name: str, default_secret: str) -> Tokens:
+    """Remove a named token, or revoke `default_secret`, the token in `api.token_file`."""
     if name == DEFAULT and not tokens.is_revoked(default_secret):
         return msgspec.structs.replace(tokens, revoked=(*tokens.revoked, digest_of(default_secret)))
     if name not in tokens.named:

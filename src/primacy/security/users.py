@@ -28,7 +28,10 @@ async def sql_users(config: Config, records: Records) -> dict[str, User]:
 async def change_sql_user(
     config: Config, records: Records, name: str, change: Callable[[User | None], User | None]
 ) -> list[NodeId]:
-    """Replace a user by `change(user)`. Return the nodes that have not applied it yet."""
+    """Replace a user by `change(user)`. Return the nodes that have not applied it yet.
+
+    None stands for a user that does not exist, both as the argument and as the result.
+    """
     if not config.engine.has_users_file:
         raise Rejected(
             f"the users of a {config.cluster.engine} cluster are managed in SQL",
@@ -74,6 +77,7 @@ async def change_grants(store: Store, name: str, change: Callable[[Grants], Gran
 
 
 def _checked(grants: Grants) -> Grants:
+    """Return `grants`, or raise `Rejected` if their key prefixes are not allowed."""
     prefixes = grants.read + grants.write
     if any(each.startswith(CLUSTER_PREFIX) for each in grants.write):
         raise Rejected(
@@ -92,4 +96,5 @@ def _grants(value: bytes) -> Grants:
 
 
 def _with_file(config: Config, changes: UserChanges) -> dict[str, User]:
+    """Return the users of the configured users file, with the store's `changes` applied."""
     return merged(users_in(config.users_path) if config.users_path else {}, changes)

@@ -46,6 +46,8 @@ INBOX_MAX = 20_000
 TURN_S = 0.005
 """How long to step the machine before yielding to the event loop."""
 
+# The first byte of a payload says what follows: a message of the state machine, a piece of a
+# snapshot file, or the receipt for such a piece.
 _MESSAGE = b"\x00"
 _PIECE = b"\x01"
 _RECEIPT = b"\x02"
@@ -67,6 +69,7 @@ class HostedMachine(Protocol[M, E_contra, F_co]):
     """A state machine with peer messages M, additional events E and effects F."""
 
     wake_at_s: float
+    """When the machine next needs a `Tick`."""
 
     def step(self, now_s: float, event: machine.Event[M] | E_contra) -> Sequence[F_co]: ...
 
@@ -177,6 +180,7 @@ class MachineHost(Generic[M, E, F]):
     # ---- the task that steps the machine --------------------------------------------------
 
     async def _drive(self) -> None:
+        """Step the machine with the queued events, and with a `Tick` whenever it is due."""
         while True:
             if self._failure is not None:
                 raise self._failure
@@ -244,6 +248,7 @@ class MachineHost(Generic[M, E, F]):
     # ---- disk -----------------------------------------------------------------------------
 
     def _on_durable(self, write_id: int) -> None:
+        """Count the writes up to `write_id`, which are now durable, and tell the machine."""
         now_s = self._clock.now_s()
         counts = self.counts
         if self._pending_writes and (waited_s := now_s - self._pending_writes[0][1]) >= SLOW_SYNC_S:
@@ -308,6 +313,7 @@ class MachineHost(Generic[M, E, F]):
             self._put(received)
 
     def _on_payload(self, sender: NodeId, payload: bytes) -> None:
+        """Dispatch a peer's payload by its first byte: `_MESSAGE`, `_PIECE` or `_RECEIPT`."""
         kind = payload[:1]
         body = payload[1:]
         try:
@@ -337,4 +343,6 @@ def _drop(_sender: NodeId, _payload: bytes) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Call(Generic[F]):
+    """An item of the inbox that `MachineHost.call` has queued."""
+
     work: Callable[[float], Sequence[F]]

@@ -19,6 +19,7 @@ class LossWindow:
         self._history: deque[Counters] = deque(maxlen=samples)
 
     def lossy_peers(self, counters: Counters) -> frozenset[NodeId]:
+        """Add a sample, and return the peers with heavy losses since any sample in the window."""
         lossy = frozenset(
             peer
             for peer, now in counters.items()
@@ -29,5 +30,6 @@ class LossWindow:
 
 
 def _is_heavy(before: tuple[int, int], after: tuple[int, int]) -> bool:
+    """Whether at least `LOSS_SHARE` of the packets between two samples were lost."""
     sent, lost = after[0] - before[0], after[1] - before[1]
     return sent >= lost >= max(LOST_PACKETS_MIN, LOSS_SHARE * sent)

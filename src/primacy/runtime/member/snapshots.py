@@ -33,8 +33,13 @@ _BUFFER_BYTES = 1 << 20
 _MAGIC = b"PRMYSNP1"
 _VERSION = 1
 _HEADER = struct.Struct("<8sIQQ")
+"""The magic, the version, and the snapshot's index and term. A CRC-32 of them follows."""
 _HEADER_BYTES = _HEADER.size + 4
 _PIECE = struct.Struct("<II")
+"""What precedes each piece: its length, and a CRC-32 that continues from the previous one.
+
+An empty piece ends the file.
+"""
 
 
 class SnapshotStore:
@@ -97,6 +102,7 @@ class SnapshotStore:
         return SnapshotFile(self, meta, path.with_name(f"{path.name}.{sender}.new"))
 
     def _publish(self, beside: Path, path: Path) -> None:
+        """Give a complete file its final name, and remove all but the newest `KEEP_COUNT`."""
         beside.rename(path)
         sync_directory(self._directory)
         for meta in self.metas()[KEEP_COUNT:]:
@@ -168,6 +174,7 @@ def _meta_of(path: Path) -> SnapshotMeta:
 
 
 def _append_piece(buffer: bytearray, piece: bytes, checksum: int) -> int:
+    """Add a piece to `buffer`, and return the checksum from which the next one continues."""
     length = len(piece).to_bytes(4, "little")
     checksum = zlib.crc32(piece, zlib.crc32(length, checksum))
     buffer += length

@@ -56,6 +56,7 @@ class MemberStorage:
         self.identity = opened.identity
         self.snapshots = opened.snapshots
         self.restored = restored
+        """What the state machine starts from: its durable state, its log and its snapshot."""
         self._wal = opened.wal
         self._lock = lock
         self._trailing_entries = trailing_entries
@@ -225,6 +226,7 @@ def _write_identity(
     directory: Path, cluster: str, node: NodeId, algorithm: str, image: Image
 ) -> None:
     """Write the identity file. It comes last, so it marks a new directory as complete."""
+    # A directory without an identity must be new, with an empty log and no snapshot.
     if image != Image() or any(directory.glob("snapshot-*.snap")):
         raise Corrupt(
             f"{directory} holds a log and no {_IDENTITY}",
@@ -264,6 +266,7 @@ def _newest_usable(snapshots: SnapshotStore, image: Image, sink: Sink) -> Snapsh
 
 
 def _continues_from(meta: SnapshotMeta, image: Image) -> bool:
+    """Whether the recovered log, `image`, leaves no gap after the snapshot `meta`."""
     if image.entries:
         return meta.index + 1 >= image.entries[0].index
     return meta.index >= image.snapshot.index

@@ -27,16 +27,23 @@ RECEIPT_TIMEOUT_S = 10.0
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
+    """A part of a snapshot file."""
+
     transfer: int
+    """A number that identifies one attempt to send the file."""
     term: Term
+    """The sender's current term. `index` and `snapshot_term` identify the snapshot."""
     index: LogIndex
     snapshot_term: Term
     offset: int
     size: int
+    """The size of the whole file."""
     data: bytes
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to a `Piece`."""
+
     transfer: int
     next_offset: int
     is_ok: bool
@@ -53,6 +60,7 @@ class SnapshotSender:
         self._sink = sink
         self._numbers = itertools.count(int.from_bytes(os.urandom(4), "little"))
         self._waiting: dict[NodeId, tuple[int, asyncio.Future[Receipt]]] = {}
+        """For each peer, the transfer under way and the future of its next receipt."""
 
     def on_receipt(self, sender: NodeId, receipt: Receipt) -> None:
         transfer, answer = self._waiting.get(sender, (0, None))
@@ -108,6 +116,7 @@ class SnapshotReceiver:
         self._send = send
         self._sink = sink
         self._files: dict[NodeId, tuple[int, SnapshotFile]] = {}
+        """For each sender, the transfer under way and its partial file."""
         self._busy: set[NodeId] = set()
 
     async def on_piece(self, sender: NodeId, piece: Piece) -> SnapshotReceived | None:
@@ -135,6 +144,7 @@ class SnapshotReceiver:
         return SnapshotReceived(sender, piece.term, _meta(piece), membership)
 
     def _membership(self, piece: Piece) -> Membership | None:
+        """Read the group's members from the beginning of a snapshot that has been received."""
         if self._membership_of is None:
             return None
         return self._membership_of(next(self._snapshots.load(_meta(piece)), b""))

@@ -47,9 +47,14 @@ Each compaction rewrites them, and blocks other writes meanwhile.
 _MAGIC = b"PRMYWAL1"
 _VERSION = 1
 _SEGMENT = struct.Struct("<8sIQQI")
+"""The magic, the version, the segment's number, the end of its head and its salt.
+
+A CRC-32 of them follows.
+"""
 _SEGMENT_BYTES = _SEGMENT.size + 4
 _RECORD_MAGIC = b"PREC"
 _RECORD = struct.Struct("<4sII")
+"""The magic, and the length and CRC-32 of the payload. A salted CRC-32 of them follows."""
 _RECORD_BYTES = _RECORD.size + 4
 
 
@@ -97,6 +102,7 @@ class Image:
         """Drop the entries covered by the durable snapshot `meta`, except up to `trailing`."""
         self.snapshot = meta
         if self.entries:
+            # The number of entries that the snapshot covers.
             held = min(len(self.entries), max(0, meta.index - self.entries[0].index + 1))
             del self.entries[
                 : tail_start(self.entries, held, entries_max=trailing, bytes_max=TRAILING_BYTES_MAX)
@@ -119,6 +125,7 @@ class Wal:
         self._fd = fd
         self._salt = salt
         self._queue: queue.SimpleQueue[Persist | _Compact | None] = queue.SimpleQueue()
+        """The work of the writer thread. None tells it to end."""
         self._thread: threading.Thread | None = None
         self.sync_count = 0
         self.written_bytes = 0
@@ -181,6 +188,7 @@ class Wal:
     ) -> None:
         share_priority()
         try:
+            # A compaction that `_gather` took from the queue, and that is next.
             carried: Persist | _Compact | None = None
             while True:
                 item = self._queue.get() if carried is None else carried
@@ -246,6 +254,7 @@ class Wal:
         self.written_bytes += len(record)
 
     def _rotate(self, meta: SnapshotMeta, trailing: int) -> None:
+        """Replace the segment with a new one whose head is the compacted state."""
         if meta.index < self.image.snapshot.index:
             return  # A newer snapshot has already superseded this one.
         self.image.compact(meta, trailing=trailing)
@@ -360,6 +369,7 @@ def _recovered(path: Path, number: int, sink: Sink) -> Image:
 
 
 def _read_header(path: Path, data: bytes, number: int) -> tuple[int, int]:
+    """Verify a segment's header. Return the offset at which its head ends, and its salt."""
     if len(data) < _SEGMENT_BYTES:
         raise _corrupt(path, 0, "the file is shorter than its header")
     magic, version, stored_number, head_end, salt = _SEGMENT.unpack_from(data)
@@ -368,6 +378,7 @@ def _read_header(path: Path, data: bytes, number: int) -> tuple[int, int]:
         raise _corrupt(path, 0, "the header is damaged")
     check_version(path, version, _VERSION)
     if stored_number != number:
+        # The segment's number is at offset 12.
         raise _corrupt(path, 12, f"the header says segment {stored_number}")
     return head_end, salt
 
@@ -391,6 +402,7 @@ def _intact_record_end(
 
 
 def _read_record_header(data: bytes, offset: int, salt: int) -> tuple[int, int] | None:
+    """Return the length and checksum of a record's payload, or None if the header is damaged."""
     if len(data) - offset < _RECORD_BYTES:
         return None
     magic, length, checksum = _RECORD.unpack_from(data, offset)
