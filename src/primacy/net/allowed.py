@@ -40,17 +40,18 @@ class AllowedClients:
     """Follows the agent's file. While it is missing or damaged, the last list stays in force."""
 
     def __init__(self, path: Path | None, networks: Iterable[str] | None = None) -> None:
-        """`networks` apply until the file has been read."""
+        """`networks` apply until the file has been read. None admits every address."""
         self._path = path
         self._stamp: object = None
         self._networks = None if networks is None else [*map(parse_network, networks)]
 
     def admits(self, ends: Ends) -> bool:
-        """Clients on this host are always admitted, because primacy's processes are among them."""
+        """Whether the client may connect. Those on this host always may, as primacy's own do."""
         self._reload()
         client = ends.client[0]
         if self._networks is None or client in (ends.server[0], "127.0.0.1", "::1"):
             return True
+        # An IPv6 address may end with a scope, such as `%eth0`.
         address = ip_address(client.partition("%")[0])
         if isinstance(address, IPv6Address):
             address = address.ipv4_mapped or address

@@ -29,7 +29,11 @@ class Keepalive(NamedTuple):
 
 
 def keepalive_within(silent_s: float, *, limits_sending: bool = False) -> Keepalive:
-    """Return the settings that give up an idle connection, or any, after `silent_s`."""
+    """Return the settings that give up an idle connection after `silent_s` without an answer.
+
+    With `limits_sending`, they also give up one whose data stays unacknowledged for that long.
+    """
+    # The probes take up to about half of the time, and the wait before them the rest.
     interval_s = max(1, int(silent_s / (2 * PROBES)))
     idle_s = max(1, math.ceil(silent_s) - PROBES * interval_s)
     return Keepalive(idle_s, interval_s, PROBES, int(1000 * silent_s) if limits_sending else 0)
@@ -38,7 +42,8 @@ def keepalive_within(silent_s: float, *, limits_sending: bool = False) -> Keepal
 def libpq_keepalive(silent_s: float = PATIENT_SILENT_S, *, is_bulk: bool = False) -> dict[str, str]:
     """Return the connection parameters with which libpq gives up a silent server.
 
-    A bulk job may send more than the server takes while it waits for a lock or a disk.
+    With `is_bulk`, sending has no limit. A bulk job may send more than the server reads while it
+    waits for a lock or a disk.
     """
     values = keepalive_within(silent_s, limits_sending=not is_bulk)
     return dict(zip(LIBPQ_NAMES, map(str, values), strict=True))

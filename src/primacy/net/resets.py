@@ -4,11 +4,12 @@ import socket
 import struct
 from contextlib import suppress
 
+# `struct linger`: enabled, with a timeout of zero.
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
 def reset_on_close(sock: socket.socket | None) -> None:
-    """Does nothing if the socket is closed."""
+    """Make closing the socket discard its unsent data and send a reset. A closed one is ignored."""
     if sock is not None and sock.fileno() >= 0:
         with suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)

@@ -57,6 +57,7 @@ class SilenceWatch:
         except (OSError, struct.error):  # An emulated kernel may lack these fields.
             return
         self._is_checking = False
+        # A peer that only does not read still answers each probe, which resets their count.
         is_stuck = retransmits > 0 or probes > 1
         if not is_stuck or acked_bytes != self._acked_bytes:
             self._stuck_s = 0.0

@@ -123,7 +123,8 @@ _CONTEXTS: dict[tuple[Tls, bool], tuple[object, ssl.SSLContext]] = {}
 def is_client_hello(head: bytes) -> bool:
     """Whether a connection that begins with these bytes is starting a TLS handshake.
 
-    A plain frame can begin with the same two bytes, but would then read as a record of one byte.
+    A TLS handshake record begins with 0x16 0x03. A frame of primacy's own protocols can too, but
+    its next bytes would then give the record a length of 1, which no handshake has.
     """
     return head[:2] == b"\x16\x03" and head[3:5] != b"\x00\x01"
 
@@ -146,7 +147,7 @@ class TlsSession:
         self._keeps_nodes = keeps_nodes
         self._cluster = tls.cluster
         self._issuer: object = None
-        """Of a client's certificate."""
+        """The issuer of the client's certificate, if that has to stay among the trusted ones."""
         self._checked_s = 0.0
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()

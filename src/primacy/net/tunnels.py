@@ -17,6 +17,7 @@ def routed(address: Address) -> Address:
 
 def routed_url(url: str) -> str:
     """Apply `routed` to each HOST:PORT of a URL, for a library that makes its own connections."""
+    # The groups are the scheme with any credentials, the list of hosts, and the rest.
     if not ENTRANCES or (parts := re.fullmatch(r"(\w+://(?:[^/?]*@)?)([^/?]*)(.*)", url)) is None:
         return url
     known = {str(address): address for address in ENTRANCES}

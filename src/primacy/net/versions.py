@@ -18,7 +18,10 @@ class Versions(NamedTuple):
     newest: int
 
     def agree(self, oldest: int, newest: int = 0) -> int:
-        """Return the newest version shared with a peer, or raise `Rejected` if there is none."""
+        """Return the newest version shared with a peer, or raise `Rejected` if there is none.
+
+        `oldest` and `newest` are the peer's. `newest` is 0 if it has sent only one number.
+        """
         newest = max(oldest, newest)
         chosen = min(self.newest, newest)
         if chosen < max(self.oldest, oldest):

@@ -16,9 +16,12 @@ POLL_S = 0.02
 async def may_cancel(context: SessionContext, found: Destination) -> bool:
     """Wait until the server's commits complete. Return False if the request should be dropped.
 
-    The reply gate tries a commit. Without it, a router has only the primary's report in the store,
-    which comes late, and never comes from a primary that is cut off.
+    `found` is the server that is to get the request. The router beside the primary finds out with a
+    small commit of its own, the *barrier* of the reply gate. Any other router has only the
+    primary's report in the store, which comes late, and never comes from a primary that is cut off.
+    `context.hold_s` is how long the router lets a client wait for a database.
     """
+    # Only a destination on the primary has an epoch. A replica has no commits that could wait.
     if found.epoch is None:
         return True
     if context.gate is None or not isinstance(found, ToDatabase):

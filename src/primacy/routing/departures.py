@@ -6,6 +6,9 @@ database waits until the number of connections is small or has stopped falling.
 
 A request is identified by its revision in the store. The router writes that number, negated, to its
 key under `DRAINED_PREFIX` while it wants more time, and the number itself once it is ready.
+
+A router may consist of several processes, its *siblings*, which publish their counts in *slots* of
+shared memory. Only the first process writes to the store.
 """
 
 import asyncio
@@ -33,10 +36,15 @@ POLL_S = 0.05
 async def report_departures(
     context: SessionContext, store: Store, announced: asyncio.Event, count: Callable[[], int]
 ) -> None:
-    """Run until cancelled. `count` gives this process's movable sessions on the node's database."""
+    """Report on each announced switchover, until cancelled.
+
+    The router sets `announced` when it sees a new request. `count` returns how many of this
+    process's sessions are connected to the node's database and can move to another.
+    """
     while True:
         await announced.wait()
         announced.clear()
+        # The revision is 0 if the switchover has already begun or been withdrawn.
         request = context.view().announced_mod
         total = partial(_total, context.siblings, request, count)
         if not context.siblings.is_first:
@@ -62,7 +70,10 @@ def _total(siblings: Siblings, request: Revision, count: Callable[[], int]) -> i
 
 
 async def _report(context: SessionContext, store: Store, request: Revision, value: int) -> None:
-    """Write `value` unless the request has changed, or a drain, which uses the same key, is on."""
+    """Write `value` to this router's key, unless the request has changed.
+
+    Nothing is written while the node is being drained, because the drain reports in the same key.
+    """
     now_s = context.clock.boottime_s()
     if context.here not in draining_nodes(context.view(), context.policy, now_s=now_s):
         put = Put(DRAINED_PREFIX + context.here, msgspec.msgpack.encode(value))
@@ -73,6 +84,7 @@ async def _report(context: SessionContext, store: Store, request: Revision, valu
 async def _until_settled(
     context: SessionContext, request: Revision, count: Callable[[], int]
 ) -> None:
+    """Wait until few sessions remain, their number stops falling, or the request changes."""
     clock = context.clock
     fewest, since_s = count(), clock.now_s()
     while fewest > FEW_SESSIONS and context.view().announced_mod == request:

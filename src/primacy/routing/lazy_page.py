@@ -17,6 +17,7 @@ class LazyPage:
         self._reader: PageReader | None = None
 
     def permits(self, epoch: int) -> bool:
+        """Whether this host's database may still answer as the primary of `epoch`."""
         if self._reader is None:
             if self._path is None:
                 return False

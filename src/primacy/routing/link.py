@@ -4,6 +4,9 @@ Received bytes go to `receiver` if one is set. Otherwise they are buffered for a
 
 Session mode uses one for the client and one for its current server. A session reads the buffer
 during the login and for the router's own statements, and sets `receiver` while it only forwards.
+
+The base class, `Side` in `pipe.py`, is one socket of a session. Its `other` is the opposite socket,
+and `hold` and `release` pause and resume reading for a given reason.
 """
 
 import asyncio
@@ -30,6 +33,7 @@ class Link(Side):
         self.buffer = bytearray()
         self.receiver: Callable[[bytes], None] | None = None
         self.tls: TlsSession | None = None
+        # Set once data has been dropped because `may_pass` was false.
         self.is_withheld = False
         self.sent_bytes = 0
 
@@ -43,7 +47,7 @@ class Link(Side):
         return self.transport.get_write_buffer_size() > 0 or any(queued)
 
     def take_over(self, side: Side, received: bytes) -> None:
-        """Replace `side` as the protocol of its socket, from which it has `received` bytes."""
+        """Replace `side` as the protocol of its socket. `received` is what `side` has read."""
         self._transport = side.transport
         self._transport.set_protocol(self)
         side.release(PauseReason.BACKLOG)  # Later, it would undo a pause of this link.
@@ -56,6 +60,7 @@ class Link(Side):
         """Treat the buffered bytes and all further ones as TLS records."""
         self.tls = session
         received = self.take()
+        # `_receive` counts these bytes again, once they are decrypted.
         self.byte_count -= len(received)
         self._receive(received)
 
@@ -89,6 +94,7 @@ class Link(Side):
         self._on_change()
 
     def _decrypt(self, tls: TlsSession, data: bytes) -> bytes:
+        """Return the plaintext. Handshake messages and alerts go out through the plain `write`."""
         was_established = tls.is_established
         try:
             plain = tls.decrypt(data)
@@ -103,6 +109,7 @@ class Link(Side):
         return plain
 
     def eof_received(self) -> bool:
+        """Handle any input that is still queued, and let the transport close the socket."""
         if self._backlog is not None:
             self._backlog.flush()
         return False
@@ -157,6 +164,7 @@ class Link(Side):
         return self.take(count)
 
     async def skip(self, count: int) -> None:
+        """Discard the next `count` bytes without buffering them all."""
         while count := count - len(self.take(count)):
             await self.wait()
 

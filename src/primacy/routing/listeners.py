@@ -2,6 +2,10 @@
 
 Each accepted connection becomes a `Session`. A client beyond the limits gets an error at once. The
 peer port accepts only other routers, which must send a PROXY header in time.
+
+The *peer port* is where another router forwards its clients, or sends requests of its own. The
+header's `Purpose` tells these apart. An *app router* is a router on an application's host. A router
+may consist of several processes, its *siblings*, which share the limits.
 """
 
 import asyncio
@@ -70,13 +74,19 @@ class Counts:
     held: int = 0
     """Connections that had to wait for a database."""
     refused: int = 0
+    # Established connections that the router has ended.
     cut: int = 0
     from_clients_bytes: int = 0
     to_clients_bytes: int = 0
 
 
 class Listeners:
-    """Opens the ports and tracks their sessions."""
+    """Opens the ports and tracks their sessions.
+
+    `is_peer` says whether an address is that of a node, and `is_allowed` whether `router.allow`
+    admits a client. `mode` is None outside session mode. `remote` answers the requests of app
+    routers, and is None if this router serves none.
+    """
 
     def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
@@ -143,6 +153,7 @@ class Listeners:
 
         Port 0 picks a free port. Raises `Rejected` if the address cannot be bound.
         """
+        # Only an app router has an `app_name`. It has no certificate with which to serve TLS.
         network = PLAIN if self._context.app_name else self._context.network
         peers = Admit.NODES if self._remote is None else Admit.CLIENTS  # See `is_router`.
         secured = network.secured(
@@ -160,7 +171,10 @@ class Listeners:
         return Address(where.host, port)
 
     def admit(self, side: ClientSide, arrival: Arrival) -> AnySession | None:
-        """Serve or refuse a client. Return the session to wake, unless the client is dealt with."""
+        """Serve or refuse a client.
+
+        Return the session that has to be woken when the socket changes, or None if there is none.
+        """
         if arrival.forwarded is not None:  # Its transaction may hold locks that others wait for.
             side.limit_silence(self._context.silent_s)
         purpose = arrival.forwarded.purpose if arrival.forwarded else None
@@ -180,13 +194,17 @@ class Listeners:
         return session
 
     def _new_session(self, side: ClientSide, arrival: Arrival) -> AnySession:
+        """Create a movable session if this router manages the client, and otherwise a plain one.
+
+        A client that another router has forwarded is managed there, and only passes through here.
+        """
         purpose = arrival.forwarded and arrival.forwarded.purpose
         if self._mode is not None and purpose in (None, Purpose.QUESTION):
             return self._mode.new_session(side, arrival, self._context)
         return self._context.session_type(side, arrival, self._context)
 
     def _take_place(self, purpose: Purpose | None) -> str:
-        """Count one more session, or return why there is no room.
+        """Count one more session and return an empty string, or return why there is no room.
 
         It is counted before the sum is read, so that two processes cannot both take the last place.
         """

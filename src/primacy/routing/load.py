@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 SAMPLE_S = 5.0
+# A process is saturated if it uses this share of a core in `SATURATED_SAMPLES` samples in a row.
 SATURATED = 0.9
 SATURATED_SAMPLES = 3
 REMEMBERED_S = 86_400.0
@@ -14,11 +15,16 @@ class Load:
     """The share of a core that the event loop has used in the latest sample."""
     saturated_until_s: float = float("-inf")
     """Until when to report that the process has been saturated."""
+    # The `now_s` and `used_s` of the previous sample.
     _last: tuple[float, float] | None = None
     _full_samples: int = 0
 
     def sample(self, now_s: float, used_s: float, connections: int) -> None:
-        """`used_s` is the processor time so far. More processes would not help one connection."""
+        """Take a sample. `used_s` is the processor time that the process has used so far.
+
+        A single busy connection does not count as saturation, because more processes would not help
+        it.
+        """
         last, self._last = self._last, (now_s, used_s)
         if last is not None:
             self.busy = min(1.0, (used_s - last[1]) / (now_s - last[0]))

@@ -13,6 +13,8 @@ from primacy.routing.session import Session
 MESSAGE_BYTES_MAX = 480
 """Servers truncate messages at 512 bytes, and some drivers keep no more than that."""
 
+# How a server's packet in a login can begin. `_FAST_LOGIN` says that a cached password has matched,
+# and the OK packet follows without another answer from the client.
 _MORE_DATA = b"\x01"
 _SWITCH_METHOD = b"\xfe"
 _FAST_LOGIN = b"\x01\x03"
@@ -24,7 +26,9 @@ _CODES = {
 }
 """The error code and SQLSTATE. Pools retry connection errors, which have class 08.
 
-The servers' own clients show a state as part of the text here, so one that says nothing is omitted.
+The `mysql` and `mariadb` clients print the SQLSTATE of such an early error as a part of its
+text.
+The last entry therefore has none, since it would be only the generic HY000.
 """
 
 
@@ -37,14 +41,19 @@ def error_packet(refusal: Refusal, message: str) -> bytes:
 
 def continues_login(reply: bytes) -> bool:
     """Whether a reply between the greeting and the end of a login asks the client for more."""
+    # Skip the packet's header.
     payload = reply[4:6]
     wants_more = payload.startswith((_MORE_DATA, _SWITCH_METHOD)) and payload != _FAST_LOGIN
     return wants_more or is_tls_handshake(reply)
 
 
 class MySqlSession(Session):
-    """Keeps its turn during the login. The greeting costs the server little, but a new primary has
-    no passwords cached, and thousands of logins at once would run into its `connect_timeout`."""
+    """A connection to MySQL or MariaDB that counts as unanswered until its login is over.
+
+    The router allows each server only a few unanswered connections (see `pacing.py`). The greeting
+    costs the server little, but a new primary has no passwords cached, and thousands of logins at
+    once would run into its `connect_timeout`.
+    """
 
     def _server_side(self, _found: Destination) -> ServerSide:
         return LoginWatcher(self, continues_login)

@@ -72,8 +72,8 @@ class Pacer:
 class LoginWatcher(ServerSide):
     """The socket to a server that speaks first, and so does its real work after its first byte.
 
-    The client keeps its turn until `is_over` is set, by the first reply after the greeting that
-    `continues_login` does not accept.
+    The client keeps its turn until `is_over` is set. That happens at the first reply after the
+    greeting for which `continues_login` is false.
     """
 
     def __init__(self, owner: ServerOwner, continues_login: Callable[[bytes], bool]) -> None:
@@ -92,4 +92,5 @@ class LoginWatcher(ServerSide):
 
 
 def is_tls_handshake(reply: bytes) -> bool:
+    """Whether the data begins with the header of a TLS handshake record."""
     return reply.startswith(b"\x16\x03")

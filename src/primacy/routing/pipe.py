@@ -3,6 +3,9 @@
 A socket is read only while the other one's write buffer is below `HIGH_WATER_BYTES`. Each chunk for
 the client passes only if `may_pass()` is true; after that, buffered data is dropped too. A client
 that half-closes before a server has answered is treated as gone.
+
+Each socket is a `Side`, and `other` is the opposite one. A client's *early* bytes are those that it
+sends before a server has answered.
 """
 
 import asyncio
@@ -39,7 +42,9 @@ class PauseReason(Enum):
     EARLY_IS_FULL = auto()
     SWITCHOVER = auto()
     BACKLOG = auto()
+    """A large read is still being handled, in pieces that let other connections take turns."""
     REPLY_GATE = auto()
+    """A reply is held until the replicas have every commit that it may show."""
 
 
 class Gate(Protocol):
@@ -234,7 +239,7 @@ class ClientSide(Side):
         return self.early is None and super().eof_received()
 
     def join(self, server: "ServerSide", preface: bytes) -> None:
-        """Link the two sockets, and send the preface followed by the client's early bytes."""
+        """Link the two sockets, and send `preface`, any PROXY header, and then the early bytes."""
         server.write(preface)
         if self.early:
             server.write(self.early)

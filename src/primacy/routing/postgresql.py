@@ -54,7 +54,11 @@ class CommitWatcher(ServerSide):
 
 
 class PostgresSession(Session):
-    """A client connection to PostgreSQL."""
+    """A client connection to PostgreSQL.
+
+    The base class finds a server and copies the bytes. `found` is the server's destination, which
+    has an `epoch` only if it is the primary.
+    """
 
     client_speaks_first = True
 
@@ -86,7 +90,7 @@ class PostgresSession(Session):
             await self._wait_for_wake(deadline_s)
 
     async def _pass_on(self, cancel_request: bytes) -> None:
-        """Try only once: a request that was sent again could cancel the next statement."""
+        """Deliver a cancel request only once, since a repetition could hit the next statement."""
         context, question = self._context, replace(self._question(), is_auxiliary=True)
         found = route(question, context.view(), context.policy, now_s=self._now_s())
         if isinstance(found, Destination) and await may_cancel(context, found):
@@ -94,12 +98,14 @@ class PostgresSession(Session):
 
     def _server_side(self, found: Destination) -> ServerSide:
         """Only the router beside the primary watches for cancelled commits."""
+        # Otherwise the router that opened the connection reads the messages itself.
         is_read_here = self._purpose is Purpose.CLIENT
         if isinstance(found, ToDatabase) and found.epoch is not None and is_read_here:
             return CommitWatcher(self)
         return super()._server_side(found)
 
     async def _reach(self) -> str | None:
+        """Find a server as usual, unless the client only brings a cancel request."""
         request = await self._first_request()
         if request == CANCEL_REQUEST:
             await self.turn_away(error=b"")  # It needs no session.

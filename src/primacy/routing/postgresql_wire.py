@@ -44,7 +44,8 @@ class RefusalDialogue:
 
     def __init__(self, error: bytes, tls: Tls | None) -> None:
         self._error = error
-        # The database accepts any client certificate of the authority, so the router does too.
+        # An empty `cluster` turns off the check of the cluster's name in a client's certificate.
+        # The database accepts any certificate of the authority, so the router does too.
         self._tls = tls and msgspec.structs.replace(tls, cluster="")
         self._session: TlsSession | None = None
         self._pending = b""
@@ -101,7 +102,10 @@ class RefusalDialogue:
         return b""
 
     def _has_packet(self) -> bool:
-        """Closing before the whole packet is read would reset the connection and lose the error."""
+        """Whether the client's packet is complete, or too long to be valid.
+
+        Closing before the whole packet is read would reset the connection and lose the error.
+        """
         if len(self._pending) < HEADER_BYTES:
             return False
         length = int.from_bytes(self._pending[:4])
@@ -128,6 +132,7 @@ class CancelledCommitDetector:
         if not self._has_started:
             data = data.lstrip(b"N")  # Each declines one kind of encryption.
             self._has_started = bool(data)
+            # Any other beginning, such as the S that accepts TLS, means that nothing can be read.
             self._is_opaque = self._has_started and not data.startswith(_FIRST_MESSAGES)
         if self._is_opaque:
             return False

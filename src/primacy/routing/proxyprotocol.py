@@ -2,6 +2,9 @@
 
 Besides the client's address, it says whether the client wants the primary or a replica, and proves
 that the sender knows the cluster secret. A connection with such a header is never forwarded again.
+
+The header is that of version 2 of HAProxy's PROXY protocol, with fields of primacy's own. `Ends`
+are the addresses of the client and of the port to which it connected.
 """
 
 import struct
@@ -17,6 +20,7 @@ from primacy.routing.route import Intent
 FORWARDED_TYPE, PROOF_TYPE, PURPOSE_TYPE, NAME_TYPE, READER_TYPE = range(0xE0, 0xE5)
 """From the range that the protocol leaves to applications. Unknown fields are skipped."""
 
+# The value of the field `FORWARDED_TYPE`: the intent's number and the epoch.
 _FORWARDED = struct.Struct("!BQ")
 _INTENTS = {Intent.RW: 1, Intent.RO: 2}
 
@@ -102,6 +106,6 @@ def _forwarded(value: bytes, fields: Mapping[int, bytes]) -> Forwarded:
 
 
 def _proof(secret: bytes, ends: Ends, forwarded: Forwarded | None) -> str:
-    """The proof leaves the newer fields out, so that routers of release 0.2 can check it."""
+    """Compute the HMAC of a header. It omits the newer fields, so that release 0.2 can check it."""
     plain = forwarded and Forwarded(forwarded.intent, forwarded.epoch)
     return proof_of(secret, "router", encode(ends, plain))

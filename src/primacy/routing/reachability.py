@@ -29,7 +29,11 @@ REPORT_TTL_S = 6.0
 
 
 class Reachability:
-    """Times are on the event loop's clock."""
+    """Tracks the probes, and for how long there has been no primary.
+
+    Times are on the event loop's clock. An empty string means that there is no problem. `hold_s` is
+    how long the router lets a client wait for a database.
+    """
 
     def __init__(self, context: SessionContext) -> None:
         self._context = context
@@ -43,6 +47,7 @@ class Reachability:
         """Call this whenever the view has changed or aged."""
         context, view = self._context, self._context.view()
         is_current = is_confirmed(view, context.policy, now_s=context.clock.boottime_s())
+        # A cluster has no durability record until its first primary has opened.
         is_planned = view.is_upgrading or view.durability is None
         if is_current and (view.primary is not None or is_planned):
             self._unknown_since_s = None
@@ -65,7 +70,11 @@ class Reachability:
         return self._failure if _now_s() - since_s > max(at_least_s, UNREACHABLE_AFTER_S) else ""
 
     async def probe(self) -> None:
-        """Probe until cancelled. Further processes do so only once the first one has failed."""
+        """Probe until cancelled.
+
+        In a router with several processes, the others probe only after a probe of the first has
+        failed.
+        """
         siblings = self._context.siblings
         while True:
             await self._context.clock.sleep(PROBE_AGAIN_S if self._failure else PROBE_EVERY_S)
@@ -95,6 +104,7 @@ def _now_s() -> float:
 
 
 async def _probe(context: SessionContext, primary: NodeId) -> str:
+    """Return why the router on the primary's host cannot be reached, or an empty string."""
     if primary == context.here:
         return ""
     problem = f"{context.here}: its router cannot reach the primary {primary}"

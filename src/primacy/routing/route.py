@@ -10,6 +10,10 @@ older than one lease.
 In session mode, a planned stop begins with a *drain*: open transactions finish, new ones are held,
 and the sessions leave the server. The functions here also say which nodes are being drained, and
 when an established connection has to be closed.
+
+A field of the view that ends in `_mod` is the store revision of a request, and identifies it. A
+*heartbeat* is a small write that the primary makes regularly, so its age on a replica shows the
+lag. An epoch is *open* once its primary can accept writes.
 """
 
 from collections.abc import Mapping, Sequence, Set
@@ -68,7 +72,7 @@ class RoutePolicy:
     """A node whose status is older than this gets no new read-only connections."""
     sites: Mapping[NodeId, str] = field(default_factory=dict)
     purposes: Mapping[NodeId, str] = field(default_factory=dict)
-    """A node with a purpose gets no connections from a router."""
+    """The nodes that are set aside for a purpose, and get no connections from a router."""
     are_sites_distant: bool = False
     """Whether a primary in this location is a better place to read than a replica elsewhere."""
     drain_s: float = 0.0
@@ -148,6 +152,7 @@ def reason_to_close(
 ) -> str | None:
     """Return why an open connection to `destination` must be closed, or None."""
     primary = view.primary
+    # Without an epoch, the connection was made to a replica.
     if destination.epoch is None:
         if destination.node == waiting_primary(view, policy, now_s=now_s):
             return None
@@ -431,7 +436,10 @@ def _stale(view: RouterView, *, now_s: float) -> str:
 
 
 def _no_primary(view: RouterView) -> str:
-    """Explain what the election is waiting for, as far as the records show."""
+    """Explain what the election is waiting for, as far as the records show.
+
+    A replica *seals* when it stops following the old primary, and publishes how far it has got.
+    """
     record = view.durability
     if record is None:
         return "there is no primary yet"

@@ -3,6 +3,10 @@
 A session waits for a route, connects, and waits for the server's first byte. Until then it can try
 another server without the client noticing, and after `hold_s` it sends an error. Once that byte has
 passed, the session ends when either side does.
+
+`BaseSession` finds the server, and is shared with session mode. `Session` copies the bytes in `tcp`
+mode. `found` is always a destination that `route` has chosen: this node's database, or the router
+of another node. It has an `epoch` only if it is the primary.
 """
 
 import asyncio
@@ -79,6 +83,7 @@ class SessionContext:
 
     here: NodeId
     policy: RoutePolicy
+    # How long a client may wait for a database.
     hold_s: float
     send_proxy_header: bool
     encode_refusal: RefusalEncoder
@@ -93,6 +98,7 @@ class SessionContext:
     clock: Clock
     events: Sink
     view: Callable[[], RouterView]
+    # Counts up, to choose replicas in round-robin order.
     next_turn: Callable[[], int]
     pacers: Mapping[NodeId, Pacer] = field(default_factory=lambda: defaultdict(Pacer))
     siblings: Siblings = field(default_factory=Siblings)
@@ -100,6 +106,7 @@ class SessionContext:
     """Set on an application's host, where `secret` is this router's own key."""
     outage: Callable[[], str] = str
     """Returns the reason if the primary has been out of reach for longer than `hold_s`."""
+    # Holds a PostgreSQL primary's replies after an interrupted commit.
     gate: Gate | None = None
 
     @property
@@ -115,7 +122,11 @@ class SessionContext:
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """How the connection came in."""
+    """How the connection came in.
+
+    `ends` has the client's address. `forwarded` is set if another router has sent the connection,
+    and `app_router` if that router is on an application's host.
+    """
 
     intent: Intent
     ends: Ends
@@ -125,7 +136,10 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a session ended. At most one of the reasons is set."""
+    """How a session ended. At most one of the reasons is set.
+
+    `refused` says why it got no server, and `cut` why the router ended it later.
+    """
 
     refused: str | None = None
     cut: str | None = None
@@ -185,7 +199,10 @@ class BaseSession(ABC, Generic[ClientT]):
         self._woken.set()
 
     def _reason_not_to_wait(self) -> str:
-        """In a long outage a new client is refused at once, so that it tries its next host."""
+        """Return why a new client is refused at once, or an empty string.
+
+        That happens in a long outage, so that the client tries its next host.
+        """
         context = self._context
         if self._arrival.forwarded is not None or not (outage := context.outage()):
             return ""
@@ -249,9 +266,11 @@ class BaseSession(ABC, Generic[ClientT]):
             self._context.events(Event("router-held", {**fields}))
 
     def _hold_until_s(self, deadline_s: float) -> float:
+        """Return the deadline for finding a server. A subclass may postpone it."""
         return deadline_s
 
     async def _connect(self, server: Side, found: Destination) -> None:
+        """Connect `server`. After a failure it is not open, and `_last_problem` has the reason."""
         address = self._address_of(found)
         if address is None:
             self._last_problem = f"{found.node} is not in this router's configuration"
@@ -417,6 +436,7 @@ class Session(BaseSession[ClientSide]):
         self._client.write(error)
 
     def _server_side(self, _found: Destination, /) -> ServerSide:
+        """Create the server's socket. A subclass may return one that watches the replies."""
         return ServerSide(self)
 
     async def _try(self, found: Destination, deadline_s: float) -> bool:
@@ -473,7 +493,10 @@ class Session(BaseSession[ClientSide]):
         return reason is not None
 
     async def _connect_in_turn(self, server: ServerSide, found: Destination, pacer: Pacer) -> None:
-        """A connection that stays unanswered, perhaps by its client's fault, gives up its turn."""
+        """Connect once the server's queue allows it, and keep the turn until the server answers.
+
+        A connection that stays unanswered, perhaps by its client's fault, gives up its turn.
+        """
         with await pacer.take_turn(is_forwarded=self._arrival.forwarded is not None):
             await self._connect(server, found)
             if server.is_open:

@@ -91,7 +91,7 @@ class Siblings:
         return sum(each.sessions for each in self.slots)
 
     def fork(self) -> None:
-        """Return in every process. No thread or event loop may exist yet."""
+        """Start the other processes, and return in each. No thread or event loop may exist yet."""
         kind = socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK
         self._inboxes = [socket.socketpair(type=kind) for _ in range(self.count)]
         first = os.getpid()
@@ -130,6 +130,7 @@ class Siblings:
         """
         loads = [(each.dealt[port] - each.closed[port], each.sessions) for each in self.slots]
         index = 0
+        # Index 0 is this process, which has the most other work and so loses a tie.
         for index in sorted(range(self.count), key=lambda each: (loads[each], -each)):
             if index and _CLOCK.now_s() - self.slots[index].heartbeat_s > LATE_AFTER_S:
                 continue
@@ -229,7 +230,10 @@ class _Accepted(asyncio.Protocol):
 
 
 class SharedSemaphore:
-    """A semaphore for all processes that are forked after its creation."""
+    """A semaphore for all processes that are forked after its creation.
+
+    It is a pipe with one byte for each free place.
+    """
 
     def __init__(self, count: int) -> None:
         self._taken_from, self._returned_to = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -258,6 +262,7 @@ async def readable(descriptor: int) -> None:
 
 
 def _end_with(parent: int) -> None:
+    """Have the kernel kill this process when `parent` ends, or exit if it already has."""
     os.setsid()  # The kernel may give each session one share of the processors.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:

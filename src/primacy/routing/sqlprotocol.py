@@ -20,8 +20,10 @@ LAST_MESSAGE_S = 2.0
 
 
 class SqliteSession(Session):
-    """In a switchover the server lets the open transaction finish and refuses new ones, which the
-    driver then retries. Pausing the client would abort that transaction instead.
+    """A connection to the SQLite server, which the router does not pause for a switchover.
+
+    The server itself lets the open transaction finish and refuses new ones, which the driver then
+    retries. Pausing the client would abort that transaction instead.
 
     The former primary's last message tells the driver which requests did not run, so the router
     lets it through. That is safe because this server checks the deadline page before each answer.
@@ -38,13 +40,18 @@ class SqliteSession(Session):
                 self._cut_timer.cancel()
 
     def _server_side(self, _found: Destination) -> LoginWatcher:
-        """The server's one event loop performs all TLS handshakes, so they have to take turns."""
+        """Return a socket that counts as unanswered until the TLS handshake is over.
+
+        The router limits unanswered connections, and the server's one event loop does all
+        handshakes.
+        """
         return LoginWatcher(self, is_tls_handshake)
 
     def may_pass(self) -> bool:
         return super().may_pass() or self._cut_timer is not None or self._is_handing_over()
 
     def _leave_server(self, reason: str) -> None:
+        """End the session, after a delay for the last message if its server is handing over."""
         if self._cut_timer is None and self._is_handing_over():
             loop = asyncio.get_running_loop()
             self._cut_timer = loop.call_later(LAST_MESSAGE_S, self._cut_now, reason)
@@ -63,6 +70,7 @@ class SqliteSession(Session):
 def failure_frame(refusal: Refusal, message: str) -> bytes:
     what = message[:MESSAGE_CHARACTERS_MAX]
     branch = Branch.REJECTED if refusal is Refusal.NOT_ALLOWED else Branch.UNAVAILABLE
+    # The error answers no request, so its number is 0. The branch selects the driver's exception.
     return frame_of(Failure(0, branch, what, _hint(refusal)))
 
 

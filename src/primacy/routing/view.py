@@ -5,6 +5,10 @@ an older primary.
 
 `router.py` derives each view from the one before: with `listed` after reading all records, with
 `followed` for a watch batch, and with `confirmed` after its periodic read of the primary's key.
+
+A field that ends in `_mod` is the revision of a record's last change. The *durability record* names
+the sync set of the last epoch that opened. A *handover* is the primary's offer of its role in a
+switchover. A *seal* is a replica's note that it has stopped following the old primary.
 """
 
 from collections.abc import Iterable, Mapping
@@ -94,6 +98,7 @@ class RouterView:
     upgrade_seen_at_s: float = NEVER_S
     drained_mod: Revision = Revision(0)
     """The last request for which this router has found its own node drained."""
+    # The work that each node has been asked to do, such as a restart.
     tasks: Mapping[NodeId, tuple[NodeTask, Revision]] = field(default_factory=dict)
     lossless: Mapping[Epoch, bool] = field(default_factory=dict)
     """For each epoch in the history, whether it is known to have every earlier write."""
@@ -142,6 +147,7 @@ class RouterView:
     def has_writes_of(self, epoch: Epoch) -> bool | None:
         """Whether every write acknowledged up to `epoch` is still there. None if not known yet."""
         last = self.recorded_epoch
+        # A major upgrade begins a new history, but its epochs have kept all the data.
         bridged = self.upgrade.bridged_epochs(self.first_epoch) if self.upgrade else range(0)
         if epoch < self.first_epoch and not bridged:
             return False
@@ -183,15 +189,17 @@ def confirmed(view: RouterView, found: RangeResult, *, sent_at_s: float) -> Rout
 
 
 def with_election_time(view: RouterView, before: RouterView, *, now_s: float) -> RouterView:
+    """Set `elected_at_s` to now if the primary has changed, and otherwise keep it."""
     at_s = before.elected_at_s if view.primary == before.primary else now_s
     return view if at_s == view.elected_at_s else replace(view, elected_at_s=at_s)
 
 
 def with_closing_time(view: RouterView, before: RouterView) -> RouterView:
-    """A primary counts as closed until the switchover is over and it has enabled writes again.
+    """Set `closed_at_s` from the primary's status.
 
-    It may enable them briefly between two attempts to hand over, and after a failed switchover it
-    enables them only once the request is gone.
+    A primary counts as closed until the switchover is over and it has enabled writes again. It may
+    enable them briefly between two attempts to hand over, and after a failed switchover it enables
+    them only once the request is gone.
     """
     seen = view.nodes.get(view.primary.node) if view.primary else None
     is_read_only = seen is not None and seen.status.is_read_only
@@ -256,6 +264,7 @@ def _changed(
         lossless = dict(view.lossless)
         for epoch, each in history.items():
             lossless[epoch] = each.is_lossless
+            # An epoch that never opened has no record, and shares the verdict of the next.
             for unopened in range(epoch - each.unopened_epochs, epoch):
                 lossless.setdefault(Epoch(unopened), each.is_lossless)
         view = replace(view, lossless=lossless, history={**view.history, **history})

@@ -3,6 +3,9 @@
 This is the base of `MovableSession`. `BaseSession` chooses a destination, which the code calls
 `found`. The session then waits for a *turn* in that server's queue (`../pacing.py`), connects, and
 waits for the first byte. The engine's hooks do the login itself.
+
+A destination has an `epoch` only if it is the primary. `_cut` is the reason why the router has to
+close the server connection, if it has one, and `_arrival` says how the client came in.
 """
 
 import asyncio
@@ -28,6 +31,7 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
     def __init__(self, arrival: Arrival, context: SessionContext) -> None:
         super().__init__(Link(self.wake, None), arrival, context)
         self._login_deadline_s = asyncio.get_running_loop().time() + LOGIN_S
+        # It becomes False for a replication connection, which is tied to its server.
         self._can_move = True
         self._is_leaving = False
         """Its server is being drained."""
@@ -35,7 +39,10 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
         """The limit of a connection that is not open yet, and so cannot be aborted."""
 
     def _question(self) -> Question:
-        """Keep the reads of one client address on one replica, where it can cancel them."""
+        """Return the routing request, with the replica chosen by the client's address.
+
+        All reads from one address then go to one replica, where the client can cancel them.
+        """
         return replace(super()._question(), turn=zlib.crc32(self._arrival.ends.client[0].encode()))
 
     @asynccontextmanager
@@ -60,13 +67,16 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
     async def _called_in_turn(
         self, server: Link, found: Destination, deadline_s: float, *, is_new: bool
     ) -> AsyncIterator[None]:
-        """Wait for the server's first byte, with the limits of a connection that passes through.
+        """Wait for a turn, connect, and enter the block once the server has sent its first byte.
 
-        The caller logs in within the block. A server that speaks first has done no work for the
-        login yet, so a new client keeps its turn meanwhile, unless it is slow.
+        The time limits are those of `tcp` mode. The caller logs in within the block. A server that
+        speaks first has done no work for the login yet, so a new client keeps its turn meanwhile,
+        unless it is slow.
         """
         loop = asyncio.get_running_loop()
         pacer = self._context.pacers[found.node]
+        # The attempt ends at `usual_s`, or later if the server has answered any client within
+        # `timeout_s`. There is no alternative to the primary, so it gets more time.
         usual_s, timeout_s = loop.time() + ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S
         if found.epoch is not None:
             usual_s, timeout_s = max(usual_s, deadline_s), max(timeout_s, self._context.hold_s)

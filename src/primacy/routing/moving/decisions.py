@@ -4,6 +4,9 @@
 to try a move, and `obstacle_after` whether the moment rules that out. `succession` then says what
 the new server can be trusted to have. *Upkeep* is work that the router asks of an idle session,
 such as reading its state.
+
+A server is *drained* before a planned stop: transactions may finish, and idle sessions leave. An
+`Alarm` is something that the session has noticed in its traffic and must not pass on.
 """
 
 from dataclasses import dataclass
@@ -39,7 +42,11 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Situation:
-    """What the choice of an established session's next action depends on."""
+    """What the choice of an established session's next action depends on.
+
+    `is_idle` means that no request or transaction is open. `can_move` is false only for a
+    replication connection.
+    """
 
     phase: Phase
     has_request: bool
@@ -76,7 +83,11 @@ class Fate(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loss:
-    """How a session lost its server connection."""
+    """How a session lost its server connection.
+
+    `is_over` means that the client has quit or has been sent a fatal error. `is_idle` and
+    `can_move` are as in `Situation`.
+    """
 
     alarm: Alarm | None
     is_expected: bool
@@ -128,10 +139,14 @@ class Departure:
 
 
 def reason_for_move(left: Departure, reached: Destination) -> Moved | None:
-    """Return None if a drain has merely let the session return for a moment."""
+    """Return the reason under which a move is counted.
+
+    The result is None if the session has returned to the same server during a pause in a drain.
+    """
     is_same = left.server == reached
     if is_same:
         return None if left.was_planned else Moved.CONNECTION
+    # Only a destination on the primary has an epoch.
     if left.server.epoch is None:
         return Moved.REPLICA
     return Moved.SWITCHOVER if left.was_planned else Moved.FAILOVER
@@ -148,11 +163,16 @@ class Succession:
 
 
 def succession(left: Departure, reached: Destination, view: RouterView) -> Succession | None:
-    """Return None unless the session has left a primary and is not back in the same epoch."""
+    """Return what the server that a session has reached has kept of the primary that it left.
+
+    The result is None if the session has left a replica, or is back on the same primary in the same
+    epoch.
+    """
     if left.server.epoch is None or left.server == reached:
         return None
     epochs = range(left.server.epoch + 1, view.recorded_epoch + 1)
     records = [record for each in epochs if (record := view.history.get(Epoch(each)))]
+    # `unopened_epochs` counts the elections just before this one whose winner never began to write.
     has_crashed = any(each.kind == "failover" or each.unopened_epochs for each in records)
     is_orderly = left.was_planned and not has_crashed
     nodes = {reached.node, *(each.node for each in records)}

@@ -16,13 +16,17 @@ from primacy.routing.route import Destination
 
 
 class EngineHooks(ABC):
-    """All but `_foresee` and `_identity` are called from the session's own task."""
+    """The steps of a session that depend on its database's protocol.
+
+    All but `_foresee` and `_identity` are called from the session's own task.
+    """
 
     reads_idle_state = True
     """Whether reading the state leaves the session as it was."""
     announces_end = True
     """Whether the server tells an idle session why it ends it."""
 
+    # Whether the last reading of the state is still current, and what it found that cannot move.
     _saved: SavedState
 
     @abstractmethod
@@ -62,7 +66,11 @@ class EngineHooks(ABC):
         return "", ""
 
     async def _foresee(self) -> bool:
-        """Raise `Unmovable` if a switchover would end the session. False means it is not known."""
+        """Predict a switchover's outcome, for `primacy sessions`.
+
+        Return True if the session would move, and False if that is not known. Raise `Unmovable` if
+        it would end.
+        """
         if self._saved.is_current:
             self._saved.check()
         return self._saved.is_current

@@ -7,6 +7,9 @@
 - When a switchover is announced, idle sessions are *released*: they leave their server before
   writes pause.
 - The numbers of moved and ended sessions are written to the store, for `primacy history`.
+
+`context.view()` is the router's current copy of the cluster's records. Its `announced_mod` is
+nonzero while a switchover has been requested and has not begun.
 """
 
 import asyncio
@@ -45,6 +48,7 @@ RELEASE_AFTER_S = 0.2
 """Sessions that send nothing for this long after a switchover is requested leave their server."""
 RELEASES_AT_ONCE = 8
 PUBLISH_EVERY_S = 0.5
+# The store keeps the counts of this many epochs.
 EPOCHS_KEPT = 100
 
 
@@ -58,7 +62,7 @@ async def local_link(context: SessionContext) -> AsyncIterator[Link]:
 
 
 class Kept(Protocol):
-    """A session, as the background tasks and the surveys see it."""
+    """A session, as the background tasks and `primacy sessions` see it."""
 
     def is_due(self) -> bool:
         """Whether the session should read its state or reconnect. Called at intervals."""
@@ -114,7 +118,10 @@ class SessionMode(ABC):
 
     @abstractmethod
     async def answer_sibling(self, question: bytes) -> bytes:
-        """Look for a session that another process has asked for. Return nothing if it is absent."""
+        """Look for a session that another process of this router has asked about.
+
+        Return empty bytes if it is not in this process.
+        """
 
     def start(self, tasks: asyncio.TaskGroup, context: SessionContext, store: Store) -> None:
         context.siblings.handlers[Parcel.FIND] = self.answer_sibling
@@ -151,7 +158,11 @@ class SessionMode(ABC):
                         await clock.sleep(REST_FACTOR * (clock.now_s() - began_s))
 
     async def _release_idle(self, context: SessionContext) -> None:
-        """Reading states and ending server processes takes long, so do it while writes go on."""
+        """Have idle sessions leave their server whenever a switchover is announced.
+
+        Reading their states and ending their server processes takes long, so it is done while
+        writes go on.
+        """
 
         async def release(sessions: Iterator[Kept]) -> None:
             while context.view().announced_mod and (session := next(sessions, None)):
@@ -179,6 +190,7 @@ class SessionMode(ABC):
             view = context.view()
             epoch, (lost_epoch, lost_at_s) = view.open_epoch, self._lost
             waited_s = context.clock.boottime_s() - lost_at_s
+            # After a lost connection, wait for as long as a failover may take to open a new epoch.
             may_fail_over = epoch == lost_epoch and waited_s < FAILOVER_TTLS * context.policy.ttl_s
             is_settled = not view.is_switching and not may_fail_over
             if epoch is None or not is_settled or self._unpublished == SessionCounts():

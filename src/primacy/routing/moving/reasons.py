@@ -28,8 +28,9 @@ class Ended(Enum):
 
 
 class Alarm(Enum):
-    """Something that must not be passed on, nor anything after it."""
+    """An event in a session's traffic after which nothing more may be passed on."""
 
+    # A commit has stopped waiting for replicas, so its success must not be reported.
     CANCELLED_COMMIT = auto()
     LEFT_BEHIND = auto()
     """A request needs something that stayed on the former server, such as a sequence's value."""

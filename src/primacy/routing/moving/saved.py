@@ -10,7 +10,9 @@ class SavedState:
         self.position = 0
         """Counts the chunks that were sent for the client."""
         self.obstacle: Unmovable | None = None
+        """What the last reading has found that cannot move."""
         self._saved_at = self._tried_at = self._idle_at = -1
+        """The positions at the last reading, attempt and `note_idle`. -1 means never."""
         self._idle_since_s = 0.0
 
     @property
@@ -31,7 +33,7 @@ class SavedState:
             self._idle_at, self._idle_since_s = self.position, now_s
 
     def begin_reading(self, now_s: float) -> float:
-        """Return since when the session is known to have been idle."""
+        """Note an attempt to read the state, and return since when the session has been idle."""
         self._tried_at = self.position
         return self.idle_since_s(now_s)
 

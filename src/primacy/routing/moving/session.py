@@ -4,6 +4,12 @@ Before a planned stop, the session lets its transaction finish, reads its state 
 disconnects. An idle one does so before writes pause. After a crash it can rely only on a state that
 was known since its last request. It reconnects with its next request, or earlier during upkeep, and
 restores that state. A request that was sent to one server is never sent to another.
+
+One task runs `_step` in a loop. While requests merely pass, the sockets' `receiver` callbacks
+forward them without waking the task. The *tracker* follows that traffic. To run statements of its
+own, the router *borrows* the server connection. *Upkeep* is a background request to read the state
+or to reconnect. `found` is a server's destination, which has an `epoch` only if it is the primary,
+and `_cut` is the router's reason to close the connection.
 """
 
 import asyncio
@@ -69,6 +75,7 @@ class MovableSession(ConnectingSession):
         """The data that the session has seen belongs to this epoch or an earlier one."""
         self._saved = SavedState()
         self._upkeep: asyncio.Event | None = None
+        # Whether a switchover or an upgrade was under way at the last look.
         self._is_paused = False
         self._is_released = False
         """The upkeep is to leave the server ahead of a switchover."""
@@ -188,10 +195,12 @@ class MovableSession(ConnectingSession):
             await self._upkeep.wait()
 
     def _is_quiet(self) -> bool:
+        """Whether the session can move, and has sent nothing since `note_idle`."""
         is_idle = self._saved.is_still_idle and self._tracker.is_idle
         return is_idle and self._can_move and not self._client.buffer
 
     def _is_unread(self) -> bool:
+        """Whether the state can be read now, and no reading was tried since the last request."""
         return self.reads_idle_state and not self._saved.was_tried and self._is_quiet()
 
     # ---- the session's task
@@ -448,7 +457,10 @@ class MovableSession(ConnectingSession):
             server.close()
 
     def _end(self, obstacle: Unmovable) -> Outcome:
-        """A client that waits for an answer gets a reset, because its outcome is unknown."""
+        """End a session that cannot move, and tell the client why if it can be told.
+
+        A client that waits for an answer gets a reset, because its request's outcome is unknown.
+        """
         tracker = self._tracker
         if tracker.is_waiting or tracker.alarm is Alarm.LEFT_BEHIND:
             text = f"primacy: the session cannot be moved to another server because {obstacle}"
@@ -487,6 +499,7 @@ class MovableSession(ConnectingSession):
         self._destination = found
         self._server = server = Link(self._on_server_change, self.may_pass)
         server.gate = self._gate_for(found)
+        # The drain has paused, or there would be no route. Let the held request through.
         if self._is_started and self._client.buffer and found.epoch and self._is_switching():
             self._admitted_at = self._saved.position
         try:
@@ -512,7 +525,10 @@ class MovableSession(ConnectingSession):
         return True
 
     async def _complete_move(self, server: Link, left: Departure, found: Destination) -> None:
-        """A new primary records whether it may have lost writes just after it opens."""
+        """Check that the new server has the session's writes, and count the move.
+
+        A new primary records whether it may have lost writes just after it opens, so this may wait.
+        """
         async with asyncio.timeout(AUXILIARY_S):
             while not self._check_history() and server.is_open:
                 self._woken.clear()

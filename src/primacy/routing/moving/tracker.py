@@ -8,6 +8,7 @@ from primacy.routing.moving.reasons import Alarm
 class Tracker(Protocol):
     """Follows the messages of one protocol."""
 
+    # Set once the tracker has seen something after which nothing more may be passed on.
     alarm: Alarm | None
     farewell: bytes
     """The message that caused `Alarm.SHUTDOWN`."""
@@ -30,7 +31,7 @@ class Tracker(Protocol):
     def is_goodbye(self, data: bytes | bytearray) -> bool: ...
 
     def from_client(self, data: bytes, *, is_draining: bool = False) -> bytes:
-        """Return what to send to the server. While draining, a new transaction may not."""
+        """Return what to send to the server. A drain holds back any new transaction."""
         ...
 
     def from_server(self, data: bytes) -> bytes:

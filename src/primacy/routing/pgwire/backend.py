@@ -2,6 +2,10 @@
 
 The caller sets the deadlines. Invalid input raises `Corrupt`, and a closed connection
 `ConnectionError`.
+
+The message types that occur here are R (authentication), K (cancel key), S (parameter), Z (ready
+for a query), T and n (row description or none), D (row), V (function result), 3 (closed), A
+(notification), N (notice) and E (error).
 """
 
 import hashlib
@@ -21,6 +25,7 @@ RESULT_BYTES_MAX = 16 * 1024 * 1024
 """The limit for all answers to one batch of the router's own statements."""
 LOGIN_MESSAGES_MAX = 1000
 
+# The authentication requests that cannot be relayed. 10 is SASL with another mechanism than SCRAM.
 _METHODS = {7: "a login with GSSAPI", 9: "a login with SSPI", 10: "a login with OAuth"}
 
 
@@ -62,6 +67,7 @@ class Password:
         return self._keys[salt]
 
     async def md5_response(self, _salt: bytes) -> bytes:
+        """Refuse, as `password` does."""
         return await self.password()
 
     async def password(self) -> bytes:
@@ -193,6 +199,10 @@ class Backend:
         on_notification: Callable[[bytes], None] | None,
         left_bytes: int,
     ) -> Result:
+        """Collect answers until `left_count` messages of `last_kind` have arrived.
+
+        Rows beyond `left_bytes` are skipped. Unless a Sync was sent, an error ends the answers.
+        """
         result = Result()
         while left_count and (last_kind == b"Z" or result.error is None):
             header = await self.link.read(messages.HEADER.size)
@@ -217,6 +227,7 @@ class Backend:
             case b"T" | b"n":
                 result.columns.append(messages.decode_columns(found.body))
                 result.description = found.body
+            # A length of -1 means that the result is NULL.
             case b"V" if not found.body.startswith(b"\xff"):
                 result.rows.append([found.body[4:]])
             case b"Z":

@@ -44,7 +44,8 @@ class BlockingLink:
         self.socket = connected
         self.tls: TlsSession | None = None
         self.input: ClientInput | None = None
-        """Set for a client, whose requests are dropped if they have waited through a freeze."""
+        """Set for a client, whose requests are dropped if they arrived while this process was
+        frozen. The client may have given up on them since."""
         self._message_bytes_max = message_bytes_max
         self._tls_lock = threading.Lock()
         self._deadline_s = 0.0
@@ -105,11 +106,12 @@ class BlockingLink:
         return self._data[self._offset]
 
     def clear(self) -> None:
-        """Take all that has arrived."""
+        """Discard all that has arrived."""
         self._offset = len(self._data)
 
     def _next_end(self) -> int:
         """Wait for the whole next message, and return where it ends."""
+        # A header has the type and four bytes of length. The length does not count the type.
         if len(self._data) - self._offset < 5:
             self.fill(5)
         size: int = _unpack(self._data, self._offset)[1] + 1
@@ -128,6 +130,7 @@ class BlockingLink:
         """Return the next message without its header."""
         data, start = self._data, self._offset + 5
         end = start + int.from_bytes(data[start - 4 : start]) - 4
+        # Usually the whole message is buffered. Otherwise wait for it, and check its length.
         if not start <= end <= len(data):
             end = self._next_end()
             data, start = self._data, self._offset + 5

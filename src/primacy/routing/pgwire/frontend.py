@@ -25,13 +25,16 @@ class Frontend:
 
     def __init__(self, link: Link | BlockingLink, tls: Tls | None) -> None:
         self._link = link
-        # The database accepts any client certificate of the authority, so this does too.
+        # An empty `cluster` turns off the check of the cluster's name in a client's certificate.
+        # The database accepts any certificate of the authority, so this does too.
         self._tls = tls and msgspec.structs.replace(tls, cluster="")
+        # The hash of the certificate, for SCRAM's channel binding. None without TLS.
         self._binding: bytes | None = None
 
     async def accept(self) -> Startup | Cancel:
         """Answer requests for encryption, and return the request that follows them."""
         link = self._link
+        # A client may make each of these once. S accepts one, and N declines it.
         requests = {SSL_REQUEST, GSS_REQUEST}
         while True:
             while len(link.buffer) < HEADER_BYTES:
@@ -74,7 +77,10 @@ class Frontend:
 
 @lru_cache(maxsize=4)
 def _certificate_hash(_context: ssl.SSLContext, path: str) -> bytes | None:
-    """Return `tls-server-end-point` (RFC 5929). A new certificate comes with a new context."""
+    """Return `tls-server-end-point` (RFC 5929).
+
+    `_context` is only a part of the cache's key, since a new certificate comes with a new context.
+    """
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 

@@ -92,6 +92,7 @@ class Startup:
     @property
     def is_replication(self) -> bool:
         value = self.parameters.get(b"replication", b"0").lower()
+        # The server accepts any prefix of these words as false.
         return not any(word.startswith(value) for word in (b"false", b"no", b"off", b"0"))
 
 
@@ -128,6 +129,7 @@ def body_length(header: bytes, limit: int) -> int:
 
 
 def first_packet(body: bytes) -> bytes:
+    """Frame one of a client's opening packets, which have a length but no type."""
     return (len(body) + 4).to_bytes(4) + body
 
 
@@ -167,7 +169,10 @@ def fatal(sqlstate: str, text: str) -> bytes:
 
 
 def first_request_length(data: bytes) -> int:
-    """Return where the Query or the batch with which `data` begins ends, or 0 if it does not."""
+    """Return the length of the Query, or of the batch up to Sync, with which `data` begins.
+
+    The result is 0 if the request is not complete.
+    """
     offset = 0
     while offset + HEADER.size <= len(data):
         kind, length = HEADER.unpack_from(data, offset)
@@ -285,6 +290,8 @@ def decode_columns(body: bytes) -> bytes:
     offset = 2
     while (end := body.find(b"\0", offset)) >= 0:
         name = body[offset : end + 1].decode("ascii", "ignore").encode()
+        # 18 bytes follow the name: the table and column (6), the type, its size and its modifier
+        # (10), and the format (2).
         columns.append(name + body[end + 7 : end + 17])
         offset = end + 19
     return b"".join(columns)

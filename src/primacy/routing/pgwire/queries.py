@@ -28,7 +28,7 @@ _NULL = _LENGTH.pack(-1)
 
 
 class Field(NamedTuple):
-    """One column of a RowDescription."""
+    """One column of a RowDescription. The defaults describe a computed column of type `text`."""
 
     name: bytes
     table: int = 0
@@ -65,7 +65,7 @@ def _shorts(numbers: Sequence[int]) -> bytes:
 
 
 def _counted(body: bytes, offset: int, code: str) -> tuple[tuple[int, ...], int]:
-    """Decode a list of integers that follows its length. Also returns where it ends."""
+    """Decode a counted list of integers with the `struct` format `code`, and return its end too."""
     try:
         if not (count := body[offset] << 8 | body[offset + 1]):
             return (), offset + 2
@@ -84,6 +84,7 @@ def _strings(body: bytes, count: int) -> list[bytes]:
 
 
 def _check_end(rest: object) -> None:
+    """Raise if anything is left of a message. `rest` is the remaining bytes, or their number."""
     if rest:
         raise violation("invalid message format")
 
@@ -144,6 +145,7 @@ def encode_values(values: Values) -> bytes:
 
 def data_rows(rows: Iterable[Values]) -> bytes:
     pack = HEADER.pack
+    # 68 is the message type D.
     return b"".join([pack(68, len(body) + 4) + body for body in map(encode_values, rows)])
 
 
@@ -154,6 +156,7 @@ def decode_rows(chunk: bytes) -> list[list[bytes | None]]:
     offset = 0
     while offset < len(chunk):
         row: list[bytes | None] = []
+        # The number of columns follows the five bytes of the header.
         count = chunk[offset + 5] << 8 | chunk[offset + 6]
         offset += 7
         for _ in range(count):
@@ -204,6 +207,7 @@ def decode_parameter_types(body: bytes) -> tuple[int, ...]:
 
 
 def command_complete(tag: bytes) -> bytes:
+    # 67 is the message type C.
     return HEADER.pack(67, len(tag) + 5) + tag + b"\0"
 
 

@@ -22,8 +22,11 @@ ITERATIONS_MAX = 10_000_000
 """Limits the work that a server can demand for one login to a few seconds."""
 
 _BINDING_FLAG = b"p=tls-server-end-point"
+# As in `n,,n=,r=NONCE`. The groups are the flag for channel binding, the rest, and the nonce.
 _CLIENT_FIRST = re.compile(rb"([ny]|p=[\w.-]+),,(n=[^,]*,r=([!-+\--~]+)(?:,.*)?)", re.DOTALL)
+# As in `c=BINDING,r=NONCE,p=PROOF`. The first group is all that precedes the proof.
 _CLIENT_FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,[^p][^,]*)*),p=([^,]*)")
+# As in `r=NONCE,s=SALT,i=4096`.
 _SERVER_FIRST = re.compile(rb"r=([^,]+),s=([^,]+),i=(\d{1,10})")
 
 
@@ -109,6 +112,7 @@ class ClientExchange:
 
     def __init__(self, nonce: bytes) -> None:
         self._nonce = nonce
+        # The user's name is empty, because PostgreSQL takes it from the startup packet.
         self._transcript = self._bare = b"n=,r=" + nonce
         self._signature = b""
 
@@ -125,6 +129,7 @@ class ClientExchange:
         return Salt(_decoded(found[2]), int(found[3]))
 
     def proof(self, keys: Keys) -> bytes:
+        # `biws` is the Base64 form of `n,,`, which declines channel binding.
         head = b"c=biws,r=" + self._nonce
         transcript = self._transcript + b"," + head
         self._signature = b"v=" + base64.b64encode(_mac(keys.server, transcript))

@@ -24,7 +24,11 @@ REFUSED = "it closed the connection, as it does for a router that was removed or
 
 
 class RemoteCluster:
-    """The part of `Store` that a router uses. It stays with one node until a request fails."""
+    """The part of `Store` that a router uses. It stays with one node until a request fails.
+
+    `name` and `key` identify this router, and `peers` has the peer port of each node's router. The
+    options of the store's methods are ignored.
+    """
 
     def __init__(
         self, name: str, key: bytes, peers: dict[NodeId, Address], network: Network
@@ -32,6 +36,7 @@ class RemoteCluster:
         self._name = name
         self._key = key
         self._network = network
+        # Counts the failed requests, and so selects the node to ask.
         self._turn = 0
         self.peers = peers
         self.silence_s = REQUEST_S
@@ -41,14 +46,14 @@ class RemoteCluster:
         return await self._ask(protocol.ReadSettings(), ClusterSettings)
 
     async def verifier(self, role: bytes, node: NodeId) -> bytes:
-        """Raises `Rejected` if the role is not listed for this router."""
+        """Return a role's stored password. Raises `Rejected` if this router may not have it."""
         return (await self._ask(protocol.ReadVerifier(role), Value, node)).value
 
     async def range(self, key: str, *, is_prefix: bool = False, **_options: bool) -> RangeResult:
         return await self._ask(protocol.Read(key, is_prefix), RangeResult)
 
     async def txn(self, txn: Txn) -> TxnResult:
-        """The router writes only its own counts, and its answers to surveys."""
+        """Carry out the puts, which can only be of session counts and of survey pages."""
         for put in txn.then:
             if isinstance(put, Put) and put.key.startswith(ANSWERS_PREFIX):
                 survey, _, number = put.key.removeprefix(ANSWERS_PREFIX).split("/")
@@ -65,7 +70,7 @@ class RemoteCluster:
             yield self._batches(link)
 
     async def _batches(self, link: Link) -> AsyncIterator[WatchBatch]:
-        """End when another request has given up on this node, which may have lost the store."""
+        """Yield the changes, until another request gives up on this node, which may be cut off."""
         turn = self._turn
         while turn == self._turn:
             async with asyncio.timeout(self.silence_s):
@@ -82,13 +87,16 @@ class RemoteCluster:
 
     @asynccontextmanager
     async def _request(self, request: Request, wanted: NodeId | None) -> AsyncIterator[Link]:
+        """Send a request to `wanted`, or else to the current node, and yield the connection."""
         turn = self._turn
         node = wanted or sorted(self.peers)[turn % len(self.peers)]
+        # Assume failure until the block has ended. Only the current node's counts.
         has_failed = wanted is None
         try:
             with closing(Link(lambda: None, None)) as link:
                 async with asyncio.timeout(REQUEST_S):
                     await self._network.connect(self.peers[node], link)
+                # The header must have an intent and an epoch, but a control request uses neither.
                 forwarded = Forwarded(Intent.RO, Epoch(0), Purpose.CONTROL, self._name)
                 link.write(encode(ends_of(link), forwarded, self._key))
                 protocol.send(link, request)

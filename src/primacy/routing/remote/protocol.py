@@ -37,11 +37,13 @@ class Watch(msgspec.Struct, frozen=True, tag=True):
 
 
 class WriteCounts(msgspec.Struct, frozen=True, tag=True):
+    """Stores the router's encoded counts of moved and ended sessions."""
+
     value: bytes
 
 
 class WritePage(msgspec.Struct, frozen=True, tag=True):
-    """A part of the answer to a survey, which exists only from feature level 5 on."""
+    """A part of the router's report for `primacy sessions`. It needs feature level 5."""
 
     survey: str
     number: int
@@ -49,11 +51,17 @@ class WritePage(msgspec.Struct, frozen=True, tag=True):
 
 
 class ReadVerifier(msgspec.Struct, frozen=True, tag=True):
+    """Asks for a role's stored password, with which the router checks a client's login."""
+
     role: bytes
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """The part of the cluster's configuration that a router needs."""
+    """The part of the cluster's configuration that a router needs.
+
+    `peers` has the address of each node's peer port. Most other fields become those of the same
+    names in `RoutePolicy`.
+    """
 
     engine: str
     peers: dict[NodeId, tuple[str, int]]
@@ -99,7 +107,7 @@ def key_of(secret: bytes, record: AppRouterRecord) -> bytes:
 
 
 def router_id(name: str) -> NodeId:
-    """Its name among the routers, which no node can have."""
+    """Return an application host's name among the routers, which no node can have."""
     return NodeId(f"app:{name}")
 
 

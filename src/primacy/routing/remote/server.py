@@ -1,4 +1,10 @@
-"""Answers the requests of an application host's router, within the rights of its record."""
+"""Answers the requests of an application host's router, within the rights of its record.
+
+`primacy app-router add` registers such a router with an `AppRouterRecord`. It has no access to the
+store, so this node reads and writes for it. It may read the keys that routing needs (`VIEWED`) and
+the stored passwords of its listed roles. It may write its own counts of sessions, and the pages
+with which it answers a *survey* of `primacy sessions`.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -31,6 +37,7 @@ from primacy.telemetry import Event
 REQUEST_S = 15.0
 REQUESTS_MAX = 10_000
 """Requests at one time. Each router has one watch and a few brief ones."""
+# How many signs of life a watch gets within the duration of the primary's lease.
 BEATS_PER_LEASE = 4
 
 
@@ -97,6 +104,7 @@ class RemoteService:
                 shown = (i for i in found.items if i.key.startswith(VIEWED) or i.key == own_key)
                 return RangeResult(tuple(shown), found.revision)
             case protocol.WriteCounts(value):
+                # Decoding only checks that the value is valid.
                 decoded(dict[int, SessionCounts], value)
                 await self._store.txn(Txn(then=(Put(own_key, value),)))
                 return Value()
@@ -112,7 +120,7 @@ class RemoteService:
                 assert_never(request)
 
     async def _write_page(self, page: protocol.WritePage, record: AppRouterRecord) -> Reply:
-        """The page disappears with the survey's lease."""
+        """Store one page of a survey's answer. It disappears with the survey's lease."""
         survey = (await read(self._store, SURVEYS_PREFIX + page.survey, Survey))[0]
         if survey is None or not 0 <= page.number < PAGES_PER_PROCESS:
             return Failure("the survey has ended, or has too many pages", is_final=True)
@@ -122,7 +130,10 @@ class RemoteService:
         return Value()
 
     async def _watch(self, link: Link, request: protocol.Watch) -> None:
-        """Statuses change every few seconds, so a closed connection is soon noticed."""
+        """Send the changes until the connection closes.
+
+        That is noticed only at the next change, but the nodes' statuses change every few seconds.
+        """
         watch = self._store.watch(PREFIX, is_prefix=True, from_revision=request.from_revision)
         async with watch as batches:
             async for batch in batches:

@@ -34,12 +34,17 @@ _OPTIONS = (
     b" -c synchronous_commit=on -c client_min_messages=warning -c statement_timeout=0"
     b" -c default_transaction_read_only=off"
 )
+# `MARKER` is a SELECT that writes a message to the WAL. The agent sets `primacy.role`, whose
+# `is_open` says whether the primary accepts writes.
 _COMMIT = f"{MARKER} WHERE (current_setting('primacy.role')::json ->> 'is_open')::bool".encode()
 """A closed primary writes nothing, since WAL from during a switchover would have to be rewound."""
 
 
 class Barrier:
-    """Create it before the router forks. Its processes then use one connection at a time."""
+    """Commits barriers on this node's database.
+
+    Create it before the router forks, so that its processes use one connection at a time.
+    """
 
     def __init__(
         self, database: Address, secret: bytes, network: Network, state_dir: Path, clock: Clock
@@ -79,6 +84,7 @@ class Barrier:
 
 
 async def _commit_if_open(backend: Backend) -> bool:
+    """Commit a barrier, or return False if the primary does not accept writes."""
     try:
         result = await backend.run(messages.parse(b"", _COMMIT) + messages.execute(b""))
     except ServerError as error:  # Unlike a refused login, this is no reason to change databases.

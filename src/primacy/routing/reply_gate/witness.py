@@ -9,6 +9,9 @@ the remembered bytes have changed, and when it cannot be read. A large amount of
 because a log grows fastest in an outage, when a needless doubt would stop all reads.
 
 Only one thread may use a witness at a time.
+
+The count is `doubts`. When it rises, the reply gate holds the primary's replies until the replicas
+are known to have every commit.
 """
 
 import mmap
@@ -40,6 +43,7 @@ class Witness:
         try:
             for _ in range(READS_PER_LOOK):
                 count = os.preadv(file, (self._buffer,), self._kept_offset, self._without_waiting)
+                # The read has returned only the remembered bytes, so there seems to be no new text.
                 if count == len(self._kept) and self._buffer.startswith(self._kept):
                     end = self._kept_offset + count
                     # Such a read also stops short before a page that is not in memory.
@@ -94,7 +98,10 @@ class Witness:
 
 
 def _supports_nowait(file: int) -> bool:
-    """Where it is lacking, a plain read has to do. The end of a log is almost always in memory."""
+    """Whether reads of this file can use `RWF_NOWAIT`.
+
+    If not, a plain read has to do. The end of a log is almost always in memory.
+    """
     try:
         os.preadv(file, (bytearray(1),), 0, os.RWF_NOWAIT)
     except (OSError, AttributeError) as error:  # An old C library lacks the constant.

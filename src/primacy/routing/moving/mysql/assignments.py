@@ -38,12 +38,14 @@ _SCOPES |= dict.fromkeys(("GLOBAL", "PERSIST", "PERSIST_ONLY"), Scope.GLOBAL)
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
+    """One `name = value` of a SET statement."""
+
     scope: Scope
     name: bytes
     value: bytes
     """The expression, without comments. For `NAMES`, it is the whole clause."""
     is_constant: bool
-    """Whether it gives the same value again, provided that `reads_itself` is considered."""
+    """Whether the value depends on nothing but, with `reads_itself`, the variable's former one."""
     reads_itself: bool = False
     """The value contains `@@name`, in lower case and without a scope."""
 
@@ -54,10 +56,15 @@ class Assignment:
 
 
 def assignments_of(statement: bytes, syntax: lexer.Syntax) -> tuple[Assignment, ...] | None:
-    """Return None for the statements that only begin with SET, such as `SET ROLE`."""
+    """Return the assignments, or None for a statement such as `SET ROLE` that has none.
+
+    `SET TRANSACTION` counts as an assignment, without a value, to the variable of each mode that it
+    names.
+    """
     tokens = [
         each for each in lexer.tokens(statement.decode("latin-1"), syntax) if not each.is_blank
     ]
+    # The padding makes it safe to look at the first two words.
     words = [each.keyword for each in tokens[1:]] + ["", ""]
     if words[0] in _OTHER_STATEMENTS:
         return None
@@ -80,6 +87,7 @@ def assignments_of(statement: bytes, syntax: lexer.Syntax) -> tuple[Assignment, 
 
 
 def _clauses(tokens: list[Token]) -> Iterator[list[Token]]:
+    """Split at the commas that are outside parentheses."""
     clause: list[Token] = []
     depth = 0
     for token in tokens:
@@ -108,6 +116,8 @@ def _assignment(clause: list[Token], scope: Scope) -> Assignment:
         return Assignment(Scope.USER, name, _joined(value), _is_literal(value))
     name = target[-1].encode("latin-1").strip(b'`"').lower()
     if target[0] == "@":
+        # `@@tx_isolation` without a scope applies to the next transaction only. The tokens of a
+        # target with a scope are `@`, `@`, the scope, `.` and the name.
         is_mode = name.decode("latin-1").upper() in _TRANSACTION_MODES
         scope = Scope.NEXT_TRANSACTION if is_mode else Scope.SESSION
         scope = _SCOPES.get(target[2].upper(), scope) if len(target) > 3 else scope
@@ -117,11 +127,15 @@ def _assignment(clause: list[Token], scope: Scope) -> Assignment:
 
 
 def _computed(scope: Scope, name: bytes, value: list[Token]) -> Assignment:
-    """Accept CONCAT and REPLACE of literals and of the variable's own former value."""
+    """Return the assignment of an expression.
+
+    It is constant if it uses only literals, CONCAT, REPLACE and the variable's own former value.
+    """
     parts: list[bytes] = []
     is_constant, reads_itself, index = True, False, 0
     while index < len(value):
         next_words = [token.text.upper() for token in value[index : index + 5]]
+        # `@@session.name` has five tokens, and `@@name` three.
         size = 5 if next_words[2:4] == ["SESSION", "."] else 3
         variable = (
             next_words[size - 1] if next_words[:2] == ["@", "@"] and len(next_words) >= size else ""

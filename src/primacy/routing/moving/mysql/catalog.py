@@ -26,6 +26,7 @@ def _all(effect: Effect, names: bytes | frozenset[bytes]) -> dict[bytes, Effect]
 
 # ---- statements, by the names of their counters
 
+# Each counter, without its `Com_`, has the reason for ending a session and the statement's name.
 HOLDING: Mapping[bytes, tuple[Ended, str]] = {
     b"lock_tables": (Ended.LOCK, "LOCK TABLES"),
     b"lock_instance": (Ended.LOCK, "LOCK INSTANCE"),
@@ -91,6 +92,7 @@ VARIABLES: Mapping[bytes, Effect] = {
     **_all(Effect.NONE, b"resultset_metadata error_count warning_count last_gtid"),
 }
 
+# The variables that `SET NAMES` assigns.
 CHARACTER_SETS = (b"character_set_client", b"character_set_results", b"collation_connection")
 
 READ_AT_EXECUTION = frozenset(

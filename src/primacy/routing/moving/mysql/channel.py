@@ -11,6 +11,7 @@ RESULT_BYTES_MAX = 16 * 1024 * 1024 - 2
 """The limit for the answer to one of the router's own statements."""
 TIMED_OUT = (1969, 3024)
 """The errors of MariaDB and MySQL for a statement that exceeds the session's time limit."""
+# How often such a statement is repeated.
 TIMEOUTS_MAX = 100
 
 
@@ -61,6 +62,7 @@ class Channel:
         link, buffer = self.link, self.link.buffer
         while len(buffer) < HEADER_BYTES:
             await link.wait()
+        # The header has the length in three bytes, lowest first, and then the sequence number.
         if (length := buffer[0] | buffer[1] << 8 | buffer[2] << 16) > limit:
             raise packets.violation(f"a packet has {length} bytes, and the limit is {limit}")
         self.sequence = buffer[3] + 1
@@ -82,7 +84,7 @@ class Channel:
         self.sequence += 1
 
     async def query(self, text: bytes) -> Result:
-        """Repeat a statement that the session's own time limit interrupts."""
+        """Run one statement, and repeat it if the session's own time limit interrupts it."""
         for _ in range(TIMEOUTS_MAX):
             try:
                 return (await self.run_all([query(text)]))[0]
@@ -118,6 +120,8 @@ class Channel:
         """Return the statement's ID and the number of its columns."""
         self.link.write(packets.command(Command.PREPARE, text))
         first = await self.read_answer()
+        # The answer has the ID at offset 1, and the numbers of columns and parameters at 5 and 7.
+        # The definitions of the parameters and of the columns follow, if there are any.
         for count in (number(first, 7, 2), number(first, 5, 2)):
             if count:
                 await self._read_part()

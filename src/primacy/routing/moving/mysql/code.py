@@ -98,9 +98,11 @@ class Reader:
             is_escaping = (len(rest) - len(rest.rstrip(b"\\"))) % 2
             last = b"\\" if is_escaping else rest[-1:] if rest[-1] > 0x80 else b""
             return part[:end], rest if len(rest) <= CARRIED_BYTES_MAX else rest[:1] + last
+        # Match backwards from the end, to find a word that the next part may continue.
         word = _LAST_WORD.match(part[: -CARRIED_BYTES_MAX - 1 : -1])
         size = word.end() if word and not part.endswith(b"*/") else 0
         if size == CARRIED_BYTES_MAX:
+            # This stands for the beginning of a long hexadecimal literal.
             return part, b"0x0"
         return part[: len(part) - size], part[len(part) - size :]
 
@@ -124,6 +126,10 @@ def reader_for(
     rules = lexer.syntax("mariadb", **options)
     name, string, comment = rules.quoted_name, rules.string, rules.comment
     number = rf"(?:0[xb][0-9a-fA-F]++|(?>{lexer.NUMBER}))(?!{_WORD})"
+    # `plain` is a character that cannot begin a literal, a quoted name or a comment. `ordinary`
+    # only looks like a literal, as do the digits in `t1`. `data` is a real literal or comment, and
+    # `more_values` the rest of a list of literals, which is skipped in one step. `block` is a
+    # complete comment, or the mark of an executable one.
     plain = r"""[^-/#'"`0-9]"""
     ordinary = rf"{name}|(?<=@){string}|(?<={_WORD}|\.)[0-9]++"
     more_values = rf"(?:[ \n,()]++(?:-?[0-9.]++(?=[,)])|{string}|NULL(?=[,)]))){{0,200}}"
@@ -146,6 +152,7 @@ def reader_for(
 
 
 def _term(at: bytes, variable: bytes, prefix: bytes, word: bytes, follower: bytes) -> Term:
+    """Build a term from the groups of its pattern. Either `variable` or `word` is empty."""
     text = variable or word
     if (quote := text[:1]) in b"`'\"":
         return Term(text[1:-1].replace(quote * 2, quote), b"", at or prefix, follower)

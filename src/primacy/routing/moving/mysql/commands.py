@@ -9,6 +9,11 @@ example, a *postponed* statement is prepared again only when it is needed. The c
 which is from then on replaced with the new server's in each command.
 
 An unknown command makes the session *opaque*: its bytes pass unread, and it never moves.
+
+A *payload* begins with the command's code, so `payload[1:]` is its SQL text and `b"\3"` begins a
+query. A `Request` is what `sql_text.py` has found in that text, with a *step* for each statement.
+It is *ordinary* if it leaves no lasting state, except through stored code. The `guard`, if there is
+one, refuses statements that would not replicate.
 """
 
 from collections import deque
@@ -58,6 +63,8 @@ class Shape(Enum):
 
 @dataclass(slots=True)
 class Awaited:
+    """A command whose answer has not arrived in full."""
+
     shape: Shape
     request: Request | None = None
     statement: Statement | None = None
@@ -65,11 +72,14 @@ class Awaited:
     """The command, if its outcome cannot be judged from `request` alone."""
     ends_left: int = 0
     """The EOF packets up to the end of the current result. 0 before its first packet."""
+    # A move has changed the number of the statement's columns, which the client must be told.
     has_other_columns: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class PrepareAgain:
+    """Prepare these statements on the current server."""
+
     statements: tuple[Statement, ...]
     is_answered: bool = False
     """The request uses the statement, and a failure is to be its answer."""
@@ -77,21 +87,28 @@ class PrepareAgain:
 
 @dataclass(frozen=True, slots=True)
 class ConfirmSequences:
+    """Check that the current server has a previous value for these sequences."""
+
     sequences: frozenset[Name]
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreRowCount:
+    # Make ROW_COUNT() return 1 again, as it did on the former server.
     pass
 
 
 @dataclass(frozen=True, slots=True)
 class TranslateKill:
+    """Find out which connection the ID in a KILL means now, and put it in `kill_targets`."""
+
     wanted: int
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeUser:
+    """Carry out COM_CHANGE_USER, which is a new login."""
+
     payload: bytes
 
 
@@ -149,7 +166,10 @@ class Commands:
     # ---- from the client
 
     def on_command(self, payload: bytes, *, is_whole: bool) -> bytes | Errand:
-        """Return what to send. Raises `Unmovable`. After an errand, it is called again."""
+        """Return the payload to send, or an errand after which this is called again.
+
+        `is_whole` is false for the beginning of a long command. Raises `Unmovable`.
+        """
         kind = payload[0] if payload else -1
         if kind == _QUERY:
             return self._on_query(payload, is_whole=is_whole)
@@ -264,6 +284,7 @@ class Commands:
             return Review(resolved_request, statement, payload)
         previous.on_request(resolved_request)
         facts.on_sent(resolved_request)
+        # The payload is kept only to judge whether an insert renews a lost LAST_INSERT_ID().
         if Value.INSERT_ID not in previous.lost:
             payload = b""
         elif statement is not None:

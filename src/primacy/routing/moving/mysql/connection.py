@@ -63,6 +63,7 @@ Without a limit, a crowd would finish together, and could all miss the end of a 
 """
 
 _SHUTTING_DOWN, _ACCESS_DENIED, _TOO_MANY = 1053, 1045, (1040, 1203, 1226)
+# The beginning of an error packet: its marker, the code 1043 and the SQLSTATE.
 _BAD_HANDSHAKE = b"\xff\x13\x04#08S01"
 _KILLED = b"\xff\x87\x07#08S01"
 """Error 1927, after which pools replace a connection."""
@@ -82,6 +83,7 @@ class ConnectionMode(SessionMode, ABC):
         super().__init__()
         self._inspector = inspector
         self._recording = asyncio.Lock()
+        # For each user, the password hashes that SHOW CREATE USER has last shown.
         self.stored_hashes: dict[bytes, list[bytes]] = {}
         self.logins: WeakValueDictionary[bytes, Login] = WeakValueDictionary()
         """For each user, the latest login, for as long as its session is open."""
@@ -131,7 +133,10 @@ class ConnectionMode(SessionMode, ABC):
 
 
 class Connection(MovableSession):
-    """The client gets a connection ID from the router, so that it never names a wrong session."""
+    """A MySQL session's login to each of its servers.
+
+    `found` is always the server's destination, which has an `epoch` only if it is the primary.
+    """
 
     reads_idle_state = announces_end = False
 
@@ -169,11 +174,12 @@ class Connection(MovableSession):
         server.write(packets.command(Command.QUIT))
 
     def _ending_error(self, text: str) -> bytes:
-        """It is numbered as the answer to the client's next command, or to a held one."""
+        """Return the error packet, numbered as the answer to the client's next or held command."""
         cut = text.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore")
         return packets.packet(self._tracker.answer_sequence, _KILLED + cut.encode())
 
     def _login_error(self, text: str) -> bytes:
+        # The greeting and the client's response are the packets 0 and 1.
         return packets.packet(2, _BAD_HANDSHAKE + text.encode())
 
     def _identity(self) -> tuple[str, str]:
@@ -234,7 +240,11 @@ class Connection(MovableSession):
         return await self._mode.inventories.get(found, read, self._context.clock, age_s=age_s)
 
     async def _read_inventory(self, node: NodeId) -> Inventory:
-        """A router of an earlier release runs until it is restarted, whatever the feature level."""
+        """Ask a node's router for the stored code, or failing that for a summary of it.
+
+        A router of an earlier release has only the summary, and runs until it is restarted,
+        whatever the feature level.
+        """
         inventory = await self._try_asking(node, questions.ReadInventory(), Inventory)
         if inventory is None:
             return stored_code.from_summary(
@@ -245,6 +255,7 @@ class Connection(MovableSession):
     # ---- KILL
 
     def whereabouts(self, question: FindConnection) -> Whereabouts | None:
+        """Answer the question if it is about this session, and otherwise return None."""
         if question.wanted == self._id and self._is_attached and self._destination:
             return Whereabouts(self._destination.node, self._greeting.connection_id)
         is_outdated = self._outdated_id and not self._commands.previous.has_asked_id
@@ -268,7 +279,7 @@ class Connection(MovableSession):
         return place.connection_id if place.node == self._destination.node else wanted
 
     async def _find_elsewhere(self, question: FindConnection) -> Whereabouts | None:
-        """Behind a load balancer, the session that a KILL names may be at any router."""
+        """Ask all other routers, since behind a load balancer the session may be at any."""
         places: list[Whereabouts] = []
 
         async def ask(node: NodeId) -> None:
@@ -293,6 +304,7 @@ class Connection(MovableSession):
     # ---- login
 
     async def _greet(self) -> bool:
+        """Return True for a client. A connection from another router only brings a question."""
         if self._arrival.forwarded is not None:
             await self._answer_router()
         return self._arrival.forwarded is None
@@ -325,7 +337,10 @@ class Connection(MovableSession):
         raise error
 
     async def _log_in_first(self, client: Channel, found: Destination) -> None:
-        """A client answers the greeting of one server, so no other can be tried afterwards."""
+        """Pass the server's greeting to a new client, and relay its login.
+
+        A client answers the greeting of one server, so no other can be tried afterwards.
+        """
         has_tls = self._context.server_tls is not None or self._context.network.tls is None
         offered = self._greeting.offering(self._id, has_tls=has_tls)
         self._phase = Phase.BOUND
@@ -352,6 +367,7 @@ class Connection(MovableSession):
         accepted = await login.relay(self._channel, greeting.scramble, logins.get(login.user))
         self._login = logins[login.user] = login
         engine = "mariadb" if greeting.is_mariadb else "mysql"
+        # Byte 8 of the client's response is the ID of its collation.
         origin = Origin(engine, greeting.version, response.head[8], response.database)
         self._commands.begin(origin, packets.decode_ok(accepted)[0])
         with suppress(ServerError):  # As with an expired password.
@@ -391,7 +407,10 @@ class Connection(MovableSession):
         return b"".join(each or b"" for row in shown.rows for each in row)
 
     async def _learn_key(self) -> None:
-        """The native method needs the account's stored hash, which a dead server cannot give."""
+        """Derive the key with which `mysql_native_password` can log in again.
+
+        That needs the account's stored hash, which has to be read now, while the server is alive.
+        """
         login, known = self._login, self._mode.stored_hashes
         if login.needs_stored_hash:
             login.learn(known.get(login.user, ()))

@@ -29,6 +29,8 @@ CALLED, WRITTEN = b"(", b"!"
 
 
 class Trait(StrEnum):
+    """A property of a piece of SQL as a whole."""
+
     DYNAMIC = auto()
     """It may run SQL whose text is not known."""
     WRITES = auto()
@@ -69,6 +71,8 @@ class Name(NamedTuple):
 
 
 class Effects(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What one piece of SQL may do. A *folded* name depends on neither case nor character set."""
+
     names: frozenset[bytes] = frozenset()
     """All its names, folded, through which it can reach stored code."""
     traits: frozenset[Trait] = frozenset()
@@ -148,6 +152,7 @@ _VARIABLE_VALUES = {
 _SHOWN_VALUES = {b"warnings": Value.CONDITIONS, b"errors": Value.CONDITIONS}
 _SHOWN_VALUES |= {b"count": Value.CONDITIONS, b"profile": Value.PROFILES}
 _SHOWN_VALUES |= {b"profiles": Value.PROFILES}
+# The value to which each kind of statement gives a new content.
 _REPLACED_BY = {
     b"insert": Value.INSERT_ID,
     b"replace": Value.INSERT_ID,
@@ -168,7 +173,11 @@ def merged(parts: Iterable[Effects]) -> Effects:
 
 
 def effects_of(terms: Sequence[Term], *, may_call_by_name: bool = False) -> Effects:
-    """Take the terms between two semicolons. In Oracle mode, a procedure's name alone calls it."""
+    """Return the effects of one statement.
+
+    `may_call_by_name` is for code in which a name alone can call a procedure, as in Oracle mode.
+    """
+    # Neither a function such as `REPLACE(...)` nor `FOR UPDATE` is a write.
     words = [b"" if term.follower == CALLED else term.keyword for term in terms]
     writes = any(w in _WRITING and words[i - 1 : i] != [b"for"] for i, w in enumerate(words))
     named = [term for term in terms if term.prefix in (b"", b".")]
@@ -228,6 +237,7 @@ def term_at(terms: Sequence[Term], index: int) -> Term:
 
 
 def name_at(terms: Sequence[Term], index: int) -> Name:
+    """Return the name, qualified or not, that begins at `index`."""
     first, second = term_at(terms, index), term_at(terms, index + 1)
     return Name(first.name, second.name) if second.prefix == b"." else Name(b"", first.name)
 
@@ -268,6 +278,7 @@ def _assigned_variables(
 
 
 def _set_by_keyword(following: Sequence[Term], traits: set[Trait]) -> frozenset[bytes]:
+    """Return the variables that a form such as `SET NAMES` assigns, given the terms after SET."""
     first, second = (term_at(following, i) for i in range(2))
     if first.follower in (b"=", b":="):
         return frozenset()
@@ -287,6 +298,7 @@ def _temporary_tables(
     for index, word in enumerate(words):
         if word == b"temporary" and words[index - 1 : index] in ([b"create"], [b"replace"]):
             traits.add(Trait.CREATES_TEMPORARY)
+            # The name follows `TEMPORARY TABLE`, or `TEMPORARY TABLE IF NOT EXISTS`.
             has_condition = words[index + 2 : index + 4] == [b"if", b"not"]
             yield name_at(terms, index + (5 if has_condition else 2))
         elif is_renaming and word in (b"rename", b"to", b"as"):
@@ -296,6 +308,7 @@ def _temporary_tables(
 def _statement_names(
     terms: Sequence[Term], words: list[bytes], traits: set[Trait]
 ) -> Iterable[bytes]:
+    """Yield the names in PREPARE and DEALLOCATE. An EXECUTE adds `Trait.DYNAMIC`."""
     for index, word in enumerate(words):
         is_preparing = word == b"prepare" and term_at(terms, index + 2).keyword == b"from"
         if is_preparing or (word == b"prepare" and words[index - 1] in (b"drop", b"deallocate")):

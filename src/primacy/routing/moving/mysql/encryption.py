@@ -1,7 +1,11 @@
-"""The keys that MySQL generates for itself, in a cluster that has no certificates of its own.
+"""Encryption for MySQL logins in a cluster that has no certificates of its own.
 
-Its clients use TLS whenever the server offers it, and otherwise encrypt their password with the
-server's RSA key. Neither is verified. The router does the same with keys that last until it exits.
+A MySQL server generates a self-signed certificate and an RSA key for itself. Clients use TLS
+whenever the server offers it, and otherwise encrypt their password with that RSA key. They verify
+neither the certificate nor the key.
+
+In session mode the clients log in at the router, so it generates a certificate and a key too. Both
+last until the router exits.
 """
 
 import ssl
@@ -23,15 +27,21 @@ _LIFETIME = timedelta(days=3650)
 
 
 class _SelfSigned(Tls, frozen=True):
+    """TLS credentials that use the generated certificate instead of files."""
+
     def context(self, *, is_server: bool) -> ssl.SSLContext:
         return _context(is_server=is_server)
 
 
 class UnverifiedSession(TlsSession):
+    """One end of a TLS connection that accepts any peer."""
+
     def __init__(self, *, is_server: bool) -> None:
+        # The argument is the path of a CA file, which `_SelfSigned` never reads.
         super().__init__(_SelfSigned(""), is_server=is_server)
 
     def _handshake(self) -> None:
+        """Complete the handshake without the base class's check of the peer's identity."""
         self._ssl.do_handshake()
         self.is_established = True
 
@@ -44,6 +54,7 @@ def _context(*, is_server: bool) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_NONE
     if is_server:
         context.num_tickets = 0
+        # `ssl` loads a key only from a file. This one is in memory, so the key reaches no disk.
         with tempfile.NamedTemporaryFile(dir="/dev/shm") as file:
             file.write(_certificate_and_key())
             file.flush()
@@ -84,7 +95,7 @@ def public_key() -> bytes:
 
 
 def decrypt(data: bytes) -> bytes:
-    """An undecryptable password is treated like a wrong one."""
+    """Decrypt a client's password. Invalid data is returned as it is, and fails as a wrong one."""
     try:
         return _rsa_key().decrypt(data, _PADDING)
     except ValueError:
@@ -92,6 +103,7 @@ def decrypt(data: bytes) -> bytes:
 
 
 def encrypt(pem: bytes, data: bytes) -> bytes:
+    """Encrypt a password with the server's public key `pem`. Raises `Corrupt`."""
     try:
         key = serialization.load_pem_public_key(pem)
         if isinstance(key, rsa.RSAPublicKey):

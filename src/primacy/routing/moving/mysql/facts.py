@@ -7,8 +7,8 @@ A server cannot list all of a session's state, so the router keeps two kinds of 
   statement or in a request that failed partway. `reading.py` asks the server about these.
 
 The server counts each session's statements by kind. The router counts those that it has
-*explained*, so a surplus on the server shows that other code has run. `sql_text.py` defines
-requests and steps.
+*explained*, so a surplus on the server shows that other code has run. A `Request` is the text of
+one command, with a `Step` for each of its statements. A step's `kind` is its first keyword.
 """
 
 from collections import Counter
@@ -47,7 +47,7 @@ _COLLATIONS = {
     **dict.fromkeys((248, 249, 250), b"gb18030"),
     **dict.fromkeys((33, 45, 46, 76, 83, *range(192, 248), 255), b"utf8"),
 }
-"""The character sets of a login that matter for reading text."""
+"""The character sets that matter for reading text, by the collation ID that a login sends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,12 +56,13 @@ class Origin:
 
     engine: str = "mariadb"
     version: int | None = None
+    # 45 is utf8mb4_general_ci.
     collation_id: int = 45
     database: bytes = b""
 
 
 class Facts:
-    """A reset of the connection replaces it with a new one."""
+    """What is known about one session. A reset of the connection replaces this object."""
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
@@ -86,6 +87,7 @@ class Facts:
         """It may have a temporary table that `temporary` lacks."""
         self.may_find_inserted = False
         """It may have turned on `sql_auto_is_null`."""
+        # Whether `sql_log_bin` is off now, and whether the session may have written while it was.
         self.is_unlogged = self.has_unlogged_writes = False
         self._charset = _COLLATIONS.get(origin.collation_id, b"other")
         self._has_ansi_quotes = False
@@ -102,7 +104,10 @@ class Facts:
         return bool(self.held or statements.with_cursor or statements.with_long_data)
 
     def reader(self, status: int) -> Reader:
-        """Take the server's status flags. MySQL's do not show ANSI_QUOTES."""
+        """Return the reader of SQL text for the server's status flags and the session's mode.
+
+        MySQL's flags do not show ANSI_QUOTES, so that is taken from assignments to `sql_mode`.
+        """
         flags = status & (NO_BACKSLASH_ESCAPES | ANSI_QUOTES)
         if self._reader is None or self._reader[0] != flags:
             reader = reader_for(
@@ -114,7 +119,7 @@ class Facts:
         return self._reader[1]
 
     def check_movable(self) -> None:
-        """Raise `Unmovable` for what needs no question to the server."""
+        """Raise `Unmovable` if the requests alone show that the session cannot move."""
         for (counter, _), statement in self.held.items():
             raise Unmovable(catalog.HOLDING[counter][0], f"it holds what {statement} has taken")
         if self.statements.with_cursor:
@@ -169,7 +174,7 @@ class Facts:
             self.has_unlogged_writes |= any(map(_may_write, request.steps))
 
     def on_success(self, request: Request) -> None:
-        """Take a request that is not ordinary."""
+        """Record a request that has succeeded and may have changed the state."""
         if request.is_block:
             return self.on_unseen(request)
         self._note_locks(request)
@@ -197,7 +202,10 @@ class Facts:
         return None
 
     def _is_well_formed(self, prepare: Step) -> bool:
-        """The server counts a PREPARE whose syntax error is in the text that it prepares."""
+        """Whether a PREPARE's syntax error is only in the text that it prepares.
+
+        The server counts such a PREPARE, although it has failed.
+        """
         if self.origin.engine == "mariadb":  # It accepts any expression.
             return prepare.word(2) == b"from"
         return prepare.inner is not None or [it.prefix for it in prepare.terms[3:]] == [b"@"]
@@ -240,6 +248,7 @@ class Facts:
             self.lock_names.clear()
 
     def _add_possible(self, step: Step, *, is_seen: bool) -> None:
+        """Add a step's effects to `possible`, omitting those of a seen step that are known."""
         effects = step.effects
         if is_seen:
             traits = effects.traits - {Trait.SETS_TRANSACTION, Trait.LOCKS}
@@ -353,7 +362,11 @@ class Facts:
             self.held[counter, b""] = catalog.HOLDING[counter][1]
 
     def after_reset(self) -> "Facts":
-        """A reset keeps the default database, and on MySQL not the character sets."""
+        """Return the facts after COM_RESET_CONNECTION.
+
+        The default database stays. MariaDB returns to the character sets of the login, and MySQL to
+        the server's defaults.
+        """
         facts = Facts(replace(self.origin, database=self.database))
         facts.journal, facts.has_unlogged_writes = self.journal, self.has_unlogged_writes
         if self.origin.engine == "mysql":

@@ -3,6 +3,9 @@
 The router beside the database logs in as `primacy_admin`, and answers for all routers. It reads
 stored code, MySQL's user variables, temporary tables and locks, a transaction's isolation level,
 and whether any account needs a certificate.
+
+Each `SharedReadings` lets the sessions that ask at the same time share one query. Its key is None
+where there is only one thing to read. Results for all connections are keyed by connection ID.
 """
 
 import hashlib
@@ -75,6 +78,7 @@ _FUNCTIONS_OF_MYSQL = """
 SELECT topic.name FROM mysql.help_topic topic JOIN mysql.help_category kind USING (help_category_id)
 WHERE kind.name REGEXP 'Function|XML|GTID'
 """, "SELECT udf_name AS name FROM performance_schema.user_defined_functions"  # fmt: skip
+# MySQL lists its functions only as help topics, such as `abs`, `uuid()` or `if function`.
 _FUNCTION_TOPIC = re.compile(rb"(\w+)(?:\(\)| function)?")
 _TEMPORARY_TABLE = re.compile(rb"#sql[0-9a-f]+_([0-9a-f]+)_[0-9a-f]+")
 """MySQL names one after its process, its connection and a serial number."""
@@ -185,6 +189,7 @@ def _sequences(connection: Connection) -> dict[bytes, tuple[bytes, ...]]:
 
 
 def _check(_connection: Connection) -> questions.Running:
+    """Confirm that the server runs. The login that precedes this call is the whole check."""
     return questions.Running()
 
 
@@ -202,7 +207,11 @@ def _own_id(connection: Connection) -> object:
 
 
 def _count_tables(connection: Connection) -> Counter[object] | None:
-    """Trust MySQL's list only if it shows a table of this connection, and no other engine works."""
+    """Count MySQL's temporary tables by connection, or return None if that is not reliable.
+
+    Only InnoDB lists them, so the other storage engines must be disabled. A table that is created
+    here must appear in the list, which proves that the names are understood.
+    """
     disabled = value(connection, "SELECT UPPER(@@disabled_storage_engines)")
     if not {b"MYISAM", b"MEMORY", b"ARCHIVE", b"BLACKHOLE"} <= set(_encoded(disabled).split(b",")):
         return None
@@ -215,20 +224,27 @@ def _count_tables(connection: Connection) -> Counter[object] | None:
 
 
 def _count_locks(connection: Connection) -> Counter[object] | None:
-    """Trust the performance schema only if it shows a lock of this connection."""
+    """Count the locks of GET_LOCK by connection, or return None if the server lists none.
+
+    A lock that is taken here shows whether the performance schema records them.
+    """
     rows(connection, "DO GET_LOCK(CONCAT('primacy-router-', CONNECTION_ID()), 0)")
     counts = Counter[object](row["id"] for row in rows(connection, _LOCKS))
     return counts if counts[_own_id(connection)] else None
 
 
 def _try_locks(question: questions.CountLocks, connection: Connection) -> questions.Count:
+    """Count the locks that the connection holds among those that the question names."""
     query = "SELECT IS_USED_LOCK(CONVERT(X'%s' USING utf8mb4))"
     owners = [value(connection, query % name.hex()) for name in question.names]
     return questions.Count(owners.count(question.connection_id), is_exact=False)
 
 
 def _read_levels(connection: Connection) -> dict[object, bytes]:
-    """Return nothing if the list lacks this call's own transaction, and so is too old."""
+    """Return the isolation level of each connection's open transaction.
+
+    The result is empty if InnoDB's cached list is too old to have the transaction begun here.
+    """
     rows(connection, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
     query = (
         "SELECT trx_mysql_thread_id AS id, trx_isolation_level AS level"

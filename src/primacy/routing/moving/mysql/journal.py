@@ -7,6 +7,9 @@ is not known to leave the session as it was. `stored_code.py` covers the code th
 The journal begins at the last reading. After a crash, the stored code is read from the new primary,
 so code that was dropped before the crash is missed. A connection that a running server has closed
 stays closed.
+
+A `Step` is one statement of a request, and its `kind` is its first keyword. A *reading* asks the
+server for the whole state.
 """
 
 from collections.abc import Hashable
@@ -29,12 +32,14 @@ _HARMLESS = frozenset(
 ) | {b""}
 _RECORDED_ELSEWHERE = frozenset(b"prepare deallocate lock unlock handler flush".split())
 """`Facts` knows what these leave."""
+# The variables that decide how the text of later statements is read.
 _PARSING = frozenset((NAMES, b"sql_mode", b"character_set_connection", *catalog.CHARACTER_SETS))
 _REPEATABLE = server_lists.MOVABLE_VARIABLES | _PARSING
 
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
+    # What the entry assigns: a set of variables, or the code of the command.
     key: Hashable
     payload: bytes
     changes_parsing: bool = False
@@ -55,6 +60,7 @@ class Journal:
         return [entry.payload for entry in self._entries]
 
     def give_up(self) -> None:
+        """Note that the state cannot be known without asking the server."""
         self.is_complete = False
         self._entries.clear()
 
@@ -71,6 +77,7 @@ class Journal:
             self.give_up()
 
     def on_unseen(self, request: Request) -> None:
+        """Take a request of which any part may or may not have run."""
         if request.effects.leaves_state or not all(s.kind in _HARMLESS for s in request.steps):
             self.give_up()
 
@@ -78,7 +85,7 @@ class Journal:
         self._add(_Entry(Command.INIT_DB, payload))
 
     def on_reset(self) -> None:
-        """A reset keeps only the default database."""
+        """Record COM_RESET_CONNECTION, which undoes all but the choice of the default database."""
         self._entries = [each for each in self._entries if each.key is Command.INIT_DB]
         self._add(_Entry(Command.RESET_CONNECTION, bytes([Command.RESET_CONNECTION])))
 

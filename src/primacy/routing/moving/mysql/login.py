@@ -22,15 +22,22 @@ from primacy.routing.moving.mysql.packets import CACHING_SHA2, EOF, NATIVE, OK, 
 from primacy.routing.moving.reasons import Ended, Unmovable
 
 ROUNDS_MAX = 20
+# In `caching_sha2_password`, the server says that its cache confirms the proof, or asks for the
+# password. A client without TLS then asks for the server's public key.
 _CACHED, _SEND_PASSWORD, _SEND_KEY = b"\x01\x03", b"\x01\x04", b"\x02"
+# The length of a password that is encrypted with a 2048-bit RSA key.
 _ENCRYPTED_BYTES_MIN = 256
+# These two find an account's public key in the result of SHOW CREATE USER.
 _ED25519 = re.compile(rb"ed25519 USING '([\w+/]{43})'")
 _PARSEC = re.compile(rb"parsec USING 'P(\d):([\w+/]+):([\w+/]+)'")
 _DENIED = b"\xff\x15\x04#28000Access denied"
 
 
 class Login:
-    """The keys stay in this object, and are never logged."""
+    """One client's login. Its keys stay in this object, and are never logged.
+
+    `listening` limits the time for which the client's answers are awaited.
+    """
 
     def __init__(
         self,
@@ -100,6 +107,7 @@ class Login:
         for _ in range(ROUNDS_MAX):
             answer = await server.read_answer()
             if answer[0] == OK:
+                # An empty proof means that the account has no password.
                 self._secret = self._secret if self._proof else b""
                 return answer
             if self._plugin == CACHING_SHA2 and answer in (_CACHED, _SEND_PASSWORD):
@@ -107,6 +115,7 @@ class Login:
                 await self._get_password(server, known, is_needed=answer == _SEND_PASSWORD)
                 continue
             reply = await self._ask(answer)
+            # In a login, this marker asks the client to switch to another method.
             if answer[0] == EOF:
                 self._plugin, self._scramble = _decode_switch(answer)
                 self._proof = reply
@@ -179,6 +188,7 @@ async def _send_password(server: Channel, password: bytes, scramble: bytes) -> N
 
 
 def _decode_switch(request: bytes) -> tuple[bytes, bytes]:
+    """Return the method and the new scramble from a request to switch methods."""
     plugin, _, data = request[1:].partition(b"\0")
     return plugin, data[:20]
 

@@ -12,9 +12,12 @@ PAYLOAD_BYTES_MAX = 0xFFFFFF
 LOGIN_BYTES_MAX = 128 * 1024
 """Connection attributes alone may take 64 KiB."""
 SSL_REQUEST_BYTES = 32
+# The first byte of a server's packet. 0xFB is also NULL in a row, and the lowest first byte that is
+# not a length-encoded integer by itself.
 OK, MORE_DATA, LOCAL_FILE, EOF, ERROR = 0x00, 0x01, 0xFB, 0xFE, 0xFF
 NATIVE, CACHING_SHA2 = b"mysql_native_password", b"caching_sha2_password"
 
+# The status flags in OK and EOF packets.
 IN_TRANSACTION, AUTOCOMMIT, MORE_RESULTS, CURSOR_EXISTS, LAST_ROW_SENT = 1, 2, 8, 0x40, 0x80
 NO_BACKSLASH_ESCAPES, METADATA_CHANGED, READ_ONLY, ANSI_QUOTES = 0x200, 0x400, 0x2000, 0x8000
 
@@ -80,6 +83,7 @@ def command(kind: Command, argument: bytes = b"") -> bytes:
 
 
 def number(data: bytes, start: int, size: int) -> int:
+    """Return the little-endian integer of `size` bytes at `start`."""
     return int.from_bytes(data[start : start + size], "little")
 
 
@@ -106,6 +110,7 @@ def with_status(eof: bytes, flags: int) -> bytes:
 
 
 def insert_id_of(ok: bytes) -> int:
+    """Return the OK packet's second integer, which follows the number of affected rows."""
     return read_length(ok, read_length(ok, 1)[1])[0]
 
 
@@ -160,6 +165,8 @@ class Greeting:
         """The greeting with another ID, and only the capabilities that the router can follow."""
         offered = self.capabilities & OFFERED & ~(0 if has_tls else int(Capability.SSL))
         payload = bytearray(self.payload)
+        # `at` is the lower half of the capabilities; see `decode_greeting` for the layout.
+        # MariaDB's own capabilities are 14 bytes further on.
         at = payload.index(0, 1) + 14
         payload[at - 13 : at - 9] = connection_id.to_bytes(4, "little")
         payload[at : at + 2] = (offered & 0xFFFF).to_bytes(2, "little")
@@ -203,6 +210,7 @@ class Response:
 
     def limited_to(self, capabilities: int) -> "Response":
         """Return the response without the capabilities that the client was not offered."""
+        # The lowest bit is not a real capability. It only tells MySQL's clients from MariaDB's.
         kept = (self.capabilities & (capabilities | 1)).to_bytes(4, "little")
         own = bytes([self.head[28] & OFFERED_BY_MARIADB, 0, 0, 0])
         attributes = self.attributes
@@ -259,6 +267,9 @@ def decode_change_user(payload: bytes, login: Response) -> Response:
 
 
 def change_user_without_proof(account: Response) -> bytes:
-    """Name a method that no server has, so that it sends its own with a current scramble."""
+    """Return a COM_CHANGE_USER that makes the server ask for a proof with a new scramble.
+
+    It names a login method that no server has, so that the server asks to switch to its own.
+    """
     parts = (account.user, b"", account.database, account.head[8:9], b"primacy", account.attributes)
     return bytes([Command.CHANGE_USER]) + b"\0".join(parts)

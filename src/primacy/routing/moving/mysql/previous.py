@@ -22,7 +22,9 @@ from primacy.routing.moving.reasons import Ended, Unmovable
 FOLLOW_UPS_MAX = 3
 """How many questions about the previous statement a drain lets through."""
 
+# The values that almost any further statement replaces, so that a client asks for them at once.
 _BRIEF = frozenset((Value.ROW_COUNT, Value.FOUND_ROWS, Value.CONDITIONS, Value.LAST_GTID))
+# INSERT ... SELECT and ON DUPLICATE KEY UPDATE can report a key that was not generated.
 _COPIES_ID = frozenset((b"select", b"duplicate"))
 
 
@@ -36,6 +38,11 @@ class Expected(Enum):
 
 
 class Previous:
+    """What one session's earlier statements have left, and what of it the session has asked for.
+
+    A request has a *step* for each statement. Its `asks` are the values that it reads.
+    """
+
     def __init__(self, engine: str) -> None:
         self._keeps_conditions = engine == "mariadb"
         self.last: Request | None = None
@@ -148,6 +155,7 @@ class Previous:
         """
         binary = insert_id.to_bytes(8, "little").rstrip(b"\0")
         is_parameter = payload[0] != Command.QUERY and binary in payload[EXECUTE_HEAD_BYTES:]
+        # The text has the key as a number, or has a variable in the place of a value.
         is_spelled = re.search(rb"(?<!\d)%d(?!\d)|[(,=]\s*+@" % insert_id, payload)
         if not (is_parameter or is_spelled or _COPIES_ID & request.effects.names):
             self.lost.discard(Value.INSERT_ID)

@@ -19,6 +19,9 @@ higher than what the router has seen in the session's requests. The router then 
 
 With MySQL's performance schema off, the names of user variables come from the statements' text, and
 computed SQL ends a session.
+
+`Facts` is what the session's requests have shown. `Reach` adds what the stored code that it may
+have run can do, and `Trait.DYNAMIC` in it means SQL whose text is computed.
 """
 
 from collections import Counter
@@ -44,6 +47,7 @@ LISTS_TEMPORARY_TABLES = 110200
 _ALWAYS = (*catalog.CHARACTER_SETS, b"autocommit")
 """The client has chosen them at its login, or sees them in every answer."""
 _NO_LIMIT = b"%d" % (2**64 - 1)
+# Values under which the router's own queries are neither misread, cut short nor kept waiting.
 _PLAIN = {
     b"sql_mode": b"''",
     b"max_join_size": _NO_LIMIT,
@@ -89,10 +93,13 @@ def check_reach(reach: Reach) -> None:
 
 
 class Reading:
+    """One reading, on the session's own server connection."""
+
     def __init__(self, server: Channel, facts: Facts, reach: Reach, inspect: Inspection) -> None:
         self._server, self._facts, self.reach, self._inspect = server, facts, reach, inspect
         self._engine = facts.origin.engine
         self._counters: Counter[bytes] = Counter()
+        # The system variables that the session has assigned, and that have to be restored.
         self.chosen = set(facts.chosen)
         self.has_unseen_assignments = False
 
@@ -152,7 +159,10 @@ class Reading:
         return self._counters[counter] > self._facts.explained[counter]
 
     async def _read_next_transaction(self) -> bytes:
-        """No variable shows a pending SET TRANSACTION, but a transaction that uses it does."""
+        """Return the clauses of a SET TRANSACTION that is still pending, if any.
+
+        No variable shows them, so this begins a transaction and looks at its mode.
+        """
         traits, server = self.reach.possible.traits, self._server
         is_possible = not traits.isdisjoint((Trait.SETS_TRANSACTION, Trait.DYNAMIC))
         if not (self._facts.has_next_transaction or (is_possible and self.has_unseen_assignments)):
@@ -186,7 +196,10 @@ class Reading:
         return {name: others.get(name) or overridden[name] for name in names}
 
     async def _find_unseen_assignments(self, overridden: dict[bytes, bytes]) -> None:
-        """A variable counts as chosen if it differs from the global one, or code names it."""
+        """Add to `chosen` the variables that differ from the global ones, or that code names.
+
+        `overridden` has the session's own values of the variables that `_make_plain` has read.
+        """
         named = self.reach.possible.settings
         changed = _CHANGED_ON_MARIADB if self._engine == "mariadb" else _CHANGED_ON_MYSQL
         query = changed % b"', '".join(named) + ALL_ROWS
@@ -206,7 +219,10 @@ class Reading:
                 )
 
     async def _is_session_variable(self, name: bytes) -> bool:
-        """MySQL also lists a global variable that changes during the listing."""
+        """Whether the variable has a session scope.
+
+        MySQL also lists a global variable that changes during the listing.
+        """
         try:
             await state.read_settings(self._server, [name])
         except ServerError as error:
@@ -216,6 +232,7 @@ class Reading:
         return True
 
     async def _check_neutral(self, names: list[bytes]) -> None:
+        """Raise `Unmovable` unless these variables have the only value with which they can move."""
         tests = [
             b"@@session.%b <=> %b" % (name, catalog.NEUTRAL_VALUES[name] or b"") for name in names
         ]
@@ -245,6 +262,7 @@ class Reading:
             raise Unmovable(Ended.TEMPORARY, f"{self.reach.blame(Trait.DYNAMIC)} {detail}")
 
     async def _list_temporary_tables(self) -> int | None:
+        """Return the number of temporary tables, or None if the server cannot list them."""
         if self._engine == "mysql":
             count = await self._inspect(questions.CountTemporaryTables, questions.Count)
             return count.at_least if count is not None and count.is_exact else None
@@ -262,7 +280,11 @@ class Reading:
         return (shown.rows[0][1] or b"").startswith(b"CREATE TEMPORARY")
 
     async def _check_named_statements(self) -> None:
-        """The name of a statement cannot be computed, so trying the names in the code finds all."""
+        """Raise `Unmovable` if stored code has left a statement prepared.
+
+        A statement's name cannot be computed, so trying to deallocate each name in the code finds
+        all.
+        """
         names, known = self.reach.possible.prepared, self._facts.statements.by_name
         is_unseen = self._is_unexplained(b"prepare_sql")
         if is_unseen and not names:
@@ -304,7 +326,10 @@ class Reading:
         return answer.names if answer else None
 
     async def _read_rest(self, read: State, earlier_time: bytes | None) -> None:
-        """The time is fixed if it has not advanced, which does not depend on the time zone."""
+        """Read the remaining values into `read`, and release the session's locks to count them.
+
+        If `@@timestamp` has not advanced since `earlier_time`, the session has fixed it with SET.
+        """
         expressions = (
             b"RELEASE_ALL_LOCKS()",
             b"@@timestamp",
@@ -322,6 +347,7 @@ class Reading:
             raise Unmovable(Ended.OTHER_STATE, "its variables are too large")
         if lock_count != b"0":
             raise Unmovable(Ended.LOCK, "it holds a lock of GET_LOCK")
+        # The third value of the identity is LAST_INSERT_ID().
         if finds_inserted == b"1" and read.identity[2] != b"0":
             raise Unmovable(Ended.OTHER_STATE, "it has inserted a row under sql_auto_is_null")
         if time == earlier_time:

@@ -9,6 +9,8 @@
 4. It prepares the named statements. A statement of the protocol normally waits for its next use.
 
 Raises `ServerError` if the server refuses a part, and `Unmovable` if the result differs.
+
+`saved.identity` holds the default database, the role and LAST_INSERT_ID(), in this order.
 """
 
 from collections.abc import Iterable
@@ -26,8 +28,10 @@ from primacy.routing.moving.mysql.statements import AS_AT_LOGIN, Context, Statem
 from primacy.routing.moving.reasons import Ended, Unmovable
 
 _UTF8 = b"SET NAMES utf8mb4"
+# The error for an assignment that needs a privilege.
 _RESTRICTED = 1227
 _IDENTITY_NAMES = ("default database", "role", "LAST_INSERT_ID()")
+# A derived table of ten rows. Joining n of them gives 10^n rows.
 _DIGITS = b"(SELECT 0" + b"".join(b" UNION ALL SELECT %d" % n for n in range(1, 10)) + b")"
 
 
@@ -58,7 +62,7 @@ async def read_login_names(server: Channel) -> bytes:
 
 
 async def restore_state(server: Channel, saved: State, engine: str, login_names: bytes) -> Result:
-    """Return the result of the last statement, which is a query for one row."""
+    """Restore and check the state. Return the result of the check, which is a query for one row."""
     character_sets = login_names if saved.character_sets == AS_AT_LOGIN else saved.character_sets
     names = list(saved.variables)
     commands = [query(_UTF8), query(_set_role(saved, engine)), *_use(saved.database)]
@@ -100,7 +104,11 @@ def _differences(saved: State, variables: Result, checked: Result) -> list[str]:
 async def _restore_stepwise(
     server: Channel, saved: State, commands: list[bytes], engine: str
 ) -> list[Result]:
-    """Assign only what differs, since some variables need a privilege, and lift the time limit."""
+    """Restore the state after the single batch has failed, and return the results of `commands`.
+
+    Only the variables that differ are assigned, since some need a privilege. The session's time
+    limit is lifted meanwhile.
+    """
     limit = state.time_limit_of(engine)
     await server.query(b"SET @@session.%b = 0" % limit)
     *results, _ = await server.run_all(commands)
@@ -112,6 +120,7 @@ async def _restore_stepwise(
 
 
 async def prepare(server: Channel, statements: Statements, statement: Statement) -> None:
+    """Prepare one statement of the binary protocol, and record its ID on this server."""
     statement.server_id, column_count = await server.prepare(statement.text or b"")
     statement.has_other_columns |= column_count != statement.column_count
     statement.column_count = column_count
@@ -122,7 +131,10 @@ async def prepare(server: Channel, statements: Statements, statement: Statement)
 async def _prepare_all(
     server: Channel, statements: Statements, chosen: Iterable[Statement]
 ) -> None:
-    """A client's cache may have statements that are no longer valid, and that it never uses."""
+    """Prepare `chosen`. Only the failure of a statement that PREPARE has named ends the session.
+
+    A driver's cache may hold statements that are no longer valid, and that it never uses again.
+    """
     named = {statement: name for name, statement in statements.by_name.items()}
     for statement in chosen:
         if statement not in named:
@@ -139,7 +151,10 @@ async def _prepare_all(
 async def prepare_in_former_contexts(
     server: Channel, statements: Statements, saved: State | None, origin: Origin, login_names: bytes
 ) -> None:
-    """Call this first on a new connection. It leaves the variables as the login has set them."""
+    """Carry out step 2, and postpone the statements of the present context.
+
+    Call this first on a new connection. It leaves the variables as the login has set them.
+    """
     groups: dict[Context, list[Statement]] = {}
     statements.postponed.clear()
     for statement in statements:
@@ -169,7 +184,8 @@ async def prepare_in_present_context(
 ) -> bool:
     """Prepare those that cannot wait for their next use, and return whether there are any.
 
-    Stored code can execute a named one, and preparing could change what the others ask for.
+    These are the named statements, which stored code can execute, and those that read a value such
+    as ROW_COUNT(), which preparing them later could change.
     """
     named = set(statements.by_name.values())
     urgent = [

@@ -18,6 +18,7 @@ ALL_ROWS = b" LIMIT 100000"
 """It overrides the session's `sql_select_limit`."""
 IDENTITY = (b"DATABASE()", b"CURRENT_ROLE()", b"LAST_INSERT_ID()")
 
+# The protocol's codes for column types, and its flag for an unsigned column.
 _INTEGERS, _DECIMALS, _FLOATS = (1, 2, 3, 8, 9), (0, 246), (4, 5)
 _UNSIGNED = 32
 _NUMBER = re.compile(rb"-?\d+(?:\.\d+)?(?:e[-+]?\d+)?")
@@ -72,7 +73,10 @@ def _setting(value: bytes | None) -> bytes:
 
 
 def select_variables(names: Sequence[bytes]) -> bytes:
-    """The first of the three columns for each variable gives only its type."""
+    """Return a query with three columns for each user variable: type, value and collation.
+
+    The first column is always NULL. Only its definition is used.
+    """
     parts = (
         b"NULLIF(%b, %b), CAST(%b AS BINARY), CAST(COLLATION(%b) AS BINARY)" % ((each,) * 4)
         for each in (b"@" + quoted(name) for name in names)
@@ -126,6 +130,7 @@ def differences(wanted: Mapping[bytes, bytes], actual: Mapping[bytes, bytes]) ->
 
 
 def _switches(literal: bytes) -> set[bytes]:
+    """Return the items of a list such as `a=on,b=off`, or nothing for any other value."""
     match = re.fullmatch(rb"_utf8mb4 X'(\w+)'", literal)
     items = set(bytes.fromhex(match[1].decode()).split(b",")) if match else set()
     return items if all(each.endswith((b"=on", b"=off")) for each in items) else set()
@@ -152,11 +157,13 @@ def position_of(engine: str) -> bytes:
 
 
 async def has_reached(server: Channel, position: bytes, engine: str) -> bool:
+    """Whether the server has applied all transactions up to the GTID `position`."""
     variable = position_of(engine)
     if engine == "mysql":
         return await values(
             server, [b"GTID_SUBSET(%b, %b)" % (text_literal(position), variable)]
         ) == [b"1"]
+    # MariaDB's position has one `domain-server-sequence` for each domain.
     gtid = re.compile(rb"(\d+)-\d+-(\d+)")
     reached = dict(gtid.findall((await values(server, [variable]))[0] or b""))
     return all(int(reached.get(domain, 0)) >= int(n) for domain, n in gtid.findall(position))

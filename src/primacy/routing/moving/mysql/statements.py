@@ -17,6 +17,7 @@ from primacy.routing.moving.mysql.sql_text import Request
 STATEMENT_BYTES_MAX = 16 * 1024 * 1024
 """For all prepared statements of a session."""
 CLAUSE_BYTES_MAX = 4096
+# In COM_STMT_EXECUTE: the command's code, the statement's ID, the flags and an iteration count.
 EXECUTE_HEAD_BYTES = 10
 DATABASE = b"use"
 """The name under which a context notes that its database is not known."""
@@ -39,6 +40,7 @@ class Context:
         return all(isinstance(clause, bytes) for _, clause in self.clauses)
 
     def after(self, assignment: Assignment) -> "Context":
+        """Return the context after one assignment of a SET statement."""
         name, value = assignment.name, assignment.value
         if name in catalog.READ_AT_EXECUTION:
             return self
@@ -53,10 +55,12 @@ class Context:
         return self._with(name, value if name == NAMES else b"@@session.%b = %b" % (name, value))
 
     def forgetting(self, name: bytes) -> "Context":
+        """Return a context that equals no earlier one, with an unknown value for `name`."""
         return self._with(name, next(_unknown_values))
 
     def _with(self, name: bytes, clause: bytes | int) -> "Context":
         """Put the clause last, in place of the earlier ones that it overrides."""
+        # `SET NAMES` overrides all five of these. Any other clause overrides only the first.
         replaced = (name, *catalog.CHARACTER_SETS, b"character_set_connection")
         kept = (
             each for each in self.clauses if each[0] not in replaced[: 5 if name == NAMES else 1]
@@ -103,6 +107,7 @@ class Statement:
             self.early_execute = execute
         if not self.parameter_count:
             return execute
+        # After the bitmap of NULLs, a flag says whether types follow, with two bytes each.
         flag_at = EXECUTE_HEAD_BYTES + (self.parameter_count + 7) // 8
         lacked, self.lacks_types = self.lacks_types, False
         if number(execute, flag_at, 1):
@@ -113,6 +118,8 @@ class Statement:
 
 
 class Statements:
+    """All prepared statements of one session."""
+
     def __init__(self, context: Context) -> None:
         self.context = context
         """In which a statement would be read now."""
@@ -122,6 +129,7 @@ class Statements:
         """Those of the SQL command PREPARE, whose text is the whole command."""
         self.postponed: set[Statement] = set()
         """Those of the present context that the current server has not been given yet."""
+        # Those with an open cursor, and those with a parameter that has been sent in advance.
         self.with_cursor: set[Statement] = set()
         self.with_long_data: set[Statement] = set()
         self._kept_bytes = 0
@@ -143,12 +151,13 @@ class Statements:
                 members.discard(statement)
 
     def forget_contexts(self) -> None:
-        """Something may have changed the context at an unknown time."""
+        """Mark all statements' contexts as unknown, after a change at an unknown time."""
         unknown = self.context.forgetting(DATABASE)
         for statement in self:
             statement.context = unknown
 
     def learn_context(self, actual: Context) -> None:
+        """Replace the present context with the one that the server has reported."""
         for statement in self:
             if statement.context == self.context:
                 statement.context = actual

@@ -4,6 +4,9 @@ The router keeps the names that a session has used, and follows them through rou
 triggers of tables that were written. The `Inventory` is a server's stored code, and the `Reach` is
 the part to which those names lead. Computed SQL can reach any stored code. Below feature level 5,
 routers exchange only a summary of the inventory, and therefore end more sessions.
+
+`Effects` is what one piece of SQL may do, and `Possible` is the sum for a session. In their
+`names`, the suffix `CALLED` marks a function call, and `WRITTEN` a name in a write or a CALL.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -46,6 +49,8 @@ class Source:
 
 
 class Code(msgspec.Struct, frozen=True):
+    """One analysed routine, trigger or view. `label` reads like "the trigger shop.audit"."""
+
     label: str
     database: bytes
     key: bytes
@@ -54,7 +59,12 @@ class Code(msgspec.Struct, frozen=True):
 
 
 class StoredCode(msgspec.Struct, frozen=True, tag=True):
-    """The summary that routers below feature level 5 exchange. Each field names one object."""
+    """The summary that routers below feature level 5 exchange. Each field is a label or empty.
+
+    `stateful` names code other than a procedure that may leave state, and `assigning` such code
+    that may set user variables. `transactional` may set the next transaction's mode, and `package`
+    has package variables.
+    """
 
     stateful: str = ""
     assigning: str = ""
@@ -72,7 +82,7 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
     sequences: dict[bytes, tuple[bytes, ...]] = {}
     """The names of each database's sequences, as far as a reading asks about them."""
     has_ansi_quotes: bool = False
-    """It is MySQL's default, so the router may have taken a session's names for strings."""
+    """MySQL's global mode has ANSI_QUOTES, so the router may have taken names for strings."""
 
     @cached_property
     def by_key(self) -> Mapping[bytes, list[Code]]:
@@ -152,7 +162,11 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
 
 
 def from_summary(summary: StoredCode) -> Inventory:
-    """An older router does not say who can reach an object, nor what procedures do."""
+    """Build a cautious inventory from an older router's summary.
+
+    The summary does not say who can reach an object, nor what procedures do. So every session
+    reaches the objects, and any CALL counts as computed SQL.
+    """
     traits = (
         ("a procedure", b"call", Trait.DYNAMIC),
         (summary.stateful, b"", Trait.DYNAMIC if summary.assigning else Trait.LOCKS),

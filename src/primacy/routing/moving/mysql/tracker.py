@@ -7,6 +7,9 @@ raises `Corrupt`.
 A packet has three bytes of length and a sequence number, and one of the greatest length is
 continued by the next. Data arrives in arbitrary chunks, so each direction keeps a `head`, which is
 the start of a packet that cannot be judged yet, and the bytes `left` of a packet that is passing.
+
+`continues` is set while the next packet is such a continuation, and `_is_uploading` while the
+client sends the file of LOAD DATA LOCAL. `../tracker.py` describes the public attributes.
 """
 
 from collections import deque
@@ -26,6 +29,7 @@ from primacy.routing.moving.reasons import Alarm, Ended, Unmovable
 
 KEPT_BYTES_MAX = 1024 * 1024
 """This much of a command is read before any of it is sent. The rest streams."""
+# This much of a server's packet is enough to interpret it.
 ANSWER_HEAD_BYTES = 32
 PIPELINE_MAX = 100_000
 
@@ -73,6 +77,7 @@ class Tracker:
         self.commands.has_moved = True
 
     def refuse(self, obstacle: Unmovable) -> None:
+        """End the session because of `obstacle`, without passing anything more on."""
         self.alarm, self.obstacle = Alarm.LEFT_BEHIND, obstacle
 
     # ---- from the client
@@ -141,6 +146,7 @@ class Tracker:
         return sent
 
     def _must_hold(self, data: bytes, offset: int) -> bool:
+        """Whether a drain holds back the packet at `offset`."""
         if self._client_continues or self._is_uploading:
             return False
         if self._awaited:
@@ -179,6 +185,7 @@ class Tracker:
             length == PAYLOAD_BYTES_MAX,
         )
         self.commands.is_opaque |= len(self._awaited) > PIPELINE_MAX
+        # This is COM_QUIT.
         if payload[:1] == b"\x01":
             self.has_quit = self.is_over = True
         if outcome is payload:
@@ -219,7 +226,10 @@ class Tracker:
         return data[:offset]
 
     def _is_too_late(self, data: bytes, offset: int) -> bool:
-        """End the session instead of passing on a read-only error, which no pool would act on."""
+        """Whether the packet is a read-only error from the drained primary. If so, end the session.
+
+        A pool would keep a connection that gets this error, but replaces one that is closed.
+        """
         start = offset + HEADER_BYTES
         if not data.startswith(_PREVENTED_BY_OPTION, start):
             return False

@@ -1,6 +1,8 @@
 """Keeps account of what a session's statements, and the code they reach, may have done. No I/O.
 
-Each statement has a `Usage`, which consists of *traits* and *nodes* (see `traits.py`). The work is
+Each statement has a `Usage`, which consists of *traits* and *nodes*. A trait is a direct effect,
+such as changing a setting. A node is a use of an object that may run stored code, written as a
+letter for the kind of use and then the name. `Findings` is a mutable set of both. The work is
 divided so that a passing request costs little:
 
 1. While requests pass, their usages are collected in `used`.
@@ -60,12 +62,15 @@ class Activity:
         self.roles: dict[bytes, None] = {}
         """The roles that it has assumed, under which it may have set what its login may not."""
         self.has_used_sequences = False
+        # Whether the session's `synchronous_commit` makes commits wait for a replica.
         self.commits_wait = True
         self.has_weak_commits = False
         """Whether it may have commits that no replica had when they returned."""
         self.unlogged: list[bytes] = []
         """The unlogged relations with contents that it may have used."""
         self._has_written = False
+        # The first cause of a setting under a computed name, and the causes of other state that the
+        # server cannot list. `check` reports them.
         self._computed: Trait | None = None
         self._other_state: dict[bytes, Trait] = {}
 
@@ -87,6 +92,7 @@ class Activity:
         name, value, is_local = assignment
         if name == b"role" and value and value != ANY and len(self.roles) < ROLES_MAX:
             self.roles[value] = None
+        # A RESET cancels the earlier assignments, so those have to be applied first.
         if value is None and not is_local:
             self.fold()
             kept = [each for each in self._recent.traits if each.kind is Kind.SETS]
@@ -185,11 +191,13 @@ class Activity:
         return sorted(name for each in used for name in snapshot.unlogged.get(each.name, ()))
 
     def mention(self, found: Iterable[Trait]) -> None:
+        """Add the custom settings that the traits name to `mentioned`. Their names have a dot."""
         naming = (Kind.SETS, Kind.DEFINES, Kind.MENTIONS)
         if len(self.mentioned) < SETTINGS_MAX:
             self.mentioned |= {name for kind, name, _ in found if kind in naming and b"." in name}
 
     def _absorb(self, found: Iterable[Trait]) -> None:
+        """Apply traits to the attributes. Applying one again changes nothing."""
         for trait in sorted(found, key=lambda each: each.origin):
             kind, name = trait.kind, trait.name
             if kind in (Kind.SETS, Kind.DEFINES) and b"." in name:

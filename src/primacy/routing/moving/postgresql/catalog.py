@@ -11,8 +11,10 @@ the tables and functions that it has named. A refresh has three steps:
 2. If the checksum has changed, `_FUNCTIONS` and `_OWNERS` read the objects and their dependencies.
 3. `_BODIES` reads the bodies that are needed and not known yet.
 
-In the queries, OIDs from 16384 on belong to objects that users have created, and the single letters
-are those of the nodes in `traits.py`.
+A *node* of the graph is a letter for a use, followed by a name. The letters in the queries are `c`
+for a call, `r` a read, `w` any write, `i` an insert, `m` an update, `d` a delete, `t` a truncation,
+`o` an operator, `e` a definition and `l` a login. OIDs from 16384 on belong to objects that users
+have created.
 """
 
 import asyncio
@@ -139,6 +141,7 @@ UNION ALL SELECT 'unlogged', 'r', relname, '', '' FROM pg_class WHERE relpersist
 An edge has the letters of all nodes that it leads to. The numbers are the OIDs of the catalogs,
 which are the same in all versions.
 """
+# A function in the language `internal` names its C function, which may differ from the SQL name.
 _INTERNAL_NAMES = {b"set_config_by_name": b"set_config"}
 
 Connect = Callable[[], AbstractAsyncContextManager[Probe]]
@@ -172,6 +175,7 @@ class Catalog:
     _bodies: dict[bytes, tuple[bytes, Findings]] = field(default_factory=dict)
     """The version and the findings of each function, by its OID."""
     _functions: Rows = field(default_factory=list)
+    # The input of `build_graph` for all objects but the users' functions.
     _others: list[tuple[bytes, bytes, Findings]] = field(default_factory=list)
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -231,8 +235,10 @@ class Catalog:
         )
 
     async def _read_definitions(self, probe: Probe) -> None:
+        # If this is interrupted, the next refresh has to read the definitions again.
         self._version = b""
         functions = await probe.rows(query(_FUNCTIONS), CATALOG_BYTES_MAX)
+        # `_FUNCTIONS` gives the built-in functions an empty version.
         names = ((oid, name.lower()) for oid, version, name, _ in functions if not version)
         built_in = {oid: name for oid, name in names if _is_notable(name)}
         calls = b":funcid (%b) " % b"|".join(built_in)
@@ -286,10 +292,12 @@ async def _with_rows(probe: Probe, tables: Rows) -> Rows:
 
 
 def _unread(graph: CodeGraph, nodes: Set[bytes]) -> set[bytes]:
+    """Return the OIDs of the functions that `nodes` reach, and whose bodies are not known yet."""
     return {name for kind, name, _ in graph.traits_of(nodes) if kind is Kind.UNREAD}
 
 
 def _is_notable(name: bytes) -> bool:
+    """Whether a built-in function may leave state or write."""
     return known.FUNCTIONS.get(name) is not Effect.NONE or name in known.WRITING_FUNCTIONS
 
 
@@ -304,6 +312,7 @@ def _read_functions(rows: Rows) -> Iterator[tuple[bytes, Findings]]:
             read_body(source, language, findings)
         elif volatility == b"v":
             findings.traits |= {traits.CHANGES, traits.WRITES}
+        # The function's SET clauses are joined by \x01. Find the names with a dot.
         for name in re.findall(rb"(?:\A|\x01)([^=\x01]*\.[^=\x01]*)=", settings):
             findings.add_setting(name.lower(), traits.ANY, is_local=True)
         yield oid, findings

@@ -29,7 +29,12 @@ LOGIN_TRIGGERS_SINCE = 17
 
 
 def own_startup(user: bytes, database: bytes, version: int, *, is_agent: bool) -> messages.Startup:
-    """The options override what the owner of a database or a role may have made the default."""
+    """Return the startup packet for one of the router's own connections.
+
+    Its options override the defaults that the owner of a database or a role may have set.
+    `is_agent` means the superuser role of primacy's agents, and `version` is the server's major
+    version.
+    """
     options = _OPTIONS + (_SUPERUSER_OPTIONS if is_agent else b"")
     if version >= LOGIN_TRIGGERS_SINCE:
         options += b" -c transaction_timeout=0" + (b" -c event_triggers=off" if is_agent else b"")
@@ -45,10 +50,13 @@ def own_startup(user: bytes, database: bytes, version: int, *, is_agent: bool) -
 
 
 class Agent:
-    """The agents' role, whose password only a node's router has."""
+    """Logs in with the role of primacy's agents, whose password only a node's router has."""
 
     def __init__(self, passwords: Sequence[str], network: Network) -> None:
-        """A server has one of the `passwords`. The one that it last accepted is tried first."""
+        """Take the passwords that a server may have, which differ between releases.
+
+        The one that was last accepted is tried first.
+        """
         self._passwords = [Password(each.encode()) for each in passwords]
         self._network = network
 

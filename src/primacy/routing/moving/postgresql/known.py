@@ -128,6 +128,7 @@ TABLE_READERS = _names(
 """They read tables that their statement names only in a string, or not at all."""
 EXTENSION_FUNCTIONS = _all(Effect.ENDS, "dblink_connect dblink_connect_u isn_weak sepgsql_setcon")
 """After any other volatile function in C, the router reads what the server can list."""
+# Each of these removes the state that the other function has left.
 UNDOING_FUNCTIONS = {
     b"pg_backup_stop": b"pg_backup_start",
     b"pg_replication_origin_session_reset": b"pg_replication_origin_session_setup",
@@ -196,6 +197,7 @@ REPORTED_LITERAL_SETTINGS = (
     *(b"DateStyle", b"IntervalStyle", b"TimeZone"),
 )
 """They decide how a statement's text is read, and the server tells the client their values."""
+# These also decide how the text is read, but the server does not report them.
 UNREPORTED_LITERAL_SETTINGS = _names(
     "array_nulls backslash_quote lc_monetary timezone_abbreviations transform_null_equals xmloption"
 )

@@ -18,6 +18,7 @@ from primacy.routing.pgwire.frontend import Frontend
 from primacy.routing.pgwire.messages import Auth, Message
 from primacy.sqlwire.scram import parse_verifier
 
+# Returns the role's verifier if the given test accepts it, and otherwise None.
 FindVerifier = Callable[[Callable[[bytes], object]], Awaitable[bytes | None]]
 
 _ANY_ITERATIONS = 1 << 31
@@ -25,7 +26,10 @@ _ANY_ITERATIONS = 1 << 31
 
 
 class ClientLogin:
-    """Implements `Credentials`. Another server can be tried even in the middle of the login."""
+    """The `Credentials` of one client. Another server can be tried in the middle of the login.
+
+    `listening` limits the time for which the client's answers are awaited.
+    """
 
     def __init__(
         self,
@@ -53,6 +57,7 @@ class ClientLogin:
                 self._exchange = await self._frontend.ask_for_proof(salt)
         if self._keys is None and (stored := await self._find_verifier(self._keys_for)):
             self._keys = self._keys_for(stored)
+        # After a wrong proof, random keys make the server refuse the login with its own error.
         return self._keys or sasl.Keys(secrets.token_bytes(sasl.KEY_BYTES), b"")
 
     def _keys_for(self, stored: bytes) -> sasl.Keys | None:
@@ -92,6 +97,7 @@ class ClientLogin:
 
     @asynccontextmanager
     async def _asking(self) -> AsyncIterator[None]:
+        """Surround the one question that the client can be asked. A second raises `ServerError`."""
         if not self._may_ask:
             raise backend.refusal("28000", "the server now asks for another login method")
         self._may_ask = False
@@ -100,5 +106,5 @@ class ClientLogin:
             yield
 
     def _negotiation(self) -> bytes:
-        """NegotiateProtocolVersion has to precede the first authentication message."""
+        """Return the server's NegotiateProtocolVersion, if any, which has to be sent first."""
         return b"".join(bytes(each) for each in self.greeting if each.kind == b"v")

@@ -4,6 +4,9 @@ That is the stored passwords, the keys for cancel requests, and a *catalog* of e
 stored code. The router reads the catalogs on connections of its own, which are called
 *inspections*. An *asker* is a role that has asked for `currval` or `lastval`, and so may do that
 again after an insert.
+
+A catalog's graph gives the *traits*, or effects on a session, to which each *node* leads. A node is
+a letter for a use of an object, such as a call or an insert, followed by the object's name.
 """
 
 import asyncio
@@ -41,6 +44,7 @@ ASKER_BYTES = 1 << 16
 SURVEY_AGE_S = 0.5
 NAMES_SHOWN = 3
 
+# The nodes through which a session can run code without calling it by name.
 _IMPLICIT = {LOGIN, traits.DEFINITION} | {kind + ANY for kind in (traits.READ, *traits.EVERY_WRITE)}
 _DATABASES = b"SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
 
@@ -50,7 +54,11 @@ class Cancellable(Protocol):
 
 
 class SharedKnowledge(SessionMode):
-    """`custom_settings`, if given, are all the names that applications compute."""
+    """The shared part of PostgreSQL's session mode.
+
+    `custom_settings`, if given, lists all settings whose names applications compute. `agent` is
+    None on an application's host, which has no database.
+    """
 
     def __init__(
         self,

@@ -1,6 +1,10 @@
 """Reads the expressions of views, policies, defaults and the like in their stored form. No I/O.
 
 Having the server print them as SQL would lock their tables, which a user's lock can prevent.
+
+The stored form, `pg_node_tree`, has a node in braces for each part of an expression. A call looks
+like `{FUNCEXPR :funcid 2078 ... :args (...)}`. A constant looks like `{CONST :consttype 25 ...
+:constvalue 5 [ 20 0 0 0 97 ]}`, with its bytes as signed decimal numbers.
 """
 
 import re
@@ -11,17 +15,22 @@ from primacy.routing.moving.postgresql.known import Effect
 from primacy.routing.moving.postgresql.traits import ANY, Findings, Kind, Trait
 
 _CALL = re.compile(rb"\{FUNCEXPR :funcid (\d+) [^{}]*? :args (?:\(|<>)")
+# An escaped character, or a bracket that changes the depth or ends the arguments.
 _MARK = re.compile(rb"\\.|[{})]", re.DOTALL)
 _CONSTANT = re.compile(
     rb"(?:\{RELABELTYPE :arg )?\{CONST :consttype (\d+) [^{}]* :constvalue \d+ \[([-\d ]*)\]\}"
 )
+# The OIDs of `boolean`, `text` and `varchar`. A text's bytes begin with its length.
 _BOOLEAN = b"16"
 _TEXT_TYPES = (b"25", b"1043")
 _LENGTH_BYTES = 4
 
 
 def read_tree(tree: bytes, functions: Mapping[bytes, bytes], findings: Findings) -> None:
-    """Add what the calls of built-in `functions`, given by their OIDs, may do."""
+    """Add to `findings` what the tree's calls of built-in functions may do to a session.
+
+    `functions` has the names of those that matter, by their OIDs.
+    """
     for call in _CALL.finditer(tree):
         if (name := functions.get(call[1])) is None:
             continue
@@ -29,10 +38,12 @@ def read_tree(tree: bytes, functions: Mapping[bytes, bytes], findings: Findings)
         if known.FUNCTIONS.get(name) is Effect.RUNS_CODE:
             findings.add_unknown_code()
         elif name in (b"set_config", b"current_setting"):
+            # None stands for an argument that is computed or absent, and `ANY` for any value.
             given: list[bytes | None] = [*_constants(tree, call.end()), None, None, None]
             setting, value, is_local = given[:3]
             if name == b"set_config":
                 findings.add_setting(setting, value or ANY, is_local=is_local == b"true")
+            # A name with a dot is a custom setting, which the server cannot list.
             elif setting and b"." in setting:
                 findings.traits.add(Trait(Kind.MENTIONS, setting))
 

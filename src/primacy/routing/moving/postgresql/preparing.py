@@ -6,6 +6,9 @@ search path and role of the request, as the server itself would do after a chang
 The tracker holds the request, and the session calls `prepare` with the statements that it needs.
 Within a client's unfinished batch, they are prepared as a part of that batch. Otherwise the router
 uses a transaction or savepoint of its own, and rolls it back.
+
+A `Need` is one missing statement. If `is_run` is false, the request only needs its name to exist,
+as DEALLOCATE does. `ANY` is the value of a setting that was computed, and so is not known.
 """
 
 from primacy.routing.moving.postgresql import probe, sql_text
@@ -26,6 +29,7 @@ from primacy.routing.moving.reasons import Ended, Unmovable
 from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.backend import Result
 
+# These set a setting for the transaction, and return no row. `_COPY` takes another's value.
 _SET = b"SELECT WHERE pg_catalog.set_config($1, $2, true) IS NULL"
 _COPY = b"SELECT WHERE pg_catalog.set_config($1, pg_catalog.current_setting($2), true) IS NULL"
 _SAVEPOINT = query(b'SAVEPOINT "primacy router"')
@@ -37,7 +41,10 @@ _NO_RESULT_IS_EQUAL = b"\0\1?\0" + bytes(18)
 
 
 async def prepare(server: Probe, tracker: Tracker, wanted: Wanted) -> bytes:
-    """Return an error that has to be sent to the client, if any. Raises `Unmovable`."""
+    """Prepare the statements in `wanted`. Raises `Unmovable`.
+
+    Return an error message that has to be sent to the client, or else empty bytes.
+    """
     request, literals = tracker.request, tracker.requests.literals
     if wanted.way is not Way.IN_BATCH and tracker.is_in_batch:
         tracker.on_synced((await server.send(b"")).status)
@@ -69,7 +76,7 @@ async def prepare(server: Probe, tracker: Tracker, wanted: Wanted) -> bytes:
 
 
 async def _offer(server: Probe, tracker: Tracker, needs: list[Need]) -> None:
-    """Prepare those that are valid as the session is now, until one has to wait for a lock."""
+    """Prepare the statements that are valid now, until one times out on a lock (55P03)."""
     for need in needs:
         need.statement.offered_in = tracker.request
     for need in needs:
@@ -152,11 +159,12 @@ def _batch(need: Need, now: LiteralSettings, *, is_kept: bool) -> bytes:
 
 
 def _stash(name: bytes) -> bytes:
+    """Name the custom setting that keeps the present value of `name` meanwhile."""
     return b"primacy.former_" + name
 
 
 def _differing(statement: Prepared, now: LiteralSettings, *, is_run: bool) -> Settings:
-    """Return the settings of the first time that matter to the statement and may differ now."""
+    """Return the statement's original settings that affect its meaning and may differ now."""
     former = {
         **dict.fromkeys(dict(now.unreported)),
         **dict(statement.context + statement.overrides),

@@ -10,6 +10,7 @@ from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.backend import RESULT_BYTES_MAX, Backend, Result
 
 NAME = b"primacy router"
+# The server's WAL position as a number.
 POSITION = (
     b"CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn()"
     b" ELSE pg_catalog.pg_current_wal_flush_lsn() END OPERATOR(pg_catalog.-) '0/0'"
@@ -22,10 +23,12 @@ Rows = list[list[bytes]]
 
 CLOSE = messages.close(NAME)
 _CLOSE_PORTAL = messages.message(b"C", b"P", NAME, b"\0")
+# A lock timeout, a cancellation, a serialization failure, a deadlock, a full disk and no memory.
 _INTERRUPTED = ("55P03", "57014", "40001", "40P01", "53100", "53200")
 
 
 def query(text: bytes, *values: bytes | None) -> bytes:
+    """Return the messages that run one statement. They first close what a failure has left open."""
     run = messages.execute(NAME, *values, portal=NAME)
     return _CLOSE_PORTAL + CLOSE + messages.parse(NAME, text) + run + _CLOSE_PORTAL
 
@@ -35,6 +38,7 @@ def switched_off(timeout: bytes) -> bytes:
 
 
 def parse_only(text: bytes) -> bytes:
+    """Return the messages that parse a text without running it."""
     return messages.parse(NAME, text) + CLOSE
 
 
@@ -47,6 +51,7 @@ _PLAIN_SETTINGS = query(
     b" set_config('enable_hashjoin', 'on', true), set_config('quote_all_identifiers', 'off', true),"
     b" set_config('max_parallel_workers_per_gather', '0', true)) IS NULL"
 )
+# The local settings under which the router's queries behave the same in any session.
 SHIELD = LIMIT_LOCKS + _SEARCH_PATH + _PLAIN_SETTINGS
 _LOGIN_ROLE = query(b"SET LOCAL SESSION AUTHORIZATION DEFAULT") + query(b"SET LOCAL ROLE NONE")
 
@@ -71,7 +76,11 @@ def major_version(backend: Backend) -> int:
 
 
 class Probe:
-    """A server connection while the router is using it."""
+    """A server connection while the router is using it.
+
+    A *batch* is a sequence of messages from `query`. `on_notification` gets any NOTIFY that arrives
+    meanwhile, so that it can be passed on to the client.
+    """
 
     def __init__(self, backend: Backend, on_notification: Callable[[bytes], None] | None) -> None:
         self._backend = backend
@@ -108,6 +117,7 @@ class Probe:
     ) -> Result:
         """Run a batch in a transaction of its own, which is rolled back. `last` follows that."""
         result = await self.send(BEGIN + batch, ROLLBACK + last, bytes_max=bytes_max)
+        # Repeat the ROLLBACK until the server reports the status I, for idle.
         attempt = result
         for _ in range(ROLLBACKS_MAX):
             if attempt.status == b"I" and attempt.error is None:

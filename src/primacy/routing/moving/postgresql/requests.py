@@ -34,6 +34,7 @@ from primacy.routing.moving.postgresql.traits import ANY, NAME_BYTES_MAX, Kind, 
 from primacy.routing.pgwire import messages
 
 LAST_QUERY_BYTES_MAX = 2000
+# The message types of ParseComplete, CloseComplete and RowDescription.
 PARSED, CLOSED, DESCRIBED = b"13T"
 BARRIER = b"\0"
 """Stands for the name in the router's own Close, which no client's name can be."""
@@ -43,6 +44,7 @@ _STATELESS_OIDS = frozenset((715, 764, 765, 767, *range(952, 959), 964, 1004, 31
 _NOTHING = Usage()
 _OTHER = Role.OTHER
 _UTF8 = ((b"client_encoding", b"UTF8"),)
+# The server applies these to a whole query string, so a SET within the string has no effect on it.
 _OF_WHOLE_QUERY = (b"client_encoding", b"standard_conforming_strings")
 _CLOSING_CURSORS = (b"CLOSE CURSOR", b"CLOSE CURSOR ALL", b"DISCARD ALL")
 
@@ -83,7 +85,8 @@ class Requests:
         """What has to precede the next piece of a long text, and the statement of its Parse."""
         self.last_query = b""
         self.last_role = Role.OTHER
-        """`COMMITS` is set only if the transaction ended with an insert."""
+        """Whether the last statement was an insert, or a commit directly after one. The client
+        may then be about to ask for the new row's key."""
         self.insert_count = 0
         self.has_asked_for_sequence = False
         self.has_left_sequences = False
@@ -181,6 +184,7 @@ class Requests:
         self.awaited.append((request, CLOSED, name, None))
 
     def on_call(self, body: bytes) -> None:
+        """Take a FunctionCall message, which begins with the function's OID."""
         self.last_role = Role.OTHER
         self.activity.add(traits.WRITES)
         if int.from_bytes(body[:4]) not in _STATELESS_OIDS:
@@ -223,6 +227,7 @@ class Requests:
     def is_follow_up(self, kind: bytes, body: bytes) -> bool:
         """Whether a message asks for a sequence's value, or may come just before that question."""
         if kind in (b"Q", b"P"):
+            # A Query begins with its text. In a Parse, the text follows the statement's name.
             text = body.split(b"\0", 2)[kind == b"P" and b"\0" in body]
             usage = self.reader.read(self.in_utf8(text))
         elif kind == b"B":
@@ -296,6 +301,7 @@ class Requests:
         self.literals.assign(assignment)
 
     def _assign_bound(self, usage: Usage, bind: bytes) -> None:
+        """Record the calls of `set_config` whose arguments are parameters of this Bind."""
         try:
             values = messages.decode_values(bind, messages.decode_bind(bind)[1])
         except Corrupt:
@@ -313,6 +319,7 @@ class Requests:
             self.activity.add_setting(name if len(name) < 1000 else None, value, is_local=is_local)
 
     def _command(self, command: Command, request: int, depth: int) -> None:
+        """Record a PREPARE, EXECUTE or DEALLOCATE. In `book.sent`, None means a removed name."""
         book, name = self.book, command.name
         if command.verb is Verb.EXECUTE:
             if statement := book.find(name):
@@ -364,7 +371,7 @@ class Requests:
             statement.types = body
 
     def on_tag(self, tag: bytes, request: int, *, is_last: bool) -> None:
-        """`is_last` means that the client has sent nothing after this request."""
+        """Take a CommandComplete. `is_last` means that the client has sent no later request."""
         tag = tag.rstrip(b"\0 0123456789")
         effect = known.COMMANDS.get(tag)
         if effect is Effect.ASK:

@@ -25,8 +25,10 @@ from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.backend import Backend
 from primacy.routing.pgwire.messages import Report
 
+# The OIDs of these built-in functions are the same in all versions.
 _CURRENT_USER, _SET_CONFIG, _CURRENT_SETTING, _TO_REGROLE = 745, 2078, 3294, 4093
 _CANCELLED, _PERMISSION_DENIED = "57014", "42501"
+# Lists the settings that have a default for this login. An empty name stands for a login trigger.
 _LOGIN = b"""
 SELECT DISTINCT lower(split_part(setting, '=', 1))
 FROM pg_db_role_setting, unnest(setconfig) setting
@@ -113,6 +115,8 @@ async def _wanted_values(
                 wanted[name] = value if value and name not in configured else None
             elif is_kept and now != value:
                 wanted[name] = value
+    # A default that was added after the session's login must not apply to it. `baseline` has the
+    # former server's own values, as `name=value` joined by \1.
     added = login.defaults - {each.name for each in state.settings}
     pairs = (each.partition(b"=") for each in state.baseline.split(b"\1")) if added else ()
     former = {name.lower(): value for name, _, value in pairs}
@@ -123,7 +127,7 @@ async def _wanted_values(
 
 
 def _interrupts(name: bytes) -> bool:
-    """Such a setting comes last, so that it does not apply to the router's own calls."""
+    """Whether a setting could disturb the router's own calls, and so has to be set last."""
     is_timeout = name.endswith(b"_timeout") and b"." not in name and name != b"deadlock_timeout"
     return is_timeout or name.startswith((b"default_transaction_", b"exit_on_error"))
 
@@ -157,6 +161,7 @@ async def _set(backend: Backend, values: Values, first: Values) -> None:
 
 
 async def _finish(backend: Backend, state: State, identity: Values, after: Values) -> None:
+    """Carry out steps 3 and 4, by assigning `identity` and then `after`."""
     quoted = b'"%b"' % state.user.replace(b'"', b'""')
     questions = [
         messages.function_call(_CURRENT_USER),
@@ -191,6 +196,7 @@ async def _compare_all(backend: Backend, state: State) -> None:
 
 
 def _accepted(answer: bytes | Report | None) -> bytes | None:
+    """Return a call's result, or raise if the answer is an error. A cancellation can be retried."""
     if not isinstance(answer, Report):
         return answer
     if answer.sqlstate == _CANCELLED:
@@ -199,6 +205,6 @@ def _accepted(answer: bytes | Report | None) -> bytes | None:
 
 
 def _compare(name: bytes, value: bytes | None, answer: bytes | Report | None) -> None:
-    """`answer` is the value that the server reads after setting it."""
+    """Raise unless `answer`, which the server has read back, is the `value` that was set."""
     if _accepted(answer) != value and value is not None:
         raise Unmovable(Ended.STATE_REFUSED, f"{text(name)} has another value on that server")

@@ -1,4 +1,16 @@
-"""A PostgreSQL session that can move to another server."""
+"""A PostgreSQL session that can move to another server.
+
+This class supplies the hooks that `../hooks.py` describes, and `MovableSession` calls them. It logs
+in, reads and restores the state, and delivers cancel requests.
+
+The `Tracker` follows the messages. Its `requests` hold the prepared statements and the `activity`,
+which is what the session's statements may have done. The *catalog* is the database's stored code,
+through which they may have done more. The router prefers to read that on a separate connection, an
+*inspection*. A `Probe` runs the router's own queries on either connection.
+
+`found` is a server's destination, which has an `epoch` only if it is the primary. `_is_leaving`
+means that the server is being drained, and `_is_released` that the session leaves ahead of that.
+"""
 
 import asyncio
 import re
@@ -44,12 +56,17 @@ VIEW_LAG_S = 0.1
 """How long after a server's refusal the view may show that the server is changing its role."""
 INSERTS_TO_LEARN = 3
 """A client that has made more inserts without asking for a key is not expected to ask."""
+# How old the catalog may be for a prediction of whether the session would move.
 FORECAST_AGE_S = 0.5
+# The pause before a new client's second attempt at a server that is full.
 ROOM_S = 0.25
 
+# The server is shutting down, has crashed, or does not accept connections yet.
 _TRANSIENT = ("57P01", "57P02", "57P03")
+# `_NO_RULE` is a refusal by `pg_hba.conf` if it comes from one of `_RULE_ROUTINES`.
 _NO_RULE, _TOO_MANY = "28000", "53300"
 _RULE_ROUTINES = ("ClientAuthentication", "auth_failed")
+# Matches `-c name=value` and `--name=value` in the startup parameter `options`.
 _OPTION = re.compile(rb"(?:-c\s*|--)([^\s=]+)=(\S*)")
 _REFUSAL_HINT = (
     "The server sees the address of primacy's router and no client certificate, and the router"
@@ -267,7 +284,10 @@ class PostgresMovableSession(MovableSession):
         return True
 
     async def _read_all(self, idle_since_s: float) -> None:
-        """Outside a move, the session's own connection is used only if its state may be another."""
+        """Bring the account of the session's activity and its saved state up to date.
+
+        Outside a move, the server is asked for the state only if that may have changed.
+        """
         mode, requests, activity = self._mode, self._requests, self._requests.activity
         is_moving = self._is_leaving or self._is_released
         since_s = max(idle_since_s, self._context.clock.now_s() - FORECAST_AGE_S * 2)
@@ -335,7 +355,10 @@ class PostgresMovableSession(MovableSession):
 
     @asynccontextmanager
     async def _inspecting(self) -> AsyncIterator[Probe]:
-        """A router on an application's host has no role of its own, and uses the client's."""
+        """Open a separate connection to the session's database.
+
+        A router on an application's host has no role of its own, and repeats the client's login.
+        """
         agent, startup, found = self._mode.agent, self._startup, self._destination
         if found is None:
             raise ConnectionAbortedError("it has no server")
@@ -380,7 +403,7 @@ class PostgresMovableSession(MovableSession):
         return not activity.is_changed
 
     async def _stays_for_next_request(self) -> bool:
-        """An open cursor has the time of the drain, and so has the question for an inserted key."""
+        """Stay during a drain for an open cursor, or if the client may ask for an inserted key."""
         tracker, requests = self._tracker, self._requests
         tracker.awaits_follow_up = False
         if requests.has_cursor:
@@ -402,6 +425,7 @@ class PostgresMovableSession(MovableSession):
         return tracker.awaits_follow_up
 
     def _share_habit(self) -> None:
+        """Tell the role's other sessions if this one has asked for a sequence's value."""
         if self._requests.has_asked_for_sequence:
             self._mode.note_asker(self._startup.user, self._startup.database)
 
@@ -462,7 +486,7 @@ class PostgresMovableSession(MovableSession):
     # ---- cancel requests
 
     async def _pass_on(self, request: Cancel) -> None:
-        """Behind a load balancer, the session may be at any router."""
+        """Deliver a cancel request to its session, which may be in any process of any router."""
         siblings, within_s = self._context.siblings, self._context.hold_s + AUXILIARY_S
         if await self._mode.cancel(request.key):
             return

@@ -16,14 +16,18 @@ NAME = rb'(?:%b|"\d++")' % WORD
 """A name in a skeleton."""
 ARGUMENTS_BYTES_MAX = 20_000
 
+# One string of a skeleton, as in `'0'`, `text '0'` or `'0'::varchar`.
 _LITERAL = re.compile(rb"\s*(?:(?:text|varchar)\s*)?'(\d+)'(?:\s*::\s*[\w.]+(?: varying)?)*\s*")
 _PUNCTUATION = re.compile(rb"[][(),]")
+# In `E'...'`: a doubled quote, a backslash escape, or the gap between two parts of the string.
 _ESCAPE = re.compile(
     rb"''|\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|(.))|'[^']*'",
     re.DOTALL,
 )
+# In `U&'...'`: `\0041`, `\+000041` or a doubled backslash.
 _UNICODE_ESCAPE = re.compile(rb"\\(?:([0-9a-fA-F]{4})|\+([0-9a-fA-F]{6})|\\)")
 _CONTROL = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t"}
+# Adjacent strings, which SQL joins into one.
 _CONTINUED = re.compile(rb"'(\d+)'(?:\s+'\d+')+")
 
 
@@ -38,7 +42,8 @@ class Skeleton:
         self._has_escapes = has_escapes
         self._enclosed: list[bytes] = []
         self.has_read_empty_string = False
-        """Whether the result might have been another if that string had not been empty."""
+        """Whether `string` has returned an empty value. A caller that has blanked the strings
+        beforehand learns from this that their contents matter."""
         self.is_unclosed = False
         parts: list[bytes] = []
         end = 0
@@ -51,6 +56,7 @@ class Skeleton:
                 continue
             if before.endswith(b"u&"):
                 before, raw = before[:-2], _UNICODE_ESCAPE.sub(_unicode, raw)
+            # Quotes around a built-in function's name are dropped, so that patterns find it.
             if token.kind == "quoted" and raw[1:-1] in known.FUNCTIONS:
                 parts += (before, b" ", raw[1:-1], b" ")
                 continue
@@ -88,7 +94,7 @@ class Skeleton:
 
 
 def arguments(code: bytes, start: int) -> Iterator[bytes]:
-    """Split the arguments that begin at `start`. A last one that is too long to read is `ANY`."""
+    """Yield the arguments that begin at `start`. If they are too long, end with `ANY` (unknown)."""
     depth = 0
     for mark in _PUNCTUATION.finditer(code, start, start + ARGUMENTS_BYTES_MAX):
         if mark[0] in b"([":
@@ -108,6 +114,7 @@ def _character(digits: bytes) -> bytes:
 
 
 def _unicode(escape: re.Match[bytes]) -> bytes:
+    """Replace a Unicode escape. The token's own quote is doubled, as it would be if written out."""
     digits = escape[1] or escape[2]
     character = _character(digits) if digits else b"\\"
     return character * 2 if character == escape.string[:1] else character

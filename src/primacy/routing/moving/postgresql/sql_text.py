@@ -1,7 +1,9 @@
 """Reads what a client's statement may do to its session. No I/O.
 
-The result is a `Usage`, whose nodes and traits `sql_code.py` explains. This runs for every request,
-so there are three caches, which are tried in this order:
+The result is a `Usage`. Its *traits* are direct effects, such as changing a setting, and its
+*nodes* are the uses of objects that may run stored code. The patterns match a `Skeleton`, which is
+the text in lower case with a number in the place of each string. This runs for every request, so
+there are three caches, which are tried in this order:
 
 1. By the text with every digit made zero, for statements that differ only in their numbers.
 2. By the exact text, for those in which a digit or a string matters.
@@ -27,11 +29,15 @@ from primacy.sqlwire import lexer
 
 REMEMBERED_MAX = 2000
 REMEMBERED_BYTES_MAX = 4096
+# A long statement is read in pieces, each of which repeats about this much of the one before.
 OVERLAP_BYTES = 8192
 
 _ZEROS = bytes.maketrans(b"123456789", b"000000000")
+# A digit that matters: in a name such as `t1`, or in a parameter that is followed by a comma.
 _DIGIT_IN_NAME = re.compile(rb"[A-Za-z_\x80-\xff][0-9]|\"[^\"]*[0-9]|\$[0-9]+\s*(?:::\s*\w+\s*)?,")
+# A string that names a setting or a sequence, as in `set_config('a.b'`. The shape keeps it.
 _NAMING = r"(?:(?<=_config\()|(?<=_setting\()|(?<=nextval\())'[\w.]++'"
+# What replaces a number, a string or a comment in the shape, by its first byte.
 _STAND_INS = {
     **{bytes([first]): b" 0 " for first in b"0123456789"},
     **{bytes([first]): b" '' " for first in b"'$eE"},
@@ -39,6 +45,7 @@ _STAND_INS = {
 }
 _MORE_CONSTANTS = re.compile(rb"(?<=\)),\s*\((?:[-\s0',.]++|NULL|null|true|false|DEFAULT)*\)")
 """The further rows of a long VALUES list, which add nothing."""
+# `EXECUTE name`, also after EXPLAIN or CREATE TABLE ... AS.
 _EXECUTE = re.compile(
     rb"\s*(?:(?:explain|create)\b.*?\b(?:explain|as|analy[sz]e|verbose)\b\s*|explain\s*"
     rb"(?:\([^)]*\)\s*)?)??execute\b\s*(%b)" % NAME,
@@ -55,9 +62,11 @@ _FUNCTION = re.compile(
 _BODY = re.compile(rb"\bas\s*'(\d+)'")
 _LANGUAGE = re.compile(rb"\blanguage\s+(\w+)")
 _QUERY = re.compile(rb"[\s(]*(?:select|insert|update|delete|merge|with|values|table)\b")
+# The INTO of SELECT ... INTO.
 _NEW_TABLE = re.compile(rb"(?<!insert)(?<!merge)\s+into\b")
 _INSERT = re.compile(rb"\s*insert\b(?!.*\breturning\b)", re.DOTALL)
 _COMMIT = re.compile(rb"\s*(?:commit|end)\b")
+# A string with a date or time type, as in `date '0'` or `'0'::timestamp`.
 _MOMENT = re.compile(
     rb"(?:\b(?:date|time\w*|zone)\s*('\d+')|('\d+')\s*(?:::\s*|as\s+)(?:date|time))"
 )
@@ -152,6 +161,8 @@ class Statements:
     def _read_shape(self, text: bytes) -> tuple[Usage, bytes | None]:
         """Also return the text without its numbers and strings, if those do not matter."""
         parts = self._split(text)
+        # The parts come in fours: plain text, the first byte of a match, the match if it is kept,
+        # and the lexer's group for a dollar quote's tag. Reduce each match to one part.
         kept = zip(parts[1::4], parts[2::4], strict=True)
         parts[1::4] = [each or _STAND_INS[first] for first, each in kept]
         del parts[2::4], parts[2::3]
@@ -174,11 +185,13 @@ class Statements:
         """Return None if more than the text's shape is needed."""
         skeleton = Skeleton(text, has_escapes=self._has_escapes)
         commands = [each for each in skeleton.code.split(b";") if each.strip()]
+        # BEGIN ATOMIC and CREATE RULE can have semicolons within one command.
         if b"atomic" in skeleton.code or b"rule" in skeleton.code:
             split = lexer.statements(skeleton.code.decode("latin-1"), "postgresql")
             commands = [each.encode("latin-1") for _, each in split]
         usage = _read_commands(skeleton, commands)
         prepares = any(isinstance(each, Command) and each.usage for each in usage.steps)
+        # In a shape every number is 0, so a setting's value with a 0 may not be the real one.
         has_values = any(
             isinstance(each, Assignment) and each.value and b"0" in each.value
             for each in usage.steps

@@ -27,6 +27,7 @@ H = TypeVar("H", bound=Hashable)
 
 ENCODING = b"client_encoding"
 
+# The router changes these for its own queries, so it reads them first with SHOW.
 _SHOWN = (ENCODING, b"session_authorization", b"role")
 _USER = b"""
 SELECT 'user', current_user, pg_catalog.to_regrole(pg_catalog.quote_ident(current_user))
@@ -42,7 +43,7 @@ UNION ALL SELECT 'baseline', '', pg_catalog.string_agg(
 FROM settings WHERE source OPERATOR(pg_catalog.=) ANY ('{default,configuration file}')
   AND context OPERATOR(pg_catalog.=) 'user'
 """
-"""It runs before most of the router's local settings, which would hide the client's."""
+"""`_SETTINGS` runs before most of the router's local settings, which would hide the client's."""
 _REST = b"""
 SELECT 'custom', name, current_setting(name), set_config(name, NULL, true), ''
 FROM unnest(string_to_array($1, chr(1))) name
@@ -63,7 +64,11 @@ UNION ALL SELECT 'slot', '', '', '', '' WHERE EXISTS (
   SELECT FROM pg_get_replication_slots() WHERE temporary AND active_pid = pg_backend_pid())
 UNION ALL SELECT 'cursor', '', '', '', '' WHERE EXISTS (SELECT FROM pg_cursor() WHERE is_holdable)
 """
-"""Resetting a setting for the transaction gives the value that the session has inherited."""
+"""Lists the custom settings ($1), the timeouts ($3), the prepared statements and the obstacles.
+
+$2 names the statements whose text the router lacks. `set_config(name, NULL, true)` resets a setting
+for the transaction, and so gives the value that the session has inherited.
+"""
 _OBSTACLES = {
     b"listen": (Ended.LISTEN, "it listens for notifications"),
     b"lock": (Ended.LOCK, "it holds an advisory lock"),
@@ -76,6 +81,8 @@ _NOTE = b"-- primacy has read the state of this session. Its last query was: "
 
 
 class Origin(Enum):
+    """Where a setting's value comes from."""
+
     SESSION = auto()
     LOGIN = auto()
     """A default of the role or the database, which stays as it was at the login."""
@@ -94,7 +101,7 @@ class Setting(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class State:
-    """Text is in the encoding that `text_encoding` names."""
+    """What a server has listed for a session. Text is in the router's `text_encoding`."""
 
     settings: tuple[Setting, ...]
     encoding: bytes
@@ -115,7 +122,10 @@ class State:
 
 
 async def read_state(server: Probe, custom: Set[bytes], requests: Requests) -> State:
-    """Also bring the record of prepared statements up to date. Raises `ProbeFailed`."""
+    """Read the state, including the `custom` settings. Raises `ProbeFailed`.
+
+    This also brings the record of prepared statements in `requests` up to date.
+    """
     names = (name for name in custom if not name.startswith(b"primacy."))
     without_text = (name for name, each in requests.book.confirmed.items() if not each.is_complete)
     batch = b"".join(query(b"SHOW " + name) + probe.switched_off(name) for name in server.timeouts)
@@ -138,7 +148,11 @@ def _note(last_query: bytes) -> bytes:
 
 
 def decode_state(shown: Mapping[bytes, bytes], rows: Rows, chosen: Set[bytes]) -> State:
-    """`shown` has the values that the router had to change before it could list the others."""
+    """Build the state from the rows of the listings.
+
+    `shown` has the values that the router had to change before it could list the others. `chosen`
+    names the settings that the session has set, perhaps to the value that they had.
+    """
     settings, listed, values = [], set(), {}
     obstacles = []
     for kind, name, value, source, context in rows:
@@ -155,6 +169,7 @@ def decode_state(shown: Mapping[bytes, bytes], rows: Rows, chosen: Set[bytes]) -
             elif source in _DEFAULT_SOURCES and context == b"user":
                 settings.append(Setting(key, value, Origin.LOGIN))
         elif kind in (b"custom", b"timeout"):
+            # In these rows, `source` is the inherited value.
             session_value = shown.get(name, value)
             is_own = session_value != source or name in chosen
             settings.append(
@@ -207,7 +222,10 @@ def _reconcile(requests: Requests, rows: Rows, encoding: bytes) -> None:
 def _statement_from_server(
     requests: Requests, name: bytes, source: bytes, types: bytes | None, encoding: bytes
 ) -> Prepared:
-    """The server remembers the whole query string, whose other commands must not run again."""
+    """Build the record of a statement that the server lists. `types` is None for PREPARE.
+
+    The server remembers the whole query string, whose other commands must not run again.
+    """
     before, reader = requests.book.confirmed.get(name), requests.reader
     if types is None:
         commands = [each for other, each in reader.prepare_commands(source) if other == name]
@@ -233,4 +251,5 @@ def _first_of(value: Hashable) -> Hashable:
 
 
 def _interned(value: H) -> H:
+    """Return an equal object that was seen earlier, so that sessions share one copy."""
     return cast(H, _first_of(value))

@@ -2,6 +2,9 @@
 
 The server is never asked to describe one outside a move. After a move they are all missing, and
 each is prepared again when a request needs it.
+
+Requests are numbered, and -1 stands for none. A `Usage` is what a statement may do, and its `steps`
+are its assignments and its commands about prepared statements, in order.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,8 +18,10 @@ from primacy.routing.moving.postgresql.traits import NAME_BYTES_MAX
 
 TEXT_BYTES_MAX = 16 * 1024 * 1024
 """The text of further statements is not kept, so using one after a move ends the session."""
+# An empty list of parameter types in a Parse message.
 NO_TYPES = b"\0\0"
 
+# Names with their values. None stands for the default.
 Settings = tuple[tuple[bytes, bytes | None], ...]
 
 _RESOLVING_NAMES = (b"search_path", b"role", b"session_authorization")
@@ -38,11 +43,12 @@ class Prepared:
     """The settings for reading its text that the server had reported."""
     description: bytes | None = None
     """The RowDescription that the client has seen, by which it may decode rows."""
+    # False if the text is not known.
     is_complete: bool = True
     is_missing: bool = False
     """Whether the current server lacks it, because the session has moved."""
     tried_in: int = -1
-    """The request that has to go ahead although the statement is missing."""
+    """The last request for which preparing it was tried. That one goes ahead even if it failed."""
     offered_in: int = -1
     """The request for which it was last prepared without being needed."""
 
@@ -74,6 +80,7 @@ class LiteralSettings:
 
     def assign(self, assignment: Assignment) -> None:
         name, value, is_local = assignment
+        # This is RESET ALL.
         if name == b"all":
             self._session, self._transaction = dict.fromkeys(self._session), {}
             self._request = dict.fromkeys(_REPORTED)
@@ -172,6 +179,7 @@ class StatementBook:
 
 
 def unmet(needs: Iterable[Need], request: int) -> list[Need]:
+    """Return the needs whose statement is missing, and has not been tried for this request."""
     return [
         each for each in needs if each.statement.is_missing and each.statement.tried_in != request
     ]

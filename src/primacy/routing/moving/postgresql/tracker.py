@@ -29,6 +29,8 @@ _UNPACK = messages.HEADER.unpack_from
 _QUERY, _PARSE, _BIND, _DESCRIBE, _EXECUTE, _CLOSE, _SYNC, _TERMINATE = b"QPBDECSX"
 _READY, _ERROR, _NOTICE, _PARAMETER, _COPY_IN, _COMPLETE, _IDLE = b"ZENSGCI"
 _PARAMETER_TYPES, _NO_DATA = b"tn"
+# Sets of message types. Of a client's, the bodies of `_READ` are interpreted and `_COUNTED` are
+# only counted. Of a server's, only the `_WATCHED` are read. Every header has five bytes.
 _REQUESTS = frozenset(b"QPBESFDC")
 _READ = frozenset(b"QPBFDC")
 _COUNTED = frozenset(b"ESH")
@@ -38,6 +40,7 @@ _COPY_ENDS = frozenset(b"cf")
 _WATCHED = frozenset(b"ZENSGC")
 _ANSWERS = frozenset(b"13Tn")
 _WATCHED_WHILE_PREPARING = _WATCHED | _ANSWERS | {_PARAMETER_TYPES}
+# The first seven bytes of the most frequent command tags, which need no further look.
 _PLAIN_TAGS = frozenset((b"SELECT ", b"UPDATE ", b"INSERT ", b"DELETE ", b"BEGIN\0", b"COMMIT\0"))
 _SHUTDOWN_STATES = ("57P01", "57P02")
 _NO_SUCH_STATEMENT = "26000"
@@ -84,9 +87,11 @@ class Tracker:
         self._barrier: bool | None = None
         """Whether the server has answered the router's Close, if one has been sent."""
         self._replacement = (-1, b"")
+        """The request's number and the error of the last `replace_error`."""
         self.parameters: dict[bytes, bytes] = {}
         """The values that the client was last told."""
         self.awaits_follow_up = False
+        """Whether a drain lets through a request for the key of the row just inserted."""
         self.held_bytes = 0
         self.has_quit = False
         self.is_over = False
@@ -195,6 +200,7 @@ class Tracker:
         return data[:offset]
 
     def _must_hold(self, data: bytes, offset: int) -> bool:
+        """Whether a drain holds back the message at `offset`."""
         requests = self.requests
         is_preparing = self._batch is _PREPARING and bool(requests.awaited)
         is_in_batch = is_preparing or self._batch in (_EXECUTING, _FAILED)
@@ -244,6 +250,7 @@ class Tracker:
         return len(_RUN_PORTAL)
 
     def _count(self, kind: int) -> Literal[True]:
+        """Update the count of requests and the batch for one message, which never has to wait."""
         if kind in _ENDING_REQUEST:
             if kind == _SYNC and self._is_copying:  # The server ignores it then.
                 return True
@@ -434,6 +441,7 @@ class Tracker:
         return None if self.alarm is None else b""
 
     def _is_waiting_within_chunk(self) -> bool:
+        """Return `is_waiting` from inside `from_server`, where `_server_left` is out of date."""
         self._server_left = 0
         return self.is_waiting
 

@@ -44,9 +44,11 @@ class Kind(Enum):
     """It sets the named custom setting for a transaction, which leaves it empty afterwards."""
     MENTIONS = auto()
     """It reads the named custom setting, or defines code that uses it."""
+    # It may set a setting whose name is computed.
     COMPUTES_SETTING = auto()
     OTHER_STATE = auto()
     """It uses the named thing, whose effect can be neither read nor repeated."""
+    # It may set the values that `currval` and `lastval` return.
     SEQUENCE = auto()
     WRITES = auto()
     WEAK_COMMIT = auto()
@@ -80,7 +82,11 @@ class Findings:
     traits: set[Trait] = field(default_factory=set)
 
     def add_setting(self, name: bytes | None, value: bytes | None, *, is_local: bool) -> None:
-        """`name` is None if it is computed. `value` is None for the default, or `ANY`."""
+        """Record an assignment, for the transaction if `is_local` and otherwise for the session.
+
+        `name` is None if it is computed. `value` is None for the default, and `ANY` if it is
+        computed. A name with a dot is that of a custom setting.
+        """
         if name is None or ANY in name:
             if not is_local:
                 self.traits |= {CHANGES, Trait(Kind.COMPUTES_SETTING)}
@@ -97,7 +103,7 @@ class Findings:
             self.traits.add(Trait(Kind.DEFINES, name))
 
     def add_call(self, name: bytes) -> None:
-        """The caller deals with the arguments of `set_config` and of functions that run code."""
+        """Record a call. The caller examines any arguments that name a setting or hold code."""
         self.nodes.add(node(CALL, name))
         effect = known.FUNCTIONS.get(name) or known.EXTENSION_FUNCTIONS.get(name)
         if effect is Effect.ASK:

@@ -1,4 +1,7 @@
-"""Finds the stored password of a role, from which the router derives a client's login key."""
+"""Finds the stored password of a role, from which the router derives a client's login key.
+
+PostgreSQL stores a SCRAM or MD5 hash of the password, which is called the *verifier*.
+"""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -52,7 +55,10 @@ class Verifiers(ABC):
 
 
 class RemoteVerifiers(Verifiers):
-    """Asks the router beside the server, which gives only those of the listed roles."""
+    """Serves a router on an application's host, by asking the router beside the server.
+
+    That one answers only for the roles that `primacy app-router add` has listed.
+    """
 
     def __init__(self, cluster: RemoteCluster) -> None:
         super().__init__()
@@ -76,6 +82,7 @@ class AgentVerifiers(Verifiers):
 
     async def read(self, role: bytes, _node: NodeId, connect: Connect) -> bytes:
         problem = ""
+        # `pg_authid` is the same in all databases, so any that accepts the login will do.
         for database in DATABASES:
             try:
                 return await self._ask(connect, database, role)
@@ -86,6 +93,7 @@ class AgentVerifiers(Verifiers):
     async def _ask(self, connect: Connect, database: str, role: bytes) -> bytes:
         async with self._agent.session(connect, database.encode()) as backend:
             result = await backend.run(messages.parse(b"", _QUERY) + messages.execute(b"", role))
+        # Class 22 means that the name is invalid, so that no such role exists.
         if result.error is not None and not result.error.sqlstate.startswith("22"):
             raise ConnectionRefusedError(f"pg_authid cannot be read: {result.error.text}")
         return result.rows[0][0] if result.rows else b""
