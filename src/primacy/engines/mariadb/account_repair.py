@@ -11,6 +11,9 @@ so that a dump or a script which drops and recreates them does not run into the 
 
 A client's statement that finds such an account on the primary and misses it on a replica, or the
 reverse, stops that replica's applier, and the replica is cloned.
+
+Each node has a replication account of its own. A primary *excludes* a node by locking that account,
+so that the node cannot acknowledge commits.
 """
 
 import asyncio
@@ -55,6 +58,7 @@ SETTLED_AFTER_S = 2.0
 TABLES_SETTLED_AFTER_S = 10.0
 
 _OWN = f"(User IN ('{ADMIN}', '{MAINTENANCE}') OR User LIKE 'primacy\\_repl\\_%')"
+# The queries that read primacy's accounts and grants. The first lists the accounts.
 _IN_MARIADB = (
     "SELECT User, Host, JSON_REMOVE(Priv, '$.password_last_changed', '$.account_locked',"
     " '$.version_id') AS settings, JSON_VALUE(Priv, '$.password_last_changed') = 0 AS is_expired,"
@@ -131,7 +135,10 @@ class AccountRepair:
         return True
 
     async def repair_if_refused(self, probe: Callable[[], Awaitable[object]]) -> None:
-        """Prepare a server that ran without this agent. An earlier release granted it less."""
+        """Repair the accounts if the server refuses `probe`.
+
+        This is for a server that was started by an earlier release, which granted fewer privileges.
+        """
         try:
             await probe()
         except PrimacyError as error:
@@ -154,6 +161,7 @@ class AccountRepair:
         if reading is None:
             return
         good = self._good
+        # `locked_nodes` are those that should be locked out, and `excluded` those that are.
         has_unlocked_nodes = not status.is_read_only and self._server.locked_nodes - status.excluded
         is_due = good is None or self._wanted() != self._wanted_before or has_unlocked_nodes
         is_primary = not status.is_read_only
@@ -273,6 +281,7 @@ class AccountRepair:
 
 
 def _stable_attributes(row: Row) -> tuple[str, str]:
+    """Return a row's account, and its values except those that change in normal operation."""
     name = str(row["User"])
     changing = ("password_last_changed", "account_locked" if node_of_account(name) else "")
     return name, repr([each for column, each in row.items() if column not in changing])

@@ -4,6 +4,9 @@ Passwords are derived from the cluster secret, so all hosts agree on them; copie
 with mode 0600. The accounts are created with the data directory and again at every start, without
 being logged; `account_repair.py` looks after them in between.
 Only root has no password: it logs in through the socket, as the agent's operating-system user.
+
+The agent uses `ADMIN` for its routine work, and `MAINTENANCE` for backups, repairs and other tasks
+that have connections of their own.
 """
 
 import getpass
@@ -175,6 +178,10 @@ def agent_user() -> str:
 def _create(
     settings: MariaDbSettings, name: str, version: int, host: str, required: str, lock: str
 ) -> list[str]:
+    """Return the statements that create an account, or reset an existing one.
+
+    `version` is that of its password, `required` its REQUIRE clause, and `lock` any ACCOUNT clause.
+    """
     password = login(settings.cluster_secret, name, version).password
     account = f"'{name}'@'{host}' {settings.dialect.credentials(password)}"
     limits = (

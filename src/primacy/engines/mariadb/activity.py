@@ -11,6 +11,7 @@ _AGES = (
 
 
 def read_activity(connection: Connection) -> Activity:
+    """Return the version, the number of clients, and the transactions open for `LONG_S`."""
     clients = {each["ID"]: each for each in client_sessions(connection)}
     rows(connection, "SET SESSION time_zone = 'SYSTEM'")  # The zone of `trx_started`.
     transactions = [

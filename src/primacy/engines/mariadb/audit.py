@@ -63,6 +63,7 @@ class Audit:
         """The last scans' durations. The shortest shows their cost, since load slows the others."""
         self._applied = (0, 0.0)
         """The applied sequence, and when it was reached."""
+        # The size of the server's error log at the last round, or None before the first.
         self._log_bytes: int | None = None
         self._failed = ("", float("-inf"))
         """The value of `init_connect` that last failed, and when."""
@@ -71,9 +72,13 @@ class Audit:
         self._of_versioning: list[Finding] = []
         self._of_sequences: list[Finding] = []
         self._keyless = KeylessTables()
+        # MySQL's global variables as first read, against which later changes are recognised.
         self._first_values: dict[str, str] = {}
         self.local_objects: tuple[LocalObject, ...] = ()
-        """What was last read. A successor compares it after the server has stopped."""
+        """The plugins, variables and the like that only this server has, as last read.
+
+        `reset` keeps them, since a successor is compared with them after the server has stopped.
+        """
 
     def reset(self) -> None:
         if self._task is not None:
@@ -184,6 +189,7 @@ class Audit:
                 "End the report or backup that holds the lock, or wait for it.",
             )
         yield from self._of_init_connect(str(value(connection, "SELECT @@global.init_connect")))
+        # Only a linked site has an identity, and it replicates from other sites on purpose.
         if read_identity(settings.layout.data) is None:
             yield from self._of_channels(connection)
         if settings.dialect.engine != "mysql":

@@ -296,6 +296,7 @@ class BinlogEngine(ReleasedNames, ABC):
             self._seals.refuse_torn()
 
     def _has_unchecked_crash(self) -> bool:
+        """Whether the checks after a crash are still due. Only MariaDB has such checks."""
         return False
 
     async def stop(self) -> None:
@@ -362,6 +363,7 @@ class BinlogEngine(ReleasedNames, ABC):
                 f"a replica that acknowledges must follow the primary, not {upstream}",
                 hint=f"Follow {primary} directly.",
             )
+        # These two calls only reject a name that is not a data node's.
         self._settings.peer(primary)
         self._settings.peer(upstream or primary)
         self._seals.follow(epoch)
@@ -567,6 +569,7 @@ class BinlogEngine(ReleasedNames, ABC):
             self._seals.bind(mark.incarnation, current_position=current_position)
 
     def _sequence_of_copy(self, position: str) -> int:
+        """Return the sequence for a new clone's GTID position. MySQL overrides this."""
         return sequence_of(position)
 
     def _observation(self, status: Status) -> Observation:

@@ -24,6 +24,7 @@ def held_table(connection: Connection, quoted_name: str) -> Iterator[bool]:
     It uses the connection's transaction if there is one. The errors are those of the driver.
     """
     rows(connection, "DO 0")  # The reply tells the driver whether a transaction is open.
+    # PyMySQL keeps the status flags in an attribute that its type stubs omit.
     is_nested = vars(connection)["server_status"] & SERVER_STATUS.SERVER_STATUS_IN_TRANS
     if not is_nested:
         rows(connection, "START TRANSACTION READ ONLY")

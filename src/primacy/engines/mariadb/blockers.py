@@ -64,8 +64,8 @@ def end_blocking_clients(connection: Connection) -> list[str]:
 def end_position_deadlock(connection: Connection) -> bool:
     """Stop MariaDB's applier if it is blocking itself, and return whether it was.
 
-    A dump's statement can ask for the lock on `gtid_slave_pos` before an earlier transaction has
-    recorded its position there. Each then waits for the other. See `position_table.py`.
+    A loaded dump replaces `gtid_slave_pos`. Its statement can ask for the lock on that table before
+    an earlier transaction has recorded its position there. Each then waits for the other.
     """
     found = rows(connection, _POSITION_DEADLOCK)
     for each in found:

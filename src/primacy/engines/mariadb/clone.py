@@ -157,7 +157,9 @@ class CloneServer:
             f"--target-dir={self._settings.layout.temporary}",
             *throttle,
         ]
-        with suppress(PrimacyError):  # It goes on if it takes long, and the copy is checked below.
+        # Without a checkpoint, the backup could omit an imported tablespace. A timeout does not
+        # stop the checkpoint, and `deleted` checks the copy in any case.
+        with suppress(PrimacyError):
             await run_as_maintenance(self._settings, make_checkpoint)
         deleted, reported_ends = DeletedFiles(), list[tuple[str, str, str]]()
 
@@ -187,6 +189,7 @@ class CloneServer:
         except PrimacyError as error:
             await end_stream(writer, error_message=error_message or error.what)
             raise
+        # An empty piece ends the data.
         await wire.send_piece(writer, b"")
         await wire.send(writer, trailer)
 
@@ -228,7 +231,10 @@ class CloneServer:
             await send_piece(writer, piece, ends_of(self._settings))
 
     async def _check_history(self) -> None:
-        """Refuse to copy an errant replica: the copy would have its writes, but no log of them."""
+        """Refuse to copy a replica that someone has written to directly.
+
+        The copy would have those *errant* writes, but no log of them.
+        """
         status = await self._server.status_for_clone()
         if status.errant:
             raise Conflict(

@@ -4,6 +4,9 @@
 filter advances it without the data. Such a node must never be promoted, and is copied anew. A
 primary without synchronous replicas has the only complete copy, so it goes on beyond its former
 position instead.
+
+`notes` is the node's durable state. Its `led_epoch` is nonzero on a primary, and `is_torn` marks
+data that only a new copy can repair. *Errant* transactions are those written directly on a replica.
 """
 
 from collections.abc import Awaitable, Callable
@@ -32,6 +35,7 @@ class Continuity:
         self._source = source
         self._notices = notices
         self._kill = kill
+        # The last reading that was believed.
         self._furthest: Status | None = None
         self._run: tuple[object, ...] = ()
         """Identifies the data, the server's start and its role. Only one run is compared."""
@@ -80,6 +84,7 @@ class Continuity:
         return False
 
     def _filters(self, status: Status) -> str:
+        """Name the filters of the cluster's running applier, except those that primacy sets."""
         upstream = status.upstream
         if upstream is None or upstream.is_sql_stopped or not is_own_account(upstream.user):
             return ""

@@ -36,12 +36,19 @@ _AT_START = re.compile(
 """Recovery has failed, because it cannot read the binary log or InnoDB's own files."""
 _TABLESPACE = re.compile(r"'\./([^']+\.ibd)'")
 _BAD_PAGE = re.compile(r"Fail: page:* ?(\d+) invalid")
+# The offset of a tablespace's flags in its first page.
 _FLAGS_AT = 54
 _ENCRYPTED_IN_MYSQL = 1 << 13
 """MySQL's innochecksum cannot check a tablespace with this flag."""
 
 
 class InnoDbDamage(NodeDamage):
+    """Checks the local server's files.
+
+    The base class schedules `_check_data` and reports its result, which describes the damage or is
+    empty.
+    """
+
     def __init__(self, settings: MariaDbSettings, clock: Clock, events: Sink) -> None:
         super().__init__(settings.layout, self._check_data, clock, events)
         self._settings = settings
@@ -146,5 +153,6 @@ def _read_from(log: Path, offset: int) -> tuple[str, int]:
         start = offset if offset <= file.seek(0, os.SEEK_END) else 0
         file.seek(start)
         content = file.read(READ_BYTES_MAX)
+    # A line that fills the whole read is taken as it is, so that reading goes on.
     whole = content.rfind(b"\n") + 1 or (len(content) if len(content) == READ_BYTES_MAX else 0)
     return content[:whole].decode(errors="replace"), start + whole

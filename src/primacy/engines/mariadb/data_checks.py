@@ -27,6 +27,7 @@ NAMES_SHOWN = 10
 SYSTEM_SCHEMAS = ("mysql", "sys", "information_schema", "performance_schema")
 _ABSOLUTE_FILE = re.compile(rb"/[\w ./@#+=,-]{1,512}?\.ibd")
 _FRM_MAGIC = b"\xfe\x01"
+# Numbers of storage engines in a `.frm` file. Higher ones than the last belong to plugins.
 _FRM_INNODB = 12
 _FRM_PARTITIONED = 20
 _FRM_LAST_BUILT_IN = 42
@@ -94,8 +95,11 @@ def obstacles(data: Path, variables: Mapping[str, str]) -> list[Obstacle]:
 
 
 def outside_mysql(data: Path) -> list[Obstacle]:
-    """MySQL names the files of such tables only in its dictionary, which this searches as text.
-    The dictionary can still contain the names of dropped tables, whose files are gone."""
+    """Find MySQL's tables outside the data directory.
+
+    Only its dictionary names their files, so that is searched as text. It can still contain the
+    names of dropped tables, whose files are gone.
+    """
     if not (data / "mysql.ibd").is_file() or not (data / "mysql.ibd").stat().st_size:
         return []
     with (
@@ -154,10 +158,13 @@ def _engine_in(definition: Path) -> int:
         header = file.read(64)
     if len(header) < 64 or not header.startswith(_FRM_MAGIC):
         return _FRM_INNODB
+    # Byte 3 is the table's engine, and byte 61 that of its partitions.
     return header[61] if header[3] == _FRM_PARTITIONED else header[3]
 
 
 def _named_by(path: Path) -> Table:
+    """Return the table to which a file belongs. In its name, `@002d` stands for `-`, and so on."""
+
     def decoded(name: str) -> str:
         return re.sub(r"@([0-9a-f]{4})", lambda found: chr(int(found[1], 16)), name)
 

@@ -50,7 +50,7 @@ INSTALL_S = 300.0
 OUTPUT_CHARS_MAX = 2000
 FORMAT_VARIABLES = ("lower_case_table_names", "innodb_page_size", "innodb_data_file_path")
 _CHOOSE_ENGINE = {"default_storage_engine", "default_tmp_storage_engine", "enforce_storage_engine"}
-"""They can name a plugin, which the bare server does not load."""
+"""These are not passed to the installer, because they can name a plugin that it does not load."""
 
 
 class ServerMark(Mark, frozen=True, kw_only=True):
@@ -174,6 +174,7 @@ class Directory(DataDirectory[ServerMark]):
         self.adopt(mark)
 
     def hand_over(self, incoming: Path) -> None:
+        """Make the server's user the owner of everything in `incoming`."""
         if self.unix_user is None:
             return
         account = pwd.getpwnam(self.unix_user)

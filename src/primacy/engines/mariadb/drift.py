@@ -16,6 +16,7 @@ from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.settings import SERVER_IDS_PER_NODE, MariaDbSettings
 from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SERVER_ID_BASE
 
+# SELECT shows a switch as a number.
 _AS_SELECTED = {"ON": "1", "OFF": "0"}
 
 
@@ -45,13 +46,16 @@ _DEFAULTS = {
 
 
 def started_options(settings: MariaDbSettings) -> dict[str, str]:
+    """Return the `name = value` lines of the option file that the server was started with."""
     text = settings.layout.config_file.read_text(encoding="utf-8")
     return dict(re.findall(r"^(\w+) += (\S*)", text, re.MULTILINE))
 
 
 def required_variables(connection: Connection, settings: MariaDbSettings) -> dict[str, str]:
-    """Return the watched values with which the server was started. The agent's own settings can
-    be newer, during a rolling restart."""
+    """Return the watched values with which the server was started.
+
+    They come from its option file, since `settings` can be newer during a rolling restart.
+    """
     options = started_options(settings)
     defaults = {"require_secure_transport": "OFF", **_DEFAULTS[settings.dialect.engine]}
     required = {name: value for name, value in defaults.items() if name not in options}
@@ -96,7 +100,8 @@ def repair_drift(
     reports = []
     for name, wanted in required.items():
         current = "" if actual[name] is None else str(actual[name])
-        is_exempt = name == "sql_select_limit" and current != "0"  # At 0, no replica can connect.
+        # Any `sql_select_limit` is allowed except 0, at which no replica can connect.
+        is_exempt = name == "sql_select_limit" and current != "0"
         if is_exempt or current in (wanted, _AS_SELECTED.get(wanted)):
             continue
         if name == "sync_relay_log" and not (actual[ack_switch] and receives_directly()):

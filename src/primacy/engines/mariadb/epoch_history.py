@@ -5,7 +5,8 @@ rows tell to which epoch any sequence belongs.
 
 Positions depend on `primacy.epochs`, which an administrator can lock, drop or overwrite with a
 dump. So the rows are also kept in a file, and the table can only add the row of an epoch for which
-this node has sealed. Only a new copy of the data is believed as a whole.
+this node has *sealed*, that is, whose election it has joined by refusing all earlier epochs. Only a
+new copy of the data is believed as a whole.
 """
 
 from collections.abc import Callable
@@ -19,7 +20,10 @@ from primacy.engines.node_state import NodeState, NodeStateFile, replace_durably
 
 
 class EpochHistory:
-    """Use it from one event loop."""
+    """The epoch rows of one node. Use it from one event loop.
+
+    `notes` is the node's durable state, whose `row` is the newest epoch row that was seen.
+    """
 
     def __init__(self, folder: Path, notes: NodeStateFile, is_new_copy: Callable[[], bool]) -> None:
         self._path = folder / "epochs.json"

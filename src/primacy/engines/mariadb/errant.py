@@ -7,7 +7,7 @@ Writes with `sql_log_bin = 0` or in another GTID domain are not detected.
 
 `gtid_strict_mode` stops the applier at the primary's next transaction (error 1950), but the
 receiver keeps acknowledging. The relay log can then hold the only other copy of a commit, so it is
-kept for as long as the durability record names the node.
+kept for as long as the node is in the sync set.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,10 @@ from primacy.model import NodeId
 
 @dataclass(frozen=True, slots=True)
 class Author:
-    """A node and the number that identifies it in server IDs."""
+    """A node and the number that identifies it in server IDs.
+
+    Each node has a range of `SERVER_IDS_PER_NODE` server IDs, and its number is that of the range.
+    """
 
     node: NodeId
     number: int

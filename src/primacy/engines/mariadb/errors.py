@@ -90,14 +90,20 @@ def code_of(error: pymysql.MySQLError) -> int:
 
 
 def is_about_an_object(error: pymysql.MySQLError) -> bool:
-    """Return whether a working server refused a statement because of the table that it names."""
+    """Return whether a working server refused a statement because of the table that it names.
+
+    The codes from 2000 to 2999 are the client's own, for a failed connection.
+    """
     code = code_of(error)
     is_lost = code in _LOST | _NOT_NOW or 2000 <= code < 3000
     return code in LOCKED or not (is_lost or code in _STORAGE | _NEEDS_OPERATOR)
 
 
 def is_about_the_account(error: PrimacyError) -> bool:
-    """Return whether the server refused a login or a privilege."""
+    """Return whether the server refused a login or a privilege.
+
+    1130 is a host that may not connect, and 3118 is MySQL's code for a locked account.
+    """
     return server_code(error) in _NEEDS_OPERATOR | {ACCOUNT_LOCKED, 1130, 3118}
 
 

@@ -38,6 +38,7 @@ LOADED_AFTER_S = 5.0
 A dump's rows are applied by then. Until they are, a parallel applier may have to roll them back.
 """
 
+# Each event's character set and collations, with the present default of its database.
 _CONTEXTS = (
     "SELECT EVENT_SCHEMA AS db, EVENT_NAME AS name, CHARACTER_SET_CLIENT AS client,"
     " COLLATION_CONNECTION AS connection, DATABASE_COLLATION AS own,"
@@ -68,8 +69,11 @@ class Scheduler:
 
     async def _restore_states(self) -> None:
         current, record = await self._run(read_events)
+        # A replicated event is SLAVESIDE_DISABLED, or on MySQL REPLICA_SIDE_DISABLED. `record` has
+        # the states that the previous primary stored.
         events = [each for each in current.events if each.status.endswith("SIDE_DISABLED")]
-        if not events or read_identity(self._settings.layout.data):  # They run at their own site.
+        # Only a linked site has an identity. Its replicated events run at the site that made them.
+        if not events or read_identity(self._settings.layout.data):
             return
         states = await previous_states(self._settings, events, record)
         # A primary of version 0.1 keeps no record, and that version enabled every event. Without

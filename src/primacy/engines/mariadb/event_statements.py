@@ -17,6 +17,7 @@ EventName = tuple[str, str]
 
 HEAD_BYTES_MAX = 1 << 16
 _END = b"/*!*/;"
+# Matches the tokens, joined by spaces, up to EVENT: `CREATE DEFINER = ? @ ? EVENT `, for example.
 _HEAD = re.compile(
     r"(CREATE|ALTER) (OR REPLACE )?(DEFINER = \S+ (@ \S+ (\. \S+ )*|\( \) )?)?EVENT "
 )
@@ -54,6 +55,7 @@ class EventStatements:
             return
         at = len(head[0].split())
         is_conditional = words[at] == "IF"
+        # Skip the three words of IF NOT EXISTS.
         name, at = self._name(tokens, at + 3 if is_conditional else at)
         if is_conditional and name in self.enabled:
             return

@@ -71,7 +71,7 @@ def read_events(connection: Connection) -> tuple[EventRecord, EventRecord | None
 def record_events(connection: Connection, *, may_create: bool) -> bool:
     """Renew the record if it is out of date, and return whether there is one.
 
-    A database without events gets no table.
+    The first record is written only if there are events and `may_create` is set.
     """
     current, record = read_events(connection)
     if record is None:

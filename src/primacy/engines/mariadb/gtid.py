@@ -1,6 +1,6 @@
 """Parses MariaDB's GTID positions: `0-1-42` is domain, server ID and sequence.
 
-Only domain 0 is compared; other domains are carried along.
+The cluster writes in domain 0, so only that is compared. Other domains are carried along.
 """
 
 from primacy.errors import Corrupt, Rejected
@@ -8,7 +8,7 @@ from primacy.replication.gtid import DomainPosition, parse_mariadb
 
 DOMAIN = 0
 NEVER = 1 << 62
-"""A sequence that only marks domain 0 as unwanted; see `sites/identity.py`."""
+"""A sequence that is never reached. A linked site asks for domain 0 from here, to receive none."""
 ANY_SERVER = 1
 """A start position is located by its sequence alone, so any server ID will do."""
 

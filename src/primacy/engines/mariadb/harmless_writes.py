@@ -4,6 +4,9 @@ The server logs them even on a read-only replica. They take a sequence number th
 uses for something else, which stops the applier. If the replica wrote nothing else, its binary
 log is restarted at the last replicated transaction. The receiver keeps running and acknowledging
 throughout, so clients notice nothing. In any other case the node is reported as errant.
+
+`status.errant` lists the transactions that a replica has written itself. A logged change `is_idle`
+if it is such a statement.
 """
 
 import asyncio
@@ -105,7 +108,11 @@ class HarmlessWrites:
         )
 
     def _restart_log(self, connection: Connection, examined: Status) -> int:
-        """Return where the new log begins, or 0 if more was written meanwhile."""
+        """Replace the binary log with an empty one that begins after the last replicated GTID.
+
+        Return that sequence, or 0 if more has been written since `examined`. The backup stage keeps
+        commits out meanwhile.
+        """
         rows(connection, "STOP SLAVE SQL_THREAD")
         rows(connection, "BACKUP STAGE START")
         rows(connection, "BACKUP STAGE BLOCK_COMMIT")

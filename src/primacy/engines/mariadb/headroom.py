@@ -21,12 +21,15 @@ class Headroom:
         """The operator's limit while clients are refused because of it, and otherwise 0."""
 
     def keep(self, connection: Connection) -> None:
+        """Adjust `max_connections` to the number of open connections."""
         limit = integer(connection, "SELECT @@global.max_connections")
         counter = rows(connection, "SHOW GLOBAL STATUS LIKE 'Threads_connected'")
         open_count = int(str(counter[0]["Value"]))
+        # A limit that was not set here comes from the configuration or from an operator.
         if limit != self._set:
             self._wanted = limit
         settings = self._settings
+        # Never exceed the configured limit by more than the connections that primacy needs.
         ceiling = max(self._wanted, connections_max(settings)) + reserved_connections(settings)
         self._set = max(self._wanted, min(open_count, ceiling))
         self.exhausted_limit = self._wanted if open_count >= self._wanted else 0

@@ -31,7 +31,7 @@ RESTORED_AFTER_S = 2.0
 """How long damage must stay the same before it is repaired. A dump that is being loaded drops,
 creates and fills each table, and would fail on a table or row that appeared in between."""
 INSPECTED_EVERY = 5
-"""Some damage, such as a trigger, does not make a heartbeat fail."""
+"""Every fifth heartbeat inspects anyway, since damage such as a trigger does not make one fail."""
 
 _LEAVE_ALONE = (
     "Nothing is lost. To avoid this, leave the database primacy out of scripts and dumps."
@@ -95,7 +95,8 @@ class Heartbeat:
 
     def _update(self, connection: Connection, history: tuple[EpochRow, ...]) -> bool:
         """Write the heartbeat. Return whether the tables had the expected rows."""
-        is_site = begin_own_writes(connection)  # As rows, so that a diverged one is recognised.
+        # This selects the row format, in which a diverged heartbeat can be recognised in the log.
+        is_site = begin_own_writes(connection)
         if history and read_epochs(connection) != history:
             return False
         if is_site:

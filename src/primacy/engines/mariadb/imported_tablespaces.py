@@ -14,11 +14,16 @@ from primacy.engines.mariadb.errors import code_of
 from primacy.errors import Unavailable
 
 _UNKNOWN_VARIABLE = 1193
+# Matches `DDL tracking : delete 12 "./shop/t.ibd"`, for example. The groups are the action, the
+# tablespace's ID and the file, which for a rename is the new one.
 _TRACKED = re.compile(r'DDL tracking : (create|rename|delete) (\d+) (?:"[^"]*",)?"([^"]*)"')
 
 
 def make_checkpoint(connection: Connection) -> None:
-    """Call it before a backup. An older server cannot, and makes one when it sees fit."""
+    """Have InnoDB make a checkpoint, so that a backup begins after any earlier DISCARD.
+
+    An older server lacks the variable, and makes one when it sees fit.
+    """
     try:
         rows(connection, "SET GLOBAL innodb_log_checkpoint_now = ON")
     except pymysql.MySQLError as error:
@@ -27,7 +32,7 @@ def make_checkpoint(connection: Connection) -> None:
 
 
 class DeletedFiles:
-    """Follows the messages of a backup."""
+    """Finds out from the messages of `mariadb-backup` which files it has deleted."""
 
     def __init__(self) -> None:
         self._spaces: dict[str, str] = {}
@@ -38,6 +43,7 @@ class DeletedFiles:
             if verb != "delete":
                 self._spaces[name] = space
                 self._deleted.discard(name)
+            # A deletion does not count if another tablespace has taken the name.
             elif self._spaces.pop(name, space) == space:
                 self._deleted.add(name)
 

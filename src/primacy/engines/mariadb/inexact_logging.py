@@ -19,7 +19,8 @@ from primacy.sqlwire.volatile_defaults import TableName
 
 _DECODED = """CONVERT(CONVERT(BINARY
   SUBSTRING_INDEX(SUBSTRING_INDEX(NAME, '#', 1), '/', {}) USING filename) USING utf8mb4)"""
-"""A partition's name follows a `#`, and the name of an unfinished table begins with one."""
+"""Decodes the database (1) or the table (-1) from InnoDB's `db/table#P#partition`."""
+# The name of an unfinished table begins with `#`.
 _TABLES = f"""
 SELECT DISTINCT {_DECODED.format(1)} AS db, {_DECODED.format(-1)} AS tbl
 FROM information_schema.INNODB_SYS_TABLES WHERE NAME NOT LIKE '%/#%' AND {{}} ORDER BY 1, 2"""
@@ -38,7 +39,10 @@ def of_versioning(connection: Connection) -> list[Finding]:
 
 
 def _of_cascades(connection: Connection) -> list[Finding]:
-    """A cascade is not logged. Each replica repeats it, with a time that lacks the fraction."""
+    """Warn of versioned tables with cascading foreign keys.
+
+    A cascade is not logged. Each replica repeats it, with a time that lacks the fraction.
+    """
     if not (names := _first_names(tables_where(connection, _WITH_CASCADE))):
         return []
     message = (

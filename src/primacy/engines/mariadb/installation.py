@@ -20,7 +20,10 @@ Version = tuple[int, int, int]
 
 FIRST_SAFE: Mapping[tuple[int, int], int] = {(10, 11): 9, (11, 4): 3}
 """By long-term series, the first release in which `--init-rpl-role=SLAVE` truncates the log."""
+# From this version on, every release does that.
 ALL_SAFE_FROM = (11, 6, 1)
+# Matches either an error without its prefixes, as in `[ERROR] mariadbd: unknown variable 'x=1'`, or
+# the warning about a value that was not recognised.
 _OPTION_ERROR = re.compile(
     r"\[ERROR\] (?!.*Aborting)(?:\[\S+\] )*(?:Buffered error: )?(?:\S+: )?(.*)"
     r"|(option '.*(?:wasn't|not) recognized)"
@@ -58,7 +61,10 @@ def version_problem(version: Version | None) -> str:
 def rejected_options(
     program: str, variables: Mapping[str, str], check_arguments: Sequence[str], owner: Owner = None
 ) -> list[str]:
-    """Return the server's complaints about the names and values of `variables`."""
+    """Return the server's complaints about the names and values of `variables`.
+
+    `check_arguments` make the program read its options and exit.
+    """
     if not variables:
         return []
     with tempfile.TemporaryDirectory(prefix="primacy-options-") as folder:

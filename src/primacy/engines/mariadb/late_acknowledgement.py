@@ -15,6 +15,7 @@ from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.dialect import Dialect
 from primacy.engines.mariadb.observe import Status, available_epochs, semi_sync_counters
 
+# A flag of COM_BINLOG_DUMP: do not wait for further events.
 _STOP_AT_END = 1
 
 
@@ -26,12 +27,15 @@ def acknowledge_received(
     A file and offset mean something only in the log of the server that sent them. That is the
     server on this connection if it is still in the epoch of the last received transaction.
     """
+    # `stopped` is the replica's status while its receiver is stopped. `read_to` is `file:offset`.
     file, _, offset = stopped.upstream.read_to.rpartition(":") if stopped.upstream else ("", "", "")
     if not file or not int(semi_sync_counters(primary).get("source_wait_sessions", 0)):
         return
+    # Make sure that the server is still in that epoch.
     newest_epoch = max((row.epoch for row in available_epochs(primary)), default=None)
     if newest_epoch != stopped.position_of(stopped.received_sequence).epoch:
         return
+    # Introduce the connection as a semi-synchronous replica that understands GTIDs.
     rows(
         primary,
         f"SET @rpl_semi_sync_{dialect.replica} = 1, @{dialect.source}_binlog_checksum = 'NONE',"

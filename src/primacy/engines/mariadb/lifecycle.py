@@ -7,6 +7,9 @@ came from a primary. The code calls that truncation a *cut*.
 
 `recovery/__init__.py` lists what is corrected before a launch. Three failures lead to a second
 attempt: a refused truncation, prepared transactions in a new copy, and missing grant tables.
+
+`notes` is the node's durable state. Its `led_epoch` is nonzero if the node was a primary and has
+not followed another one since. Only a linked site has an identity for `read_identity` to return.
 """
 
 import asyncio
@@ -60,6 +63,7 @@ from primacy.telemetry import Event
 _NO_NETWORK = "--skip-networking"
 _REFUSES_CUT = "Cannot truncate the binary log"
 _LACKS_GRANT_TABLES = re.compile(r"privilege (system|tables)|Table 'mysql\.\w+' doesn't exist")
+# Errors at a start that come from the host or the settings, so that a new copy would not help.
 _NOT_IN_THE_DATA = re.compile(
     r"Address already in use|Bind on|Cannot assign requested address|unknown (variable|option)"
     r"|Error while setting value|Cannot allocate memory|Too many open files|is not installed"
@@ -196,8 +200,11 @@ class Lifecycle:
         self._server.forget_connections()
 
     async def _launch_or_fall_back(self, *, as_primary: bool) -> None:
-        """If new variables keep the server from starting, use the last ones that worked. The node
-        then stays healthy, so its data is not replaced and the old file can be applied again."""
+        """Launch the server. If new variables keep it from starting, use the last that worked.
+
+        The node then stays healthy, so its data is not replaced, and the previous configuration can
+        be applied again.
+        """
         settings = replace(self._settings, server_id=await self._number.get())
         wanted = Tuning(settings.buffer_pool_bytes, dict(settings.further))
         working = self._working_tuning()
@@ -258,6 +265,7 @@ class Lifecycle:
             await to_its_end(close_entries, settings.layout.data, creations)
         # No replica may read what recovery logs before it is corrected.
         self._is_private = await asyncio.to_thread(has_open_entries, settings.layout.data)
+        # A server that starts without `mysql.gtid_slave_pos` cannot replicate until it restarts.
         self._is_private |= await asyncio.to_thread(is_missing, settings)
         argv = [
             settings.installed.server,
@@ -290,6 +298,7 @@ class Lifecycle:
         return self._directory.is_clone_pending or (site is not None and site.copied_at is not None)
 
     async def _roll_back_orphans(self, argv: list[str]) -> None:
+        """Run the server once to roll back the prepared transactions that a backup has caught."""
         try:
             await self._process.start([*argv, *ROLLBACK_OPTIONS])
             with suppress(Rejected, Conflict):  # The next start shows whether it has worked.
@@ -342,7 +351,7 @@ class Lifecycle:
         self._server.forget_connections()
 
     async def _may_shut_down(self, status: Status) -> bool:
-        """A clean shutdown would commit transactions that no replica acknowledged."""
+        """Whether no commit is waiting. A clean shutdown would complete it without any replica."""
         return not (status.sends_semi_sync and status.waiting_commits)
 
     async def kill(self) -> None:

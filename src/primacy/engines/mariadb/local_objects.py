@@ -57,6 +57,7 @@ _SET_BY_AGENT = re.compile(
     | (rpl_semi_sync|gtid|slave|replica|replicate|clone)_\w+""",
     re.VERBOSE,
 )
+# A switch can be written in several ways.
 _SPELLINGS = {"1": "on", "true": "on", "0": "off", "false": "off"}
 
 

@@ -24,15 +24,21 @@ from primacy.replication.records import NODES_PREFIX, NodeStatus, decoded
 from primacy.runtime.timeofday import TimeOfDay
 
 EVERY_S = 15.0
+# A node that has published no status for this long no longer needs the log.
 SILENT_AFTER_S = 600.0
 FREE_SHARE_MIN = 0.1
+# A file that is dated this far in the future was written under a wrong clock.
 AHEAD_MAX_S = 3600.0
 
 
 async def retain_log(
     settings: MariaDbSettings, store: Store, clock: Clock, log_end: Callable[[], int]
 ) -> None:
-    """Run until cancelled. A node is behind if it lacks what this one had a round earlier."""
+    """Hold or release the log every `EVERY_S`, until cancelled.
+
+    `log_end` returns this node's last sequence. Another node is behind if it lacks what this one
+    had a round earlier.
+    """
     earlier_end = 0
     time = TimeOfDay(clock.wall_s, clock.now_s)
     while True:
@@ -73,7 +79,8 @@ def is_log_needed(
 async def hold_log(settings: MariaDbSettings, *, is_held: bool) -> None:
     """Turn the server's expiry of logs off, or back on unless backups hold the log too.
 
-    The marker file tells the next start and the archiver, which also purges logs.
+    The file `copy_hold` records this for the next start and for the archiver, which also purges
+    logs. The archiver's own file is `log_hold`.
     """
     layout = settings.layout
     if is_held:

@@ -18,6 +18,10 @@ class Notices(RecentFindings):
         self.events = events
 
     def add_event(self, name: str, text: str, *, remedy: str, check: str = "database") -> None:
+        """Show a warning, and emit the event `name` unless the same warning is already shown.
+
+        `check` is the doctor's check under which it is listed.
+        """
         finding = Finding(check, "warning", text[:TEXT_CHARS_MAX], remedy)
         if self.show(finding):
             self.events(Event(name, {"node": self._node, "reason": finding.message}))

@@ -103,9 +103,12 @@ class Upstream:
     relay_offset: int = 0
     """The place in the relay log after the last applied transaction."""
     partial_xa: PartialXa | None = None
-    """Set if MySQL's applier has an error that attaching the replica again cures."""
+    """Set if MySQL's applier has failed at a partly received XA transaction."""
     is_stopped_by_dump: bool = False
-    """The same for MariaDB, whose `sql_error_code` is then 0. See `position_table.py`."""
+    """A loaded dump has replaced MariaDB's `gtid_slave_pos`, and so stopped the applier.
+
+    Attaching the replica again cures that, so `sql_error_code` is reported as 0.
+    """
 
     @property
     def address(self) -> Address:
@@ -144,6 +147,7 @@ class Status:
     """gtid_binlog_pos"""
     replicated_text: str
     """gtid_slave_pos"""
+    # This node, with the number by which its own transactions are recognised.
     author: Author
     written: tuple[Gtid, ...]
     """gtid_binlog_state: the last logged transaction of each server ID."""
@@ -159,6 +163,7 @@ class Status:
     unknown_replicas: frozenset[str]
     """Accounts that read the log and belong to no node."""
     excluded: frozenset[NodeId]
+    """The nodes whose replication accounts are locked here."""
     sends_semi_sync: bool
     acknowledging_count: int
     waiting_commits: int
@@ -197,7 +202,10 @@ class Status:
 
     @property
     def may_end_falsely(self) -> bool:
-        """Whether a stopped applier has not recorded the log's end. See `log_correction.py`."""
+        """Whether the log goes beyond what the stopped applier has recorded as applied.
+
+        Its last entries may then be false ones that a crash or a rollback has left.
+        """
         is_stopped = bool(self.errant) if self.upstream is None else self.upstream.is_sql_stopped
         return is_stopped and self.log_end > sequence_of(self.replicated_text)
 
@@ -541,7 +549,11 @@ def _mismatch(status: Status, upstream: Upstream, known: Known) -> str:
 
 
 def _is_errant(status: Status, known: Known) -> bool:
-    """A primary is never errant. Its epoch row reaches its log just before its tables."""
+    """Whether a replica has writes of its own.
+
+    A primary never counts, although it can appear so while its epoch row is in its log but not yet
+    in its table.
+    """
     return bool(status.errant) and not known.notes.led_epoch
 
 

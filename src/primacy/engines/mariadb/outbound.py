@@ -22,6 +22,7 @@ from primacy.engines.seed import Outbound, Report
 from primacy.errors import PrimacyError, Rejected
 from primacy.runtime.files import sync_tree
 
+# The lines of a `master.info` file, counted from 0.
 _HOST_LINE = 3
 _PORT_LINE = 6
 
@@ -57,7 +58,11 @@ def isolate(restorer: MariaDbRestorer, data: Path, report: Report) -> None:
 
 
 def _list_events(sql: Connection, outbound: Outbound) -> None:
-    """A replica does not know which events its primary ran, unless a cluster has recorded that."""
+    """Add each event to `active` or `dropped`.
+
+    The data of a replica does not show which events its primary ran, unless a cluster has recorded
+    that.
+    """
     has_record = read_events(sql)[1] is not None
     for each in _runnable_events(sql):
         if each.status == "ENABLED" or has_record:
@@ -67,7 +72,7 @@ def _list_events(sql: Connection, outbound: Outbound) -> None:
 
 
 def _runnable_events(sql: Connection) -> list[ScheduledEvent]:
-    """A first primary may also enable the events that are only disabled for being replicated."""
+    """Return the enabled events, and those that are disabled only because they were replicated."""
     return [each for each in read_events(sql)[0].events if each.status != "DISABLED"]
 
 
@@ -76,7 +81,7 @@ def _name(event: ScheduledEvent) -> str:
 
 
 def _sources_in_files(data: Path) -> list[str]:
-    """MariaDB has one file for each channel."""
+    """Return the source of each of MariaDB's channels, each of which has a file."""
     files = (path.read_text(errors="replace").split("\n") for path in data.glob("master*.info"))
     complete = (lines for lines in files if len(lines) > _PORT_LINE and lines[_HOST_LINE])
     return [f"{lines[_HOST_LINE]}:{lines[_PORT_LINE]}" for lines in complete]

@@ -2,6 +2,9 @@
 
 The applier runs in the server's IDEMPOTENT mode until it has left that primary's epoch. In that
 mode a change to a missing row is skipped, and an inserted row replaces one with the same key.
+
+The planner asks for this once the node that wrote the transactions is known to be wrong. The epoch
+is kept in the node's durable state, `seals.notes`.
 """
 
 from primacy.engines.mariadb.observe import Status
@@ -22,10 +25,14 @@ class Overruling:
         self._server = server
         self._receiver = receiver
         self._seals = seals
+        # The server's count of starts and the applied sequence at the last `begin`.
         self._tried_at: tuple[int, int] | None = None
 
     async def begin(self, epoch: Epoch) -> None:
-        """Raises `Conflict` if this has not helped with the same transaction before."""
+        """Relax the applier until it has left `epoch`, and let it go on.
+
+        Raises `Conflict` if an earlier call has not got it past the same transaction.
+        """
         self._seals.overrule(epoch)
         status = await self._server.status()
         before, self._tried_at = self._tried_at, (self._seals.notes.starts, status.applied_sequence)
@@ -40,6 +47,7 @@ class Overruling:
             )
 
     async def end_if_due(self, status: Status) -> None:
+        """Make the applier strict again once it has reached a later epoch."""
         epoch = self._seals.notes.overruled_epoch
         if epoch and status.position_of(status.applied_sequence).epoch > epoch:
             await self._server.execute(f"SET GLOBAL {self._variable} = STRICT")

@@ -19,7 +19,10 @@ def native_hash(password: str) -> str:
 
 @cache
 def caching_sha2_hash(password: str) -> str:
-    """Return the hash of `caching_sha2_password`. The password is random, so it gives the salt."""
+    """Return the hash of `caching_sha2_password`.
+
+    The salt is derived from the password, which is random, so that all nodes get the same hash.
+    """
     salt = hashlib.sha256(b"salt:" + password.encode()).hexdigest()[:20]
     return f"$A${_ROUNDS // 1000:03}${salt}{sha256_crypt(password.encode(), salt.encode())}"
 
@@ -34,6 +37,7 @@ def sha256_crypt(key: bytes, salt: bytes) -> str:
     for turn in range(_ROUNDS):
         middle = (salt if turn % 3 else b"") + (key if turn % 7 else b"")
         digest = _sha256(key + middle + digest if turn % 2 else digest + middle + key)
+    # The digest is written in Base64, in groups of three bytes in the algorithm's own order.
     groups = [([digest[(21 * at + 10 * each) % 30] for each in range(3)], 4) for at in range(10)]
     return "".join(
         _DIGITS[int.from_bytes(group) >> 6 * place & 63]

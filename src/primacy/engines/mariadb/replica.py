@@ -15,6 +15,10 @@ stopped. `settle` therefore comes before any of these:
    applier work on a copy of the log.
 
 A thread that finds the disk full sleeps for a minute, even if space is freed sooner.
+
+To *seal* is to stop receiving and to report the final position for an election. A replica's own
+writes are *errant*. A `creation` is a `CREATE TABLE ... SELECT`, whose table a rollback does not
+remove.
 """
 
 import asyncio
@@ -226,7 +230,10 @@ class Receiver:
         return (await self._backlog.read(await self._server.status(), count_max=1)).first
 
     async def _due_backlog(self, status: Status) -> Backlog:
-        """A delayed replica applies nothing early, but may have begun its next transaction."""
+        """Return what the relay log has that should be applied now.
+
+        A delayed replica applies nothing early, but may have begun its next transaction.
+        """
         if self._settings.delay_s:
             return replace(await self._backlog.read(status, count_max=1), last={})
         return await self._backlog.read(status)
@@ -281,7 +288,10 @@ class Receiver:
             await self.salvage()
 
     async def _has_stopped_at(self, transaction: Transaction) -> bool:
-        """A `DROP VIEW` that finds only some of its views drops those, and is logged as failed."""
+        """Whether the applier has failed at this transaction.
+
+        A `DROP VIEW` that finds only some of its views drops those, and is logged as failed.
+        """
         status = await self._server.status()
         is_logged_as_failed = (
             sequence_of(status.replicated_text) < status.log_end == transaction.gtid.sequence

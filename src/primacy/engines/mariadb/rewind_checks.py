@@ -3,6 +3,9 @@
 A rewind needs uncompressed row events with full images and InnoDB tables, and is limited in size.
 The changes that foreign keys make are not logged, so a table from which they cascade is not
 rewound. Only the tables that the transactions changed are compared afterwards.
+
+To *rewind* is to undo, row by row, the transactions that a node has and the cluster lacks. A
+`Change` summarises one of them, and the `Reading` is the parsed log that they come from.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,7 +27,7 @@ TABLE_BYTES_MAX = 256 << 20
 """
 
 _PROPERTY = "SELECT {} FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
-"""Only the engine can be read without calling the functions of a view that has taken the name."""
+"""Ask for ENGINE first. Other columns would call the functions of a view that has the name."""
 _COLUMNS = (
     "SELECT COUNT(*) FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
     " AND COALESCE(GENERATION_EXPRESSION, '') = ''"

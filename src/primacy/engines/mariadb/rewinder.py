@@ -47,6 +47,7 @@ class Rewind:
     shared_gtid: str
     """The last transaction that both histories have."""
     current_position: Position
+    # The tables that the diverged transactions have changed.
     tables: frozenset[str]
 
 
@@ -78,6 +79,7 @@ class Rewinder:
                 "its log has transactions of another gtid_domain_id, whose position would be lost",
                 hint="Clone the node.",
             )
+        # `parts_at` is the first sequence at which this log differs from the cluster's.
         reading = await read_from(self._settings, found.parts_at - 1)
         shared = [each for each in reading.changes if each.gtid.sequence == found.parts_at - 1]
         lost = [each for each in reading.changes if each.gtid.sequence >= found.parts_at]
@@ -118,6 +120,7 @@ class Rewinder:
             reset_to(connection, rewind.shared_gtid)
 
         await self._server.run(reset_position)
+        # This makes the agent forget the epoch rows beyond the new end of the log.
         await self._server.exact_status()
 
     async def compare(self, rewind: Rewind, primary: NodeId) -> None:

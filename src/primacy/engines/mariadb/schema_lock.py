@@ -17,6 +17,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import PrimacyError
 
 TABLE = "transaction_registry"
+# Matches `DROP DATABASE mysql` and `CREATE OR REPLACE DATABASE mysql`, with any words in between.
 _DROP = re.compile(
     r"\b(DROP|REPLACE)\s+(DATABASE|SCHEMA)\b.*(?<![\w$-])mysql(?![\w$-])", re.IGNORECASE | re.DOTALL
 )
@@ -58,6 +59,7 @@ class SchemaLock:
 
 def _protect(connection: Connection, *, is_primary: bool) -> list[str]:
     """Hold the lock on a primary. Return the users whose statement was cancelled."""
+    # A user variable records the lock, because both end with the connection.
     is_held = bool(value(connection, "SELECT @holds_schema_lock"))
     waiting = rows(connection, _WAITING) if is_held else []
     dropping = [each for each in waiting if _DROP.search(str(each["INFO"]))]

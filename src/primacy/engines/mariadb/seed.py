@@ -16,6 +16,7 @@ from primacy.engines.mariadb.data_checks import (
 )
 from primacy.errors import Rejected
 
+# A file by which each engine's data directory is recognised.
 _SYSTEM_TABLES = {"mariadb": "mysql/global_priv.frm", "mysql": "mysql.ibd"}
 _LOCKED_BY_SERVER = ("ibdata1", "aria_log_control")
 _HISTORY = ("*." + "[0-9]" * 6, "*.idx", "*.index", "*.state", "*.info", "*.pid", "*.cnf")
@@ -62,11 +63,13 @@ def dropped_settings(source: Path) -> list[str]:
             with suppress(ValueError):
                 settings += _persisted(json.loads(text))
         elif path.name != "auto.cnf":  # That one has only the server's identity.
+            # Take each line that begins with a letter, without its comment.
             settings += re.findall(r"^[ \t]*([A-Za-z][^\n#]*?)[ \t]*(?:#.*)?$", text, re.MULTILINE)
     return settings
 
 
 def _persisted(tree: object) -> Iterator[str]:
+    """Yield the variables from the nested JSON of MySQL's `mysqld-auto.cnf`."""
     for name, entry in tree.items() if isinstance(tree, dict) else ():
         if isinstance(entry, dict) and "Value" in entry:
             yield f"{name} = {entry['Value']!r}"

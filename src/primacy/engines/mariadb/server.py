@@ -164,8 +164,11 @@ class LocalServer:
         await self.run(query)
 
     def _read(self, connection: Connection, *, waits: bool = False) -> Status:
-        """A replica that does not acknowledge skips most syncs of its relay log. Its reported
-        position still decides when it joins the sync set, so that position is made durable here."""
+        """Read the status, and make the received position durable.
+
+        A replica that does not acknowledge skips most syncs of its relay log, but its reported
+        position decides when it joins the sync set.
+        """
         status = self._read_status(connection, waits=waits)
         if status.upstream and status.upstream.io_error_code in RELAY_LOG_FAILED:
             self.relay_logs.note_server_failure(status.received_sequence)
@@ -174,6 +177,7 @@ class LocalServer:
         return status
 
     def read_upstream(self, connection: Connection) -> Upstream | None:
+        """Return the state of replication. MySQL overrides this and `_read_status`."""
         return read_upstream(connection)
 
     def _read_status(self, connection: Connection, *, waits: bool) -> Status:
@@ -203,8 +207,9 @@ class LocalServer:
     async def start_receiver(self, statement: str) -> None:
         """Run a statement that starts the receiver, under the lock of `wait_for_receiver_start`.
 
-        Appliers keep the global variables with which they start. The log does not say if a client
-        turned strict mode off, and that mode only refuses what the primary has already accepted.
+        `innodb_strict_mode` is turned off first, since appliers keep the global variables with
+        which they start. It could only refuse what the primary has accepted, for example from a
+        client that had turned it off.
         """
         lenient = f"SET GLOBAL {STRICT_MODE} = OFF"
         await self.run(lambda connection: self._under_start_lock(connection, lenient, statement))

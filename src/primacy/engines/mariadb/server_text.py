@@ -3,6 +3,8 @@
 A server labels all text with the connection's character set, but copies binary literals and some
 latin1 text unchanged into process lists, errors and definitions. PyMySQL would raise
 `UnicodeDecodeError` in the middle of such a result, and has no option for it.
+
+This module therefore registers a codec that never fails, and makes it the connection's encoding.
 """
 
 import codecs
@@ -10,6 +12,7 @@ import re
 from typing import Any
 
 _ENCODING = "primacy_server_text"
+# A quoted name, which is skipped, or a string literal, whose content is the group.
 _QUOTED = re.compile(rb"`[^`]*+`|'((?:[^'\\]++|\\.|'')*+)'", re.DOTALL)
 _ESCAPE = re.compile(rb"\\(.)|'(')", re.DOTALL)
 _ESCAPED = {b"0": b"\0", b"n": b"\n", b"r": b"\r", b"Z": b"\x1a"}

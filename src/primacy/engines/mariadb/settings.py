@@ -229,7 +229,7 @@ class MariaDbSettings:
         return self.programs_in(bin_dir) if bin_dir else self.programs
 
     def programs_in(self, bin_dir: str) -> ChosenPrograms:
-        """Packages spread the programs over `bin`, `sbin` and `scripts`."""
+        """Find the programs in `bin_dir`, or in the `bin`, `sbin` and `scripts` beside it."""
         given = Path(bin_dir)
         places = [given, *(given.parent / name for name in ("bin", "sbin", "scripts"))]
         found = {

@@ -161,8 +161,11 @@ class Source:
         await self._set_waiting(acks)
 
     async def _set_waiting(self, acks: int) -> None:
-        """After a timeout that was set by hand, the switch is on and commits do not wait. Only
-        switching it off and on again makes them wait at once."""
+        """Turn semi-sync on if `acks` is not 0, and otherwise off.
+
+        After a timeout that was set by hand, the switch is on although commits do not wait. Only
+        switching it off and on again makes them wait at once.
+        """
         switch = self._settings.dialect.wait_switch
         if not acks or not (await self._server.status()).sends_semi_sync:
             self._unacknowledged.expect_any()
@@ -271,7 +274,7 @@ class Source:
         return second.applied_sequence
 
     async def _may_kill_blockers(self) -> bool:
-        """Killing sessions is useless while a commit is waiting, because it keeps its locks."""
+        """Whether killing sessions can help. A waiting commit would keep its locks anyway."""
         status = await self._server.health()
         return not status.waiting_commits
 
@@ -369,6 +372,7 @@ class Source:
         primacy's own accounts are disconnected but not locked. A client that has their passwords
         controls the cluster anyway.
         """
+        # An account is loud if disconnecting it has lowered the count.
         loud: set[str] = set()
         quiet: set[str] = set()
         for account in sorted(accounts):

@@ -4,6 +4,9 @@ In a network partition, a direct connection's send buffer is full after about tw
 acknowledgements. The receiver then waits for `net_write_timeout`, one minute, while it is still
 reported as running. A receiver that waits for its own disk is left alone, because it would not
 acknowledge the pending commit on a new connection.
+
+The *receiver* is a replica's IO thread. Its connection is *direct* if it does not pass through the
+node's acknowledgement relay.
 """
 
 import asyncio
@@ -42,6 +45,7 @@ class StalledReceiver:
         """Disconnect the receiver if it has stalled. The server then shows it as reconnecting."""
         upstream = status.upstream
         now_s = self._clock.now_s()
+        # MySQL says "source" where MariaDB says "master".
         state = upstream.io_state.replace("source", "master") if upstream else ""
         if upstream is None or state != HANDLING or not status.acknowledges:
             self._handling = ""

@@ -30,7 +30,7 @@ def missing_tables(connection: Connection, settings: MariaDbSettings) -> list[st
 
 
 def save_definitions(connection: Connection, settings: MariaDbSettings) -> None:
-    """Call it when no table is missing. Blocks."""
+    """Save the definitions to a file if they have changed. No table may be missing. Blocks."""
     found = {
         name: str(rows(connection, f"SHOW CREATE TABLE mysql.{name}")[0]["Create Table"])
         for name in _NAMES[settings.dialect.engine]
@@ -41,6 +41,7 @@ def save_definitions(connection: Connection, settings: MariaDbSettings) -> None:
 
 def recreating_statements(settings: MariaDbSettings) -> list[str]:
     """Return the statements that create whichever tables are missing, without logging them."""
+    # MariaDB's system tables use Aria, which `enforce_storage_engine` would replace.
     relaxed = ", enforce_storage_engine = NULL" if settings.dialect.engine == "mariadb" else ""
     return [
         f"SET SESSION sql_log_bin = 0{relaxed}",

@@ -1,7 +1,18 @@
 """Restores the `primacy` database after it was dropped, altered or replaced by a dump.
 
 The primary repairs it through the log within seconds. If the primary fails first, each node repairs
-it locally when it begins or follows the next epoch. Positions come from `EpochHistory` meanwhile.
+it locally when it begins or follows the next epoch. The database has three kinds of table:
+
+`epochs` has a row for the start of each epoch. The agent keeps its own copy of these rows, the
+`history`, which gives the positions meanwhile and from which the table is refilled. An empty
+history means that the agent knows none, so any rows are accepted.
+
+The other `TABLES` are counters. Each needs its row `id = 1`, because the agent only updates that
+row.
+
+`events` and `sequences` are not in `TABLES`, because they are created only with the first scheduled
+event or sequence. They may be missing or empty. A damaged one is only dropped, and the primary's
+heartbeat creates it again.
 """
 
 import re
@@ -29,7 +40,7 @@ from primacy.engines.mariadb.tables import (
 
 Fault = Literal["missing", "altered", "replaced by a view", "overwritten", "read-only"]
 Damage = Mapping[str, Fault]
-"""The faults by table name. The name of the database itself is empty."""
+"""The faults by table name. The key "" stands for the database itself, which can be read-only."""
 
 _LINE = re.compile(r"^ +`?(\w+)`? (\w+)", re.MULTILINE)
 """The name and type of a column, or the first words of a key or a constraint."""
@@ -90,6 +101,7 @@ def _fault(
 
 
 def _shape(definition: str) -> tuple[object, ...]:
+    """Reduce a CREATE TABLE to what is compared: columns, keys, engine and unusual options."""
     has_options = "PARTITION" in definition or "VERSIONING" in definition
     return _LINE.findall(definition.lower()), "ENGINE=InnoDB" in definition, has_options
 

@@ -1,4 +1,8 @@
-"""The definitions of the tables in the `primacy` database. Every statement is safe to repeat."""
+"""The definitions of the tables in the `primacy` database. Every statement is safe to repeat.
+
+`TABLES` always exist. Apart from `epochs`, each is a counter with one row, which the agent updates
+in order to make a write.
+"""
 
 
 def _with_one_row(name: str, column: str, comment: str) -> str:

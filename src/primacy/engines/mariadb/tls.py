@@ -19,7 +19,7 @@ def tls_files(settings: MariaDbSettings) -> ServerTlsFiles | None:
 
 
 def tls_options(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
-    """Return the lines of the option file."""
+    """Return the lines of the option file, each as a name, a value and a comment."""
     files = tls_files(settings)
     if files is None:
         return []
@@ -34,6 +34,7 @@ def tls_options(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
 
 def replication_tls(settings: MariaDbSettings) -> str:
     """Return the TLS clauses of the statement that points a replica to its upstream."""
+    # In the mode `allow`, a node accepts TLS but does not use it for its own connections.
     files = tls_files(settings) if settings.network.client_tls else None
     paths = {"CA": files.ca, "CERT": files.pem, "KEY": files.pem} if files else {}
     prefix = f"{settings.dialect.source}_SSL".upper()

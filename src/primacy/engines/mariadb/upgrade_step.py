@@ -23,6 +23,7 @@ def upgrade_tables(
             os.chown(folder, *owner)
         argv = [programs.upgrade, f"--defaults-file={options}", "--skip-write-binlog"]
         run_blocking([*argv, "--force", f"--tmpdir={folder}"], Path(folder), owner=owner)
+    # The program records the new version in this file, which must belong to the server's user.
     info = data.stat()
     for path in data.glob("*_upgrade_info"):
         os.lchown(path, info.st_uid, info.st_gid)

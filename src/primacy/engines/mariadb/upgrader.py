@@ -56,6 +56,7 @@ _TABLES = (
 class BinlogUpgrader:
     """Implements `Upgrader` for MariaDB. MySQL overrides the checks."""
 
+    # These make the server program check its options and exit.
     check_arguments: tuple[str, ...] = ("--help", "--verbose")
 
     def __init__(
@@ -115,6 +116,7 @@ class BinlogUpgrader:
         self.installed.accept()
 
     def _trusted_version(self, bin_dir: str) -> str:
+        """Return the version in `bin_dir`, after checking that its programs are safe to run."""
         check_path(bin_dir)
         programs = self._settings.programs_in(bin_dir)
         owner = self._settings.owner
@@ -156,6 +158,7 @@ class BinlogUpgrader:
         return Assessment(version=version, blockers=blockers, pause_s=SWITCHOVER_S)
 
     def _of_versions(self, connection: Connection, running: Series, version: str) -> Iterator[str]:
+        """Yield the reasons against an upgrade from `running` to `version`."""
         del connection, running
         if problem := version_problem(parse_version(version)):
             yield f"{problem.partition('. Upgrade')[0]}. Choose a later version."
@@ -167,6 +170,7 @@ class BinlogUpgrader:
             await self._save({series: bin_dir})
 
     async def switch(self, bin_dir: str) -> None:
+        # Without a directory, the node restarts on its installed programs, as in a minor upgrade.
         if bin_dir:
             series = series_name(await asyncio.to_thread(self._trusted_version, bin_dir))
             await self._shut_down()
@@ -228,7 +232,7 @@ def _version(connection: Connection) -> str:
 
 
 def _prepare_shutdown(connection: Connection) -> None:
-    """With the value 2, InnoDB stops as if it had crashed."""
+    """Make sure that the shutdown is clean. With the value 2, InnoDB stops as if it had crashed."""
     rows(connection, "SET GLOBAL innodb_fast_shutdown = 1")
 
 

@@ -54,13 +54,14 @@ class Upkeep:
         self._required: Mapping[str, str] = {}
         self._ran_s = self._replica_ran_s = float("-inf")
         self.is_overruling: Callable[[], bool] = bool
-        """Whether the agent itself has relaxed the applier's mode."""
+        """Whether the agent itself has relaxed the applier's mode. The engine sets this."""
         self.is_relayed: Callable[[Upstream], bool] = lambda _: False
+        """Whether a receiver uses the acknowledgement relay. The engine sets this too."""
         self._is_suspended = False
         self._stalled: tuple[int, float] | None = None
         """During a change of primary: the applied sequence, and when it was reached."""
         self._xa_check = (-1, 0.0)
-        """The applied sequence, and when to look for such a wait if it stays the same."""
+        """The applied sequence, and when to look for an XA transaction that blocks the next."""
         self._search: asyncio.Task[None] | None = None
         self.findings: list[Finding] = []
 
@@ -223,6 +224,7 @@ class Upkeep:
         """Return whether a change of primary has made no progress here for `lock_wait_s`."""
         applied = status.position_of(status.applied_sequence)
         now_s = self._clock.now_s()
+        # A node seals for the next epoch in an election. The change is over once it has that epoch.
         if applied.epoch >= sealed_epoch:
             self._stalled = None
             return False

@@ -66,6 +66,7 @@ _FROM_CONFIGURATION = re.compile(
     r"|default_table_encryption|innodb_(default_)?encrypt\w+|innodb_(redo|undo)_log_encrypt"
 )
 _PREPARED_WITH = ("innodb_page_size", "innodb_data_file_path", "innodb_undo_tablespaces")
+# These accept values such as `Europe/Berlin` and `ibdata1:12M:autoextend`, and no other paths.
 _ZONE_NAME = re.compile(r"[\w+-]{1,40}(/[\w+-]{1,40}){0,2}")
 _DATA_FILES = re.compile(r"\w[\w.-]*:\w+(;\w[\w.-]*:\w+)*(:\w+)*")
 OWN_LIBRARIES = ("auth_socket.so", "mysql_clone.so", "semisync_replica.so", "semisync_source.so")
@@ -82,7 +83,7 @@ def recorded_in(configured: Mapping[str, str]) -> dict[str, str]:
 
 
 def unquoted(text: str) -> str:
-    """An option file removes the quotes around a value, but the command line does not."""
+    """Remove the quotes around a value, as an option file does and the command line does not."""
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else text
 
 
@@ -101,4 +102,5 @@ def prepare_options(values: Mapping[str, str]) -> list[str]:
 
 
 def environment(values: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment that gives a server the recorded time zone, if that is valid."""
     return {"TZ": zone} if _ZONE_NAME.fullmatch(zone := values.get(ZONE, "")) else {}

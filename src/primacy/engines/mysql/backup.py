@@ -56,6 +56,7 @@ _LOCAL_TABLES = (
 _PREFIX = bytes.fromhex(UUID_PREFIX)
 _TAGGED_PREFIX = bytes(each << 1 for each in _PREFIX)
 """A tagged GTID event stores each byte of the UUID as a variable-length integer."""
+# A GTID event's commit time has seven bytes, from offset 42. This bit says that another follows.
 _HAS_ORIGINAL_TIME = 1 << 55
 
 
@@ -72,6 +73,7 @@ def decode_gtid_set(body: bytes) -> GtidSet:
         source = str(uuid.UUID(bytes=body[at : at + 16]))
         at = at + 16
         if has_tags:
+            # The tag's length is stored doubled, as a variable-length integer.
             tag = body[at + 1 : at + 1 + body[at] // 2].decode()
             source = f"{source}:{tag}".rstrip(":")
             at = at + 1 + len(tag)
@@ -83,7 +85,10 @@ def decode_gtid_set(body: bytes) -> GtidSet:
 
 
 class MySqlLogReader(LogReader):
-    """Numbers transactions by counting them."""
+    """Reads MySQL's log, in which a transaction's sequence is found by counting.
+
+    Only transactions whose UUID has the cluster's prefix count.
+    """
 
     def _start(self, previous: bytes) -> int:
         base = parse_set(GtidNotes.load(self._settings.layout).base)
@@ -95,7 +100,7 @@ class MySqlLogReader(LogReader):
         return previous + 1 if _TAGGED_PREFIX in span.gtid[:12] else None
 
     def measure_times(self) -> None:
-        """MySQL's log has the commit times."""
+        """Do nothing, since MySQL's log has the commit times."""
 
     def _time(self, path: Path, span: Span, *, is_own: bool) -> tuple[float, bool]:
         if span.kind != MYSQL_GTID:
@@ -141,6 +146,7 @@ class MySqlBackupSource(MariaDbBackupSource):
             first = _executed(sql)
             rows(sql, "CLONE LOCAL DATA DIRECTORY = %s", str(self._folder))
             last = _executed(sql)
+            # `archived` is None if the archive may not get the transactions that follow `first`.
             tail_end = last if archived is None else first
             with (scratch / _TAIL_NAME).open("wb") as tail:
                 reader = MySqlLogReader(self._settings)
@@ -186,7 +192,7 @@ class MySqlRestorer(MariaDbRestorer):
         (output / _TAIL_NAME).unlink()
 
     def _upgrade(self, output: Path) -> None:
-        """The server does that when it starts."""
+        """Do nothing, since MySQL upgrades the data when it starts."""
 
     def _file_header(self, description: bytes) -> bytes:
         """The server insists on a list of previous GTIDs, which may be empty.

@@ -23,6 +23,7 @@ from primacy.errors import PrimacyError, Unavailable
 from primacy.runtime.files import free_bytes
 from primacy.runtime.threads import to_its_end
 
+# `--ignore-zeros` makes tar skip the `KEEP_ALIVE` blocks that precede the archive.
 UNPACK = ("tar", "--extract", "--ignore-zeros", "--no-same-owner", "--file=-", "-C")
 KEEP_ALIVE = bytes(512)
 """An empty tar block, sent every second while the donor makes its copy."""
@@ -39,6 +40,7 @@ class MySqlCloneServer(CloneServer):
     """Serves copies to nodes that know the cluster secret."""
 
     async def _stream(self, writer: asyncio.StreamWriter, nonce: str) -> None:
+        """Send a copy. The caller's `nonce` only marks MariaDB's keep-alive pieces."""
         del nonce
         folder = self._settings.layout.temporary / "outgoing-copy"
         try:
@@ -62,6 +64,7 @@ class MySqlCloneServer(CloneServer):
     async def _keeping_alive(
         self, writer: asyncio.StreamWriter, work: Coroutine[None, None, None]
     ) -> None:
+        """Await `work`, and send `KEEP_ALIVE` each second so that the receiver does not give up."""
         task = asyncio.create_task(work)  # noqa: TID251 - a group would wrap its errors.
         try:
             while not (await asyncio.wait([task], timeout=1.0))[0]:
@@ -73,6 +76,7 @@ class MySqlCloneServer(CloneServer):
 
     async def _copy(self, folder: Path) -> None:
         await asyncio.to_thread(require_space, self._settings)
+        # Only a primary is throttled. 0 means no limit.
         limit_mb_s = self._settings.clone_from_primary_mb_s if await self._throttle() else 0
 
         def clone(connection: Connection) -> None:

@@ -1,4 +1,9 @@
-"""Creates MySQL's data directory and the files that the server needs to start."""
+"""Creates MySQL's data directory and the files that the server needs to start.
+
+New data is built in the directory `incoming`, either empty or from a *seed*, which is an existing
+server's data. `further` are the statements that create the first user. The class overrides the
+steps of `mariadb/directory.py` that differ.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,6 +30,7 @@ class MySqlDirectory(Directory):
         sync_tree(incoming)
 
     def _write_options(self, settings: MariaDbSettings) -> None:
+        # The agent's operating-system user can log in even if primacy's own accounts are damaged.
         operator = f"'{agent_user()}'@'localhost'"
         statements = start_sql(settings) + (
             f"CREATE USER IF NOT EXISTS {operator} IDENTIFIED WITH auth_socket;\n"
@@ -44,6 +50,7 @@ class MySqlDirectory(Directory):
         self._run_script(incoming, options, statements)
 
     def _convert_seed(self, incoming: Path, further: Sequence[str]) -> None:
+        """Remove the seed's replication state, and give it new tables of primacy's own."""
         options = (
             *("--skip-networking", "--socket=seed.sock", "--mysqlx=OFF"),
             *("--skip-replica-start", "--event-scheduler=DISABLED"),

@@ -3,8 +3,10 @@
 They are those from the first later epoch whose row is not in this log, and those that a replica
 wrote itself. MySQL can neither truncate nor reverse them, so the node is then cloned.
 
-`mariadb/diverged.py` explains the method. A transaction is *errant* if a replica wrote it, and
-`parting` finds the epoch at whose start this log leaves the cluster's history.
+`mariadb/diverged.py` explains the method. A *branch* is the sequence at which an epoch begins in
+the cluster's history, and `known` tells whose epoch rows this node is known to have. A transaction
+is *errant* if a replica wrote it, and `parting` finds the epoch at whose start this log leaves the
+cluster's history.
 """
 
 from collections.abc import Sequence
@@ -86,7 +88,10 @@ async def save_diverged(
 async def _save(
     settings: MariaDbSettings, files: list[Path], lost: GtidSet, folder: Path, *, is_whole: bool
 ) -> None:
-    """A damaged log is saved as far as it can be read. Any other failure must stop the clone."""
+    """Save the lost transactions as replayable SQL and as readable text, with the raw files.
+
+    A damaged log is saved as far as it can be read. Any other failure must stop the clone.
+    """
     await to_its_end(make_private, folder)
     for name, rows in ((SQL_NAME, "auto"), (READABLE_NAME, "decode-rows")):
         options = ("--verbose", f"--include-gtids={lost}", f"--base64-output={rows}")

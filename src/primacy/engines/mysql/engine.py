@@ -2,8 +2,9 @@
 
 Most differences from MariaDB are in the parts that `components` names. This class adds two
 warnings. One is for *foreign* GTIDs, which no server of the cluster has written, so that positions
-do not count them (`gtids.py`). The other is for a guard that could not set its shutdown *trap*
-(`engines/guard/shutdown_trap.py`).
+do not count them (`gtids.py`). The other is for a guard that could not set its shutdown *trap*,
+which kills a primary that begins to shut down without permission. Such a shutdown would confirm
+commits that no replica has.
 """
 
 from collections.abc import Sequence
@@ -91,7 +92,10 @@ class MySqlEngine(BinlogEngine):
         return "unknown"  # The server reports the copy's position after its first start.
 
     def _sequence_of_copy(self, position: str) -> int:
-        """A copy has at least one epoch row. At 0, the planner would take it for empty."""
+        """Return a lower bound for a new clone, whose real position is not known yet.
+
+        It has at least one epoch row. At 0, the planner would take it for empty.
+        """
         return 1 if position else 0
 
     async def _log_end(self) -> tuple[int, str]:

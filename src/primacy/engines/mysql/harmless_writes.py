@@ -1,4 +1,9 @@
-"""Removes the GTIDs of statements such as FLUSH PRIVILEGES from a MySQL replica."""
+"""Removes the GTIDs of statements such as FLUSH PRIVILEGES from a MySQL replica.
+
+Such a statement changes no data, but gets a GTID of the replica's own, which the primary lacks. It
+is then *errant*, and the node would have to be cloned. The base class decides when to examine the
+log. This class supplies MySQL's two steps.
+"""
 
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.harmless_writes import HarmlessWrites, end_log_readers
@@ -12,12 +17,18 @@ class MySqlHarmlessWrites(HarmlessWrites):
     """Restarts the replica's binary log without its own transactions, if they changed no data."""
 
     async def _are_harmless(self, status: Status) -> bool:
+        """Whether the log has every errant transaction, and none of them changes data."""
         errant = parse_set(status.errant_text)
         only = f"--include-gtids={errant}"
+        # Read back to a file before which there is no errant GTID.
         tail, _ = await read_tail(self._settings, lambda before: not before & errant, only)
         return errant <= set_of([each for each in tail.transactions if each.is_idle])
 
     def _restart_log(self, connection: Connection, examined: Status) -> int:
+        """Replace the binary log with an empty one whose `gtid_purged` lacks the errant GTIDs.
+
+        Return its sequence, or 0 if more has been written since `examined`.
+        """
         rows(connection, "STOP REPLICA SQL_THREAD")
         rows(connection, "FLUSH LOCAL TABLES WITH READ LOCK")
         status = read_status(connection, self._settings)
@@ -25,6 +36,7 @@ class MySqlHarmlessWrites(HarmlessWrites):
         is_unchanged = status.errant == examined.errant
         if is_unchanged:
             end_log_readers(connection)
+            # The agent records where the log begins, since no log file will show that.
             GtidNotes.update(self._settings.layout, base=str(kept))
             rows(connection, "RESET BINARY LOGS AND GTIDS")
             rows(connection, "SET GLOBAL gtid_purged = %s", str(kept))

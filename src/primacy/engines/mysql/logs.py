@@ -76,8 +76,11 @@ class LogText:
 
 
 def _is_preamble(line: bytes) -> bool:
-    """A statement such as `/*!40000 ALTER TABLE ... */` looks like the settings that precede it,
-    but only a statement is followed by the delimiter on a line of its own."""
+    """Whether a line is a comment or a setting that precedes a statement.
+
+    A statement such as `/*!40000 ALTER TABLE ... */` looks the same, but only a statement is
+    followed by the delimiter on a line of its own. That line therefore does not count.
+    """
     return line.startswith(_PREAMBLE) and line != DELIMITER
 
 
@@ -119,6 +122,7 @@ async def read_tail(
     """Read binary logs from the newest back, until `is_enough` accepts what precedes them."""
     tail = LogText()
     files = list[Path]()
+    # `base` is what the data contained when its log began, as after a clone.
     tail.previous = base = parse_set(GtidNotes.load(settings.layout).base)
     for path in reversed(binary_logs(settings.layout.data)):
         text = await read_log(settings, [path], *options)

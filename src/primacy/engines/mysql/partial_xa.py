@@ -17,11 +17,15 @@ from primacy.replication.gtid import Gtid
 XA_WRONG_STATE = 1399
 FORMAT_DESCRIPTION_ENDS = ("126", "127")
 """No event of a transaction ends at these offsets of a binary log."""
+# Finds the GTID's UUID and number, and the failed event's end offset, in a worker's error.
 _FAILURE = re.compile(r"transaction '([0-9a-f-]{36}):(\d{1,19})' at .*?end_log_pos (\d+)")
 
 
 def partial_xa_of(code: int, message: str, *, received: str, executed: str) -> PartialXa | None:
-    """Return how far the applier is from such a part, or None for any other error.
+    """Return where the applier stands if its error is this one, and otherwise None.
+
+    The result is "reached" if all earlier transactions are applied, and "ahead" if not. `received`
+    and `executed` are the replica's GTID sets.
 
     Commits keep their order, so only the part is left once the preceding transaction has been
     executed. Another worker can still be busy with that one when the error appears.

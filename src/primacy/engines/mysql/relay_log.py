@@ -36,6 +36,8 @@ _RELAY_LOG_EVENT = 0x40
 """With this flag, the applier ignores the position that a rotation names."""
 _OTHER_SERVER_ID = 1
 """No node has this ID, so the event counts as the source's."""
+# In an untagged GTID event, one or two commit times of seven bytes begin here. The top bit of the
+# first says that a second follows. Then comes the transaction's size, as a length-encoded integer.
 _COMMIT_TIME_OFFSET = 42
 _HAS_ORIGINAL_TIME = 0x80
 _PACKED_BYTES = {252: 2, 253: 3, 254: 8}
@@ -99,7 +101,7 @@ def close_relay_log(layout: Layout, owner: Owner) -> None:
 
 
 def _listed_files(index: Path) -> list[Path]:
-    """The server replaces its index by deleting it and renaming a complete copy."""
+    """Return the files in the index, or in its copy if a crash came while it was being replaced."""
     for candidate in (index, index.with_name("relay.index_crash_safe")):
         with suppress(FileNotFoundError):
             lines = os.fsdecode(candidate.read_bytes()).splitlines()
@@ -173,7 +175,7 @@ def decode_gtid(event: bytes) -> tuple[str, int]:
 
 
 def _decode_tagged(body: BytesIO) -> tuple[str, int]:
-    """Three integers precede the fields, each of which begins with its number."""
+    """Decode a tagged GTID event: three integers, and then fields that begin with their number."""
     for _ in range(3):
         _read_integer(body)
     source, number, tag = b"", 0, ""
@@ -191,7 +193,7 @@ def _decode_tagged(body: BytesIO) -> tuple[str, int]:
 
 
 def _read_integer(body: BytesIO) -> int:
-    """The number of trailing ones in the first byte is the number of further bytes."""
+    """Read a variable-length integer. Each trailing one of its first byte adds a further byte."""
     (first,) = body.read(1)
     further = (first ^ (first + 1)).bit_length() - 1
     rest = int.from_bytes(body.read(further), "little")

@@ -116,8 +116,11 @@ class MySqlReceiver(Receiver):
         await self._despite_backup_lock(self._detach)
 
     async def _despite_backup_lock(self, step: Callable[[], Awaitable[None]]) -> None:
-        """`LOCK INSTANCE FOR BACKUP` makes STOP REPLICA fail instead of wait. Waiting for the lock
-        here lets the agent see that a client is in the way."""
+        """Run `step`, and if a backup lock makes it fail, wait for the lock and run it again.
+
+        `LOCK INSTANCE FOR BACKUP` makes STOP REPLICA fail instead of wait. Waiting here lets the
+        agent see that a client is in the way.
+        """
         try:
             await step()
         except Conflict as error:
@@ -148,11 +151,15 @@ class MySqlReceiver(Receiver):
             raise Unavailable(error.what, hint="Clone the node.") from error
 
     async def _skip_partial_xa(self, upstream: Upstream) -> None:
-        """Move the applier to the next file, and keep the log. That needs auto-positioning off,
-        so the receiver stays stopped until the node is pointed to an upstream again."""
+        """Move the applier past a partly received XA transaction, to the file that has all of it.
+
+        Keeping the relay log needs auto-positioning off, so the receiver stays stopped until the
+        node is pointed to an upstream again.
+        """
         await self.stop_receiving()
         current = log_number(Path(upstream.relay_file))
         later = [it for it in relay_logs(self._settings.layout.data) if log_number(it) > current]
+        # The base class raises the applier's error.
         if not later:
             await super()._revive_applier(upstream)
         await self._server.execute(
@@ -191,9 +198,10 @@ class MySqlFollower(Follower):
         return f"only this node has {extra}" if extra else None
 
     def _acknowledging_id(self) -> int:
-        """MySQL counts acknowledgements by server ID, so any other would count this node twice.
+        """Return the server ID with which the running server was started.
 
-        An earlier release may have started the server with another ID than this one would.
+        MySQL counts acknowledgements by server ID, so any other would count this node twice. An
+        earlier release may have started the server with another ID than this one would.
         """
         return int(started_options(self._settings)["server_id"])
 

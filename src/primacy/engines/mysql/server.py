@@ -165,10 +165,12 @@ class MySqlLifecycle(Lifecycle):
 
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         await to_its_end(close_relay_log, settings.layout, settings.owner)
+        # The guard notices that a shutdown has begun when the server deletes this file.
         self._process.deleted_at_shutdown = f"{settings.layout.socket}.lock"
         await super()._launch(settings, as_primary=as_primary)
 
     def _recovery_options(self, *, is_to_be_cut: bool) -> list[str]:
+        """Return none, since MySQL cannot truncate its log during recovery."""
         del is_to_be_cut
         return []
 
@@ -176,6 +178,7 @@ class MySqlLifecycle(Lifecycle):
         """Nothing is needed, because MySQL upgrades its tables while it starts."""
 
     async def _may_shut_down(self, status: Status) -> bool:
+        """Stop all commits, and if none is left waiting, tell the guard to allow the shutdown."""
         del status
         with suppress(PrimacyError):
             if await self._server.run(end_commits):

@@ -61,7 +61,7 @@ def replica_format(settings: MariaDbSettings) -> str:
 
 
 def server_config(settings: MariaDbSettings) -> str:
-    """Return the text of the option file."""
+    """Return the text of the option file. Each option has a name, a value and a comment."""
     own = [
         ("plugin_load_add", PLUGINS, ""),
         *((name, "FORCE_PLUS_PERMANENT", "cannot be uninstalled") for name in PERMANENT_PLUGINS),

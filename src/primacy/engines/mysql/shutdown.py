@@ -16,8 +16,11 @@ from primacy.errors import PrimacyError
 
 
 def end_commits(connection: Connection) -> bool:
-    """Return whether no commit waits or can begin to. `super_read_only` takes effect only once
-    every commit has ended, and no account can begin another."""
+    """Stop further commits, and return whether none is waiting for a replica.
+
+    `super_read_only` takes effect only once every commit has ended, and then no account can begin
+    another. Without semi-synchronous replication, nothing has to be stopped.
+    """
     if semi_sync_counters(connection).get("source_status") != "ON":
         return True
     if _has_waiting_commits(connection):
@@ -40,6 +43,7 @@ async def allow_shutdown(guarded: GuardSupervisor | None) -> None:
 async def prepare_without_agent(state_dir: Path) -> None:
     """Allow a shutdown if it is safe, after the node's agent has exited."""
     layout, timing = Layout(state_dir), Timing()
+    # The agent's operating-system user logs in through the socket, without a password.
     target = Target(
         login=Login(agent_user(), ""),
         where=layout.socket,

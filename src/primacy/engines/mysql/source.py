@@ -1,4 +1,8 @@
-"""A MySQL server as the primary. Its commits can wait for any number of acknowledgements."""
+"""A MySQL server as the primary. Its commits can wait for any number of acknowledgements.
+
+This class overrides the steps of `mariadb/source.py` that differ. A *sequence* is the number of the
+cluster's transactions in the server's GTID set.
+"""
 
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.observe import EpochRow, Status
@@ -13,12 +17,16 @@ class MySqlSource(Source):
     """The local server in its role as a replication source."""
 
     def _insert_epoch_row(self, connection: Connection, row: EpochRow) -> int:
-        """The server cannot reserve a sequence. If an administrator's write slips in just before
-        the row, the epoch begins with that write, which is also this server's."""
+        """Write the row that begins an epoch, and return its sequence.
+
+        The server cannot reserve a sequence. If an administrator's write slips in just before the
+        row, the epoch begins with that write, which is also this server's.
+        """
         if self._read_log_end(connection) >= row.sequence:
             raise Conflict("the log grew while the epoch was starting", hint="Try again.")
         rows(connection, "SET SESSION binlog_format = ROW")
         rows(connection, INSERT_EPOCH, row.epoch, row.node, row.sequence)
+        # As a replica, the server may have needed another format than the configured one.
         rows(connection, f"SET GLOBAL binlog_format = {self._settings.binlog_format}")
         return row.sequence
 
@@ -26,6 +34,10 @@ class MySqlSource(Source):
         return sequence_of(read_logged(connection))
 
     async def skip_past(self, before: Status) -> None:
+        """After the log was reset, continue beyond every position that it may have had.
+
+        The GTIDs of `before`, and many more of this server's own, are declared as purged.
+        """
         known = parse_set(before.logged_text)
         own = GtidNotes.load(self._settings.layout).uuid
         last = written_by(known, own).count + SKIPPED_AFTER_RESET

@@ -20,9 +20,11 @@ class MySqlUpgrader(BinlogUpgrader):
     check_arguments = ("--validate-config",)
 
     def _needed(self, programs: ChosenPrograms) -> list[str]:
+        """Return the programs that the new installation must have."""
         return [programs.server, programs.binlog]
 
     def _of_versions(self, connection: Connection, running: Series, version: str) -> Iterator[str]:
+        """Yield the reasons against an upgrade. A series is a tuple such as (8, 4)."""
         wanted = series_of(version)
         if running[0] < wanted[0] - 1 and running[0] < _LACKS_NATIVE_PASSWORDS[0]:
             yield f"MySQL cannot skip version {running[0] + 1}. Upgrade to that first."

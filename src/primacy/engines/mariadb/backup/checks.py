@@ -27,7 +27,7 @@ _TABLES = (
     " AND TABLE_SCHEMA NOT IN ('mysql', 'sys', 'performance_schema', 'primacy')"
 )
 _DAMAGED_PAGES = re.compile(r"[BR]-tree of")
-"""Each node builds its own pages, so a backup of another node may be intact."""
+"""Matches a complaint about index pages. A backup of another node may not have the damage."""
 _WRONG_INDEX = re.compile(
     r"Index ['`]?(.*?)['`]? (?:contains \d+ entries, should be|is marked as corrupt)"
 )
@@ -76,6 +76,7 @@ def _table_names(sql: Connection) -> list[str]:
 
 
 def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:
+    """Say for each fault whether the live database has it, lacks it, or has replaced the object."""
     return [_presence(sql, *each.subject) for each in faults]
 
 

@@ -2,9 +2,9 @@
 
 The log itself has only the second in which a statement began, which a client can also set.
 
-Every node measures, since any may have to archive its log later. A commit that its own primary did
-not archive counts as made when the replica applied it. It counts as made at the end of its second
-if that is earlier, or if the agent has restarted since.
+A restore to a point in time needs better than that. Every node measures, since any may have to
+archive its log later. A replica can only measure when it applied a commit, so `log_reader.py` uses
+the end of the logged second instead if that is earlier, or if there is no sample.
 """
 
 import math
@@ -19,10 +19,11 @@ from primacy.clock import SystemClock
 from primacy.engines.mariadb.binlog.files import binary_logs, log_number
 
 POLL_S = 0.01
+# A sample is not *timely* if the poll before it was longer ago than this.
 LATE_S = 0.05
 IDLE_POLLS = 30_000
 SAMPLES_MAX = 1_000_000
-"""17 MB, and more than two hours of uninterrupted writes."""
+"""This many samples take 17 MB, and cover more than two hours of uninterrupted writes."""
 
 
 class CommitTimes:
@@ -42,6 +43,7 @@ class CommitTimes:
         self._polls_left = 0
 
     def watch(self) -> None:
+        """Start sampling, or keep it going for another `IDLE_POLLS` polls."""
         with self._lock:
             if not self._polls_left:
                 self._path = None
@@ -108,7 +110,7 @@ def commit_times(directory: Path) -> CommitTimes:
 
 
 def _place(path: Path, size: int) -> int:
-    """A number that orders the bytes of all files."""
+    """Return a number that orders the bytes of all files: the file's number above the offset."""
     return log_number(path) << 40 | size
 
 

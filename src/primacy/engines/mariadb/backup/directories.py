@@ -26,6 +26,7 @@ from primacy.engines.mariadb.binlog.statements import (
 )
 from primacy.sqlwire.lexer import tokens
 
+# A flag of MariaDB's GTID event.
 _IS_DDL = 0x20
 _TABLES = ("TABLE", "SEQUENCE")
 _PROGRAMS = ("PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE", "VIEW")
@@ -41,9 +42,11 @@ _KEYWORD = re.compile(rb"\bDIRECTORY\b", re.IGNORECASE)
 def copy_transaction(
     start: bytes, frame: Frame, description: bytes, out: IO[bytes]
 ) -> list[LoggedStatement]:
-    """Write `start`, which is the beginning of a transaction's first event, and the rest.
+    """Copy one archived transaction to `out`, with its definitions rewritten.
 
-    Return the statements that may be definitions.
+    `start` is the beginning of its GTID event, which the caller has already read from `frame`. On
+    MariaDB, it ends just before the event's flags. `description` is the format description event of
+    its log file. Return the statements that may be definitions.
     """
     statements = []
     _, kind, _, size, _, _ = events.HEADER.unpack_from(start)
@@ -92,6 +95,7 @@ def _without_directories(statement: LoggedStatement) -> bytes:
     words = [each.keyword for each in code]
     if next((each for each in words if each in _TABLES + _PROGRAMS), "") not in _TABLES:
         return text
+    # Use an option that the statement does not set itself.
     option = b"MAX_ROWS 0" if "MIN_ROWS" in words else b"MIN_ROWS 0"
     result = bytearray(text)
     for first, second, path in zip(code, code[1:], code[2:], strict=False):

@@ -1,7 +1,8 @@
 """The archived form of a binary log: its events, in frames of one transaction each.
 
 File names and offsets differ between servers, so each frame has the transaction's sequence. A frame
-with sequence 0 holds the format description of the frames after it, and a file number for a time.
+with sequence 0 is no transaction. It holds the format description event for the frames after it,
+and its `time_s` is the number of the log file from which they came.
 """
 
 import struct
@@ -44,6 +45,7 @@ class Frame:
 
 
 def read_frames(stream: IO[bytes], last_sequence: int) -> Iterator[Frame]:
+    """Yield the frames up to `last_sequence`. What the caller leaves unread of one is skipped."""
     while first := stream.read(1):
         header = first + _exactly(stream, FRAME.size - 1)
         sequence, time_s, size, is_estimate = FRAME.unpack(header)

@@ -39,6 +39,8 @@ class _Cursor(NamedTuple):
 
 
 class _Entry(NamedTuple):
+    """One transaction: its file, that file's format description event, and its byte range."""
+
     path: Path
     description: bytes
     span: Span
@@ -49,6 +51,7 @@ class LogReader:
 
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
+        # Where `copy` and `sequence_at` have stopped.
         self._cursor: _Cursor | None = None
         self._committed = _Cursor(0, Path(), 0)
         self._times = commit_times(settings.layout.data)
@@ -159,7 +162,10 @@ class LogReader:
                         entries = []
 
     def _start(self, previous: bytes) -> int:
-        """Return the sequence that precedes a file."""
+        """Return the sequence that precedes a file, given the GTID list with which it begins.
+
+        If the list has none, the log begins where the data was cloned or rewound.
+        """
         listed = listed_sequence(previous, DOMAIN)
         return Directory(self._settings).base.sequence if listed is None else listed
 

@@ -1,7 +1,11 @@
-"""Unpacks the output of `mariadb-backup`. Its own `mbstream` cannot continue a partial file.
+"""Unpacks the output of `mariadb-backup`, in a way that can be resumed.
+
+MariaDB's own `mbstream` cannot continue a partial file. Here, the `BaseReader` has a *journal* that
+records how far the files are on disk, so that an interrupted restore can go on from there. Deleting
+or renaming a file makes it forget that place.
 
 The stream is a series of chunks, each with a file's name and one operation on that file. The
-archive has already checked the data, so the chunks' checksums are not.
+archive has already checked the data, so the chunks' checksums are ignored.
 """
 
 import os
@@ -13,6 +17,7 @@ from primacy.engines.unpacking import BaseReader, make_directory, malformed, pat
 _MAGIC = b"XBSTCK01"
 _HEADER = struct.Struct("<8sxcI")
 """The magic, the type of the chunk and the length of the file's name."""
+# The length of a chunk's data, its offset in the file, and a checksum.
 _PAYLOAD = struct.Struct("<QQ4x")
 _NAME_BYTES_MAX = 4096
 
@@ -30,6 +35,7 @@ def unpack_mbstream(base: BaseReader, output: Path) -> None:
 
 
 def _apply(base: BaseReader, kind: bytes, path: Path, output: Path) -> None:
+    """Carry out one chunk: P writes data, E ends a file, S seeks, D deletes and R renames."""
     match kind:
         case b"P":
             count, offset = _PAYLOAD.unpack(_read(base, _PAYLOAD.size))

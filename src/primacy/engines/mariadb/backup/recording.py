@@ -1,4 +1,8 @@
-"""Asks a running server for the values of the variables that an archive records."""
+"""Asks a running server for the values of the variables that an archive records.
+
+A restore replays the binary log under the same values. `RECORDED` names the variables on which the
+result depends.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,6 +24,11 @@ def values_of(sql: Connection) -> dict[str, str]:
 
 
 def read_settings(sql: Connection, configured: Mapping[str, str]) -> Settings:
+    """Return the recorded variables, which of them are `configured`, and the plugin libraries.
+
+    The name of the host's time zone is added under `ZONE`, if `/etc/localtime` is a link to one.
+    The libraries that primacy loads itself are left out.
+    """
     values = values_of(sql)
     _, is_named, zone = str(Path("/etc/localtime").resolve()).partition("/zoneinfo/")
     libraries = (str(each["name"]) for each in rows(sql, _LIBRARIES))

@@ -40,7 +40,11 @@ _Logged = tuple[Chunk, tuple[float, bytes], Frame]
 
 
 class RelayLog:
-    """Writes one file for each binary log file that the transactions came from."""
+    """Writes one file for each binary log file that the transactions came from.
+
+    `file_header` returns the beginning of a file for a format description. Positions count only the
+    cluster's own GTID domain, `DOMAIN`. Applications and linked sites may write in others.
+    """
 
     def __init__(
         self, directory: Path, file_header: Callable[[bytes], bytes], base: BaseInfo
@@ -61,6 +65,7 @@ class RelayLog:
 
     def add_tail(self, chunk: Chunk) -> None:
         """Append a chunk that came with the base backup."""
+        # An empty deque only runs the generator to its end.
         deque(self._append(_transactions(iter([chunk]), 0), Target(), []), maxlen=0)
 
     def periods(self, chunks: Iterator[Chunk], target: Target, ends: list[int]) -> Iterator[int]:

@@ -66,7 +66,9 @@ from primacy.model import Position
 from primacy.replication.upgrade import series_name, series_of
 from primacy.runtime.files import sync_tree
 
+# A replay fails if the applier is idle for this many polls, about 30 s, before its target.
 IDLE_POLLS_MAX = 300
+# The statement that an applier's error quotes.
 _STATEMENT = re.compile(r"Query: '.*")
 _NO_SETTINGS = (
     "an earlier release took this backup and did not record the server's settings, so the log was"
@@ -99,9 +101,12 @@ class MariaDbRestorer:
         configured: Mapping[str, str] | None = None,
         owner: Owner = None,
     ) -> None:
-        """`of_series` returns the programs for backups of another major version. `configured` has
-        the variables of the cluster's configuration, if one was given. Under root, the programs
-        run as `owner` if that user can reach the output."""
+        """Take the programs of the cluster's present version.
+
+        `of_series` returns the programs for backups of another major version. `configured` has the
+        variables of the cluster's configuration, if one was given. Under root, the programs run as
+        `owner` if that user can reach the output.
+        """
         self._owner = owner
         self._programs = self._current = programs
         self._of_series = of_series or (lambda _: programs)
@@ -117,7 +122,7 @@ class MariaDbRestorer:
         self._extract(base, output)
 
     def can_continue(self, output: Path) -> bool:
-        """Never, since the server may have been killed within a statement that is not atomic."""
+        """Return False: a replay may have been killed within a statement that is not atomic."""
         del output
         return False
 
@@ -146,7 +151,7 @@ class MariaDbRestorer:
     def _replay_periods(
         self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
-        """Most settings need a restart, so each period of the log gets a server of its own."""
+        """Replay the log, with a new server for each period, since most settings need a restart."""
         self._settings, *later = info.settings
         relay = RelayLog(output, self._file_header, info)
         report("preparing the base backup")
@@ -182,6 +187,7 @@ class MariaDbRestorer:
         return replace(relay.point, warnings=warnings)
 
     def roll_back_prepared(self, output: Path, prefix: str) -> tuple[str, ...]:
+        """Roll back the XA transactions whose ID begins with `prefix`, and warn of the others."""
         with self._server(output.absolute()) as server:
             sql = server.sql
             for row in rows(sql, "XA RECOVER"):
@@ -201,6 +207,7 @@ class MariaDbRestorer:
             return checks.check_tables(server.sql, report)
 
     def prepare_for_proof(self) -> None:
+        """Choose the user for a trial restore, which only tests a backup."""
         self._owner = proof_owner(self._owner)
 
     @contextmanager
@@ -240,6 +247,7 @@ class MariaDbRestorer:
         return self._current if is_current else self._of_series(series)
 
     def _upgrade(self, output: Path) -> None:
+        """Upgrade the system tables, which the temporary server does as it starts."""
         with self._server(output, is_upgrading=True):
             pass
         remove_history(output)
@@ -304,6 +312,7 @@ class MariaDbRestorer:
             applier, applied = self._progress(sql, domain)
             if applied == last:
                 break
+            # The log has a dump that replaced `mysql.gtid_slave_pos`. Empty it and go on.
             if applier and applier.is_stopped_by_dump:
                 for statement in ("STOP SLAVE", *EMPTYING_TABLE, "START SLAVE SQL_THREAD"):
                     rows(sql, statement)

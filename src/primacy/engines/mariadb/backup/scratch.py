@@ -35,6 +35,7 @@ from primacy.errors import Unavailable
 
 POLL_S = 0.1
 ACCOUNT = "primacy_restore"
+# The server ID is the highest, which no node has, so that the applier skips no event as its own.
 _OPTIONS = (
     "--skip-networking",
     "--skip-log-bin",
@@ -52,6 +53,8 @@ _OPTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class Running:
+    """A temporary server that is ready, with an open connection in `sql`."""
+
     program: BlockingProgram
     sql: Connection
     socket: Path
@@ -86,6 +89,7 @@ class ScratchServer:
     @contextmanager
     def running(self, data: Path, *, is_upgrading: bool = False) -> Iterator[Running]:
         """Run a server that only its own user can reach, and shut it down cleanly."""
+        # The prefix satisfies password policies that demand both cases and a symbol.
         account = Login(ACCOUNT, f"Aa-{secrets.token_hex(14)}")
         name = f"{ACCOUNT}@localhost"
         with ExitStack() as stack:

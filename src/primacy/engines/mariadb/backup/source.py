@@ -75,7 +75,7 @@ class MariaDbBackupSource:
 
     reader_class = LogReader
     can_pause = False
-    """The redo log goes into the same stream, and the server soon overwrites it."""
+    """A backup cannot wait, because it also streams the redo log, which is soon overwritten."""
 
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
@@ -97,7 +97,7 @@ class MariaDbBackupSource:
         return BaseInfo(status.position_of(sequence), details, log_start, (settings,))
 
     def remove_leftovers(self) -> None:
-        """Everything is in the scratch directory."""
+        """Do nothing, since a backup writes only to the scratch directory that it is given."""
 
     def acknowledged(self) -> Position:
         with self._connect() as sql:
@@ -186,7 +186,11 @@ class MariaDbBackupSource:
     def _copy(
         self, sql: Connection, out: IO[bytes], scratch: Path, archived: int | None
     ) -> tuple[int, str, int | None]:
-        """Write the backup. Return its sequence, its MariaDB GTIDs, and `BaseInfo.log_start`."""
+        """Write the backup to `out`. MySQL overrides this.
+
+        Return its sequence, its GTID position, and the sequence after which a restore needs the
+        archived log. The last is None here, which means the backup's own sequence.
+        """
         del archived
         layout = self._settings.layout
         options = scratch.absolute() / "program" / "client.cnf"
@@ -238,7 +242,7 @@ class MariaDbBackupSource:
         return read_status(sql, self._settings.node)
 
     def _clean_status(self, sql: Connection) -> Status:
-        """Read the status. Raises `Conflict` if the server has errant transactions."""
+        """Read the status. Raises `Conflict` if someone has written directly to this replica."""
         status = self._status(sql)
         if status.errant:
             raise Conflict(status.errant_message, hint="Wait until this node has been repaired.")
@@ -249,6 +253,7 @@ class MariaDbBackupSource:
 
 
 def _epoch_ends(status: Status) -> dict[Epoch, int]:
+    """Return the last sequence of each epoch but the newest."""
     epochs = sorted(status.epochs, key=lambda row: row.epoch)
     if not epochs:
         raise Unavailable("the table primacy.epochs is empty", hint="The agent will repair it.")

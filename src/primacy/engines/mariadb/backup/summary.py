@@ -26,6 +26,7 @@ from primacy.engines.mariadb.tables import BEAT
 from primacy.model import Position
 
 STATEMENTS_MAX = 1000
+# Two field numbers in MySQL's compressed transaction, and the value that stands for zstd.
 _ALGORITHM, _PLAIN_SIZE, _ZSTD = 2, 3, 0
 _VERBS = {
     **dict.fromkeys((23, 30, 166, 169), "INSERT INTO"),
@@ -40,6 +41,7 @@ _WITHOUT_CHANGES = (
 _OMITTED = re.compile(
     r"(BEGIN|COMMIT)$|XA (START|END)|(UPDATE|(INSERT|REPLACE) INTO|DELETE FROM) primacy\."
 )
+# The surrogates that stand for bytes which are not valid UTF-8.
 _NOT_UTF8 = re.compile("[\\udc80-\\udcff]")
 _PASSWORD = re.compile(r"(\bIDENTIFIED\s+(?:BY|VIA|WITH)|^SET\s+PASSWORD)\b.*", re.I | re.S)
 
@@ -52,6 +54,8 @@ def transactions(chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
             if not frame.sequence:
                 checksum_bytes = events.checksum_bytes(frame.read(frame.remaining))
                 continue
+            # `before` is the position to which a restore must go to leave this transaction out.
+            # Transactions of other GTID domains share the sequence of the next one.
             if frame.sequence > previous.sequence:
                 before, previous = previous, Position(chunk.last.epoch, frame.sequence)
             distinct_statements: dict[str, None] = {}

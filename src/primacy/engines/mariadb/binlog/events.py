@@ -78,6 +78,7 @@ def new_event(kind: int, body: bytes, description: bytes, server_id: int, flags:
 
 def listed_sequence(gtid_list: bytes, domain: int) -> int | None:
     """Return the highest sequence of a domain in the body of a `GTID_LIST` event."""
+    # The top four bits of the count are flags. Each GTID has a domain, a server ID and a sequence.
     count = int.from_bytes(gtid_list[:4], "little") & 0x0FFFFFFF
     gtids = struct.iter_unpack("<I4xQ", gtid_list[4 : 4 + 16 * count])
     return max((sequence for listed, sequence in gtids if listed == domain), default=None)
@@ -85,5 +86,6 @@ def listed_sequence(gtid_list: bytes, domain: int) -> int | None:
 
 def query_text(body: bytes) -> bytes:
     """Return the statement in the body of a `QUERY` event."""
+    # The text follows 13 fixed bytes, the status variables, and the database's name with a zero.
     schema_size, status_size = struct.unpack_from("<8xB2xH", body)
     return body[13 + status_size + schema_size + 1 :]

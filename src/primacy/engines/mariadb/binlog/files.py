@@ -32,6 +32,7 @@ class RelayLogSyncer:
     def __init__(self, data: Path) -> None:
         self._data = data
         self._lock = threading.Lock()
+        # The inode, size and modification time of each file at its last sync.
         self._synced: dict[Path, tuple[int, int, int]] = {}
         self._failed_at: int | None = None
         self.stop_server: Callable[[str], None] = lambda _reason: None
@@ -55,9 +56,10 @@ class RelayLogSyncer:
                         self._synced[path] = version
 
     def note_server_failure(self, received: int) -> None:
-        """Stop the server likewise if it has met the error itself.
+        """Stop the server, as `sync` would, because it has failed to write its relay log itself.
 
-        A second failure at the same position is left to the planner, which copies the node.
+        `received` is its position. A second failure there is left to the planner, which copies the
+        node.
         """
         if self._failed_at != received:
             self._failed_at = received

@@ -3,6 +3,8 @@
 Never pass it a relay log: the program silently drops rows of a statement that spans two files.
 Incomplete transactions are not reported. The agent must be able to read the server's files, as root
 or as the server's user.
+
+An *epoch row* is the row of `primacy.epochs` with which a primary begins its epoch.
 """
 
 import re

@@ -23,7 +23,10 @@ _ENDINGS = (events.XID, events.INCIDENT, events.XA_PREPARE, events.COMPRESSED_TR
 
 
 class Span(NamedTuple):
-    """The byte range of a complete transaction, with the fields of its GTID event."""
+    """The byte range of a complete transaction, with the fields of its GTID event.
+
+    `kind` is that event's type, and `gtid` its body.
+    """
 
     start: int
     end: int
@@ -49,6 +52,7 @@ class BinlogFile:
         """Yield the transactions from `offset` on. An incomplete one at the end is left out."""
         file = self._file
         opened = None
+        # A group has a closing event. Any other transaction is a single statement, such as DDL.
         is_group = False
         file_size = file.seek(0, os.SEEK_END)
         while offset + HEADER.size <= file_size:

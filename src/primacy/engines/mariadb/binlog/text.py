@@ -6,6 +6,7 @@ output is therefore not safe to execute; `transactions.sql` is the file to repla
 
 import re
 
+# Matches a line such as `#260301 12:00:00 server id 7 ... GTID 0-7-42`.
 _GTID = re.compile(
     rb"^#(\d{2})(\d{2})(\d{2}) +(\d+:\d+:\d+) server id (\d+) .*\tGTID (\d+-\d+-\d+)"
 )
@@ -27,6 +28,7 @@ class BinlogText:
         self._is_query = False
 
     def feed(self, line: bytes) -> list[bytes]:
+        """Return the text for one line. `#Q>` marks a client's statement, and `###` a row."""
         if (found := _GTID.match(line)) is not None:
             year, month, day, time, server, gtid = found.groups()
             self._is_query = False

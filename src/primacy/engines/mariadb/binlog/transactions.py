@@ -30,6 +30,7 @@ _FRAMING = frozenset(
 """The events that describe the log itself. They can interrupt a transaction."""
 _ENDINGS = frozenset({events.XID, events.XA_PREPARE})
 _EXAMINED = frozenset({events.TABLE_MAP, *QUERIES, *_ENDINGS})
+# `primacy.epochs` as a table map event names it, with a length before each part.
 _EPOCH_TABLE = b"\x07primacy\0\x06epochs\0"
 _TABLE_NAME_OFFSET = 8
 _TRANSACTION_CONTROL = (b"XA END ", b"SAVEPOINT ", b"ROLLBACK TO ")
@@ -70,6 +71,7 @@ class Transaction:
     """Its first statement that does more than control the transaction."""
     tables: set[bytes] = field(default_factory=set)
     """The tables whose rows it changes, each as `schema.table` in lower case."""
+    # The ID in its closing XID event, or 0 if it has none.
     xid: int = 0
     has_epoch_row: bool = False
     is_complete: bool = False
@@ -87,6 +89,7 @@ class Transaction:
     def group(self) -> int:
         """Transactions that were committed together have the same value."""
         if not self.flags & events.GROUP_COMMIT:
+            # It was committed alone. A negative number cannot equal a real group's ID.
             return -self.gtid.sequence
         start = events.MARIADB_GTID_FLAGS_OFFSET + 1
         return int.from_bytes(self.gtid_body[start : start + 8], "little")

@@ -29,6 +29,8 @@ EPOCH_ROW_BYTES_MAX = 1 << 16
 
 @dataclass(slots=True)
 class Backlog:
+    """A summary of the unapplied transactions: the first, and an incomplete one at the end."""
+
     first: Transaction | None = None
     incomplete: Transaction | None = None
     last: dict[int, Gtid] = field(default_factory=dict)
@@ -43,7 +45,7 @@ class Backlog:
 
 
 class BacklogReader:
-    """Call it only while the receiver is stopped."""
+    """Reads the backlog. Use it only while the receiver is stopped."""
 
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
@@ -51,6 +53,7 @@ class BacklogReader:
         """The state of the files, and a place up to which they were applied in that state."""
 
     async def read(self, status: Status, count_max: int | None = None) -> Backlog:
+        """Summarise the backlog, or only its first `count_max` transactions."""
         return await asyncio.to_thread(_summarise, islice(self.unapplied(status), count_max))
 
     async def epochs(self, backlog: Backlog) -> tuple[EpochRow, ...]:

@@ -1,6 +1,8 @@
 """Keeps a record of a primary's catalog that is known to be in its log, and uses it after a crash.
 
-`unlogged_changes.py` explains which statements make this necessary, and judges the result.
+Statements such as `TRUNCATE` and `GRANT` do not take effect atomically with their log entry, so a
+crash can leave one without the other. The `Catalog` summarises what they can change, and
+`unlogged_changes.py` judges the result.
 
 1. The primary reads its catalog twice a second, or less often if that takes more than 25 ms. It
    records the catalog with the log's position, unless one of those statements is running.
@@ -60,6 +62,7 @@ HEAD_CHARS = 4096
 
 _TABLES = "information_schema.INNODB_SYS_TABLES WHERE NOT LOCATE('#sql', NAME)"
 _NOT_OWN = "WHERE LEFT(User, 8) <> 'primacy_'"
+# The columns of which a checksum is taken, each with its table.
 _OBJECTS = {
     "SCHEMA_NAME, DEFAULT_COLLATION_NAME": "information_schema.SCHEMATA",
     "db, name, body": "mysql.event",
@@ -83,6 +86,11 @@ _FINDING = "its server crashed during or just after {}, so the data may differ f
 
 
 class Record(msgspec.Struct, frozen=True):
+    """A catalog, with the data, the epoch and the place in the log to which it belongs.
+
+    `finding` is the damage that `examine` has found, if any.
+    """
+
     incarnation: str
     epoch: int
     starts: int
@@ -115,7 +123,10 @@ class CatalogWatch:
 
     @property
     def _current(self) -> Record | None:
-        """A finding lasts as long as the copy, and a catalog as long as the node leads."""
+        """The record, if it still applies.
+
+        A finding lasts as long as this copy of the data, and a catalog as long as the node leads.
+        """
         record, notes = self._record, self._seals.notes
         if record is None or record.incarnation != notes.incarnation:
             return None
@@ -126,7 +137,7 @@ class CatalogWatch:
         return self._current.finding if self._current else ""
 
     async def note_clean_stop(self) -> None:
-        """Every statement has ended, so only an earlier crash can be left to examine."""
+        """Remove the record after a clean shutdown, unless an earlier crash still matters."""
         async with self._lock:
             if self._current is not None and not (self.finding or self.is_unexamined()):
                 self._record = None
@@ -155,6 +166,7 @@ class CatalogWatch:
             await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
 
     def is_unexamined(self) -> bool:
+        """Whether the server has been started again since the record was made."""
         record = self._current
         return bool(record and not record.finding and record.starts != self._seals.notes.starts)
 
@@ -212,11 +224,12 @@ def _read_logged(connection: Connection) -> tuple[int, Catalog] | None:
 
 
 def _sync_sequences(connection: Connection) -> None:
-    """InnoDB does not sync an `ALTER SEQUENCE`, and the log before a record is never examined."""
+    """Make any `ALTER SEQUENCE` durable, since the log before a record is never examined."""
     rows(connection, "FLUSH LOCAL ENGINE LOGS")
 
 
 def _may_be_changing(connection: Connection) -> bool:
+    """Whether a statement is running that is not atomic, or too long to be recognised."""
     for row in rows(connection, _RUNNING):
         head = str(row["head"])
         kind = kind_of(tokens(head, "mariadb"))
@@ -260,7 +273,7 @@ def _first_doubt(connection: Connection, before: Catalog, tail: LogTail) -> str:
 
 
 def _is_empty(connection: Connection, table: TableName) -> bool:
-    """InnoDB also lists tables of its own, and a table without a tablespace cannot be read."""
+    """Whether a table has no rows. False for one that cannot be read, such as InnoDB's own."""
     try:
         with held_table(connection, table.quoted) as is_table:
             return is_table and not rows(connection, f"SELECT 1 FROM {table.quoted} LIMIT 1")

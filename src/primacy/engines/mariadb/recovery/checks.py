@@ -64,7 +64,10 @@ class CrashChecks:
 
     @property
     def are_due(self) -> bool:
-        """A crash under a release up to 0.6.0 may show only in the record of the catalog."""
+        """Whether a crash has not been checked yet.
+
+        A crash under a release up to 0.6.0 may show only in the record of the catalog.
+        """
         crash = self._record.crash
         return (crash is not None and not crash.is_checked) or self._catalog.is_unexamined()
 
@@ -119,15 +122,17 @@ class CrashChecks:
         return self._record.crash or Crash(incarnation=self._seals.notes.incarnation)
 
     async def _check_truncation(self) -> None:
+        """Mark the data as torn if a transaction that cannot be undone was cut from the log."""
         for limit in self._crash().cut_limits:
             if await asyncio.to_thread(limit.is_crossed, self._data):
                 self._seals.note(is_torn=True)
 
     async def _check_last_applied(self) -> None:
-        """An applier logs a change of accounts or routines, commits it, and then records its GTID.
+        """Report damage if a replica may have lost the last change that it logged.
 
-        If `gtid_slave_pos` lacks that GTID, recovery may have rolled back a change that the log
-        has. The same applies to `ALTER SEQUENCE`.
+        An applier logs a change of accounts or routines, commits it, and then records its GTID. If
+        `gtid_slave_pos` lacks that GTID, recovery may have rolled back a change that the log has.
+        The same applies to `ALTER SEQUENCE`.
         """
         status = await self._server.status()
         if self._seals.notes.led_epoch or status.errant or not status.may_end_falsely:
@@ -139,7 +144,10 @@ class CrashChecks:
             )
 
     async def _check_next_to_apply(self) -> None:
-        """A partition may have been exchanged but not logged, and would then be exchanged back."""
+        """Report damage if the next transaction is an EXCHANGE PARTITION.
+
+        It may have been carried out but not logged, and applying it again would exchange them back.
+        """
         first = await self._next_to_apply()
         if first is None or first.statement is None or not first.is_standalone:
             return

@@ -32,6 +32,7 @@ class Crash(msgspec.Struct, frozen=True, kw_only=True):
     xa_from: str = ""
     """The first log file that may have an unfinished XA statement, if there is one."""
     cut_limits: frozenset[CutLimit] = frozenset()
+    """The transactions that a truncation of the log must not have removed."""
 
 
 class CrashRecord:

@@ -20,7 +20,7 @@ from primacy.engines.mariadb.gtid import Gtid
 from primacy.engines.mariadb.recovery.unfinished_table import creation_in
 
 FILES_MAX = 4
-"""The log rotates only a few times behind a commit that has not finished."""
+"""How many binary log files are searched. Only a few can follow a commit that has not finished."""
 
 _NAME = "ddl_recovery.log"
 _MAGIC = b"\xfe\xfe\x0b\x02"
@@ -71,6 +71,7 @@ def _open_entries(path: Path) -> dict[int, list[int]]:
 
 
 def _server_id(log: Path) -> int:
+    """Return the server ID in a log file's first event. Each run of the server has another."""
     with log.open("rb") as file:
         header = file.read(len(MAGIC) + HEADER.size)[len(MAGIC) :]
     return HEADER.unpack(header)[2] if len(header) == HEADER.size else 0

@@ -23,7 +23,7 @@ from primacy.telemetry import Event, Sink
 RETRY_EVERY_S = 1.0
 
 _DATABASE = re.compile(r"[\w@]+")
-"""The server encodes all other characters of a name."""
+"""The name of a database's directory. The server encodes all other characters with `@`."""
 
 
 def lost_definition(data: Path) -> str:
@@ -73,6 +73,7 @@ async def _sync_changes(data: Path) -> None:
             if folders or files:
                 await to_its_end(_watch_and_sync, watch, folders, files)
             reported = await watch.changes()
+            # None means that changes were missed, so everything is examined again.
             changed = {data} if reported is None else reported
 
 
@@ -85,6 +86,7 @@ def _watch_and_sync(watch: DirectoryWatch, folders: set[Path], files: set[Path])
 
 
 def _sync(files: Iterable[Path]) -> None:
+    """Sync the files, their databases' directories and the data directory."""
     paths = list(files)
     for path in (*paths, *{folder for each in paths for folder in each.parents[:2]}):
         with suppress(FileNotFoundError):
@@ -121,7 +123,7 @@ def _is_definition(path: Path) -> bool:
 
 
 def _is_in_use(path: Path) -> bool:
-    """An interrupted statement can leave a `.par` file that belongs to no table."""
+    """Whether a file belongs to an object. An interrupted statement can leave a stray `.par`."""
     if path.name == "db.opt":
         return True
     return not path.name.startswith("#sql") and path.with_suffix(".frm").exists()

@@ -19,5 +19,9 @@ _REFUSAL = re.compile(r"Found \d+ prepared transactions!")
 
 
 def have_prevented_start(error: PrimacyError) -> bool:
-    """Data that has lost its log gives the same error, but may have committed the transactions."""
+    """Whether a start has failed because of prepared transactions.
+
+    Roll them back only in a new copy. Data that has lost its log gives the same error, but its
+    transactions may have been committed.
+    """
     return _REFUSAL.search(error.what) is not None

@@ -138,6 +138,10 @@ def forget_salvage(settings: MariaDbSettings) -> None:
 
 
 def forget_channels(data: Path, prefix: str, owner: Owner) -> None:
+    """Remove the connections whose names begin with `prefix` from a stopped server's list.
+
+    Lines of zeros, which a power failure can leave, are removed too.
+    """
     channels = data / _LIST_OF_CHANNELS
     lines = channels.read_bytes().splitlines(keepends=True) if channels.exists() else []
     others = [line for line in lines if not line.startswith((prefix.encode(), b"\0"))]

@@ -45,7 +45,11 @@ class CutLimit(msgspec.Struct, frozen=True):
     offset: int
 
     def is_crossed(self, data: Path) -> bool:
-        """A new file can take the name of one that was cut, and an old one can have expired."""
+        """Whether the transaction has been cut from the log.
+
+        Its GTID is compared, because a new file can take the name of one that was cut. A file that
+        has merely expired does not count.
+        """
         path, files = data / self.file, binary_logs(data)
         if files and log_number(path) < log_number(files[0]):
             return False
@@ -87,7 +91,10 @@ def _groups_newest_first(data: Path) -> Iterator[list[Transaction]]:
 
 
 def _can_be_rolled_back(transaction: Transaction) -> bool:
-    """Only what InnoDB commits in two phases has an XID. A sequence or `XA PREPARE` has none."""
+    """Whether InnoDB commits the transaction in two phases, which a cut can undo.
+
+    Only such a transaction has an XID. A write to a sequence or an `XA PREPARE` has none.
+    """
     kind = transaction.flags & (events.TRANSACTIONAL | events.DDL)
     return transaction.xid != 0 and kind == events.TRANSACTIONAL
 

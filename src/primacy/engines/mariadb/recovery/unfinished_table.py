@@ -24,6 +24,7 @@ from primacy.sqlwire.volatile_defaults import TableName, leading_name
 
 NOTE_NAME = "primacy-lost-table.json"
 
+# Encodes a name as the server does for its files.
 _FILE_NAME = "SELECT CONVERT(BINARY CONVERT(%s USING filename) USING ascii)"
 _STARTING_WITH = (
     "SELECT NAME FROM information_schema.INNODB_SYS_TABLES WHERE LOCATE(BINARY %s, NAME) = 1"
@@ -122,6 +123,7 @@ class UnfinishedTable:
                 return
             rows(connection, "SET SESSION sql_log_bin = 0")
             for row in rows(connection, _STARTING_WITH, f"{folder}/{stem}#P#"):
+                # The prefix makes the server take the rest as a file's name, without encoding it.
                 orphan = TableName(table.schema, f"#mysql50#{str(row['NAME']).partition('/')[2]}")
                 rows(connection, f"DROP TABLE IF EXISTS {orphan.quoted}")
 

@@ -137,6 +137,7 @@ def read_tail(log: Iterable[Transaction]) -> LogTail:
 def _note_statement(
     empty: set[TableName], code: list[Token], schema: str, kind: Kind | None
 ) -> None:
+    """Update the set of tables that the log shows to be empty."""
     words = [each.keyword for each in code]
     is_definition = words[:1] in (["CREATE"], ["ALTER"], ["DROP"], ["GRANT"], ["REVOKE"])
     if words[:1] == ["TRUNCATE"]:

@@ -41,8 +41,10 @@ REPLAY_BYTES_MAX = 256 << 20
 _HAS_COMMIT_ID = 2
 _PREPARES = 64
 _COMPLETES = 128
+# The error XA_RBROLLBACK, with which a transaction that has no changes ends.
 _CHANGED_NOTHING = 1402
 _XA_STATEMENT = re.compile(rb"XA (?:END|COMMIT|ROLLBACK) X'")
+# The lines that would set a GTID, which an unlogged replay must not have.
 _NOT_REPLAYED = (b"/*M!100001 SET @@session.gtid_", b"/*!100001 SET @@session.gtid_")
 
 
@@ -65,7 +67,10 @@ class XaRecovery:
         self._report_damage = report_damage
 
     async def repair(self, first_log: str) -> int:
-        """Call it before the server replicates or takes writes. Returns the number of repairs."""
+        """Carry out steps 2 and 3 from the file `first_log` on, and return the number of repairs.
+
+        Call it before the server replicates or takes writes.
+        """
         first = log_number(Path(first_log))
         logs = binary_logs(self._settings.layout.data)
         files = [each for each in logs if log_number(each) >= first]
@@ -79,9 +84,10 @@ class XaRecovery:
         return len(missing)
 
     async def _prepare_again(self, xid: str, transaction: Transaction) -> None:
-        """The applier cannot be used, because it would log the transaction a second time.
+        """Replay a transaction up to its `XA PREPARE`, or report damage if that would not be exact.
 
-        A client's replay is exact only for row events within one file.
+        The applier cannot be used, because it would log the transaction a second time. A client's
+        replay is exact only for row events.
         """
         if transaction.statement is None and transaction.size_bytes <= REPLAY_BYTES_MAX:
             await self._replay(transaction)
@@ -112,7 +118,10 @@ def first_log_to_examine(data: Path) -> str:
 
 
 def unfinished(files: list[Path], prepared: set[str]) -> dict[str, Logged]:
-    """In log order, the statements whose effect is missing if InnoDB has these ids prepared."""
+    """Return the logged statements that have not taken effect, by XA ID and in log order.
+
+    `prepared` has the IDs that `XA RECOVER` lists.
+    """
     missing: dict[str, Logged] = {}
     for path in files:
         for xid, logged in _xa_statements(path):
@@ -143,6 +152,7 @@ def _mentions_xa(path: Path) -> bool:
     with path.open("rb") as file:
         text = b""
         while chunk := file.read(1 << 20):
+            # Keep an overlap, in case a statement spans two chunks.
             text = text[-16:] + chunk
             if _XA_STATEMENT.search(text):
                 return True

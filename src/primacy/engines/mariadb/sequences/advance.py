@@ -88,6 +88,7 @@ def advance_sequences(
             states[name] = state._replace(reserved=target, cycles=recorded.cycles)
             with _unless_refused(connection):
                 _store(connection, name, states[name])
+    # Time may run out, so begin with indexed columns, and with sequences that are in use.
     used = {name for name, recorded in record.items() if recorded.steps}
     due = (column for name in searched for column in columns[name] if column.is_exact)
     for column in sorted(due, key=lambda it: (not it.is_quick_to_search, it.sequence not in used)):
@@ -142,13 +143,13 @@ def _pass_rows(connection: Connection, column: Column, state: State, within_s: f
 
 
 def _store(connection: Connection, name: TableName, state: State) -> None:
-    """SETVAL never moves a sequence back."""
+    """Move a sequence forward to `state`. SETVAL ignores a value that would move it back."""
     rows(connection, f"DO SETVAL({name.quoted}, {state.reserved}, 0, {state.cycles})")
 
 
 @contextmanager
 def _unless_refused(connection: Connection) -> Iterator[None]:
-    """One object that the server rejects must not keep the cluster closed."""
+    """Ignore a server's error in the block, so that one object cannot keep the cluster closed."""
     try:
         yield
     except pymysql.MySQLError:

@@ -26,6 +26,7 @@ from primacy.sqlwire.volatile_defaults import TableName, leading_name
 
 READ_TOGETHER_MAX = 50
 
+# Decodes the name of a file or directory.
 _NAME = "CONVERT(CONVERT(BINARY %s USING filename) USING utf8mb4)"
 _COLUMNS = (
     "SELECT COLUMN_NAME, COLUMN_DEFAULT, COLUMN_TYPE, COLUMN_KEY, DATA_TYPE, NUMERIC_PRECISION,"
@@ -101,7 +102,10 @@ class _Folder(NamedTuple):
 
 
 class Catalog:
-    """Several threads may use it, because each only replaces an entry by a complete one."""
+    """The sequences of one data directory, and the columns that use them.
+
+    Several threads may use it, because each only replaces an entry by a complete one.
+    """
 
     def __init__(self, data: Path) -> None:
         self._data = data
@@ -166,12 +170,13 @@ def _read_definition(entry: os.DirEntry[str], before: _Definition | None) -> _De
         return before
     path = Path(entry.path)
     content = path.read_bytes()
+    # A `.frm` file has the names of its columns between these bytes, and its defaults as text.
     is_sequence = b"\xffnext_not_cached_value\xff" in content
     return _Definition(path, version, is_sequence, has_next_value=b"nextval(" in content)
 
 
 def _name(connection: Connection, definition: _Definition) -> TableName:
-    """Only the server knows how it encodes names for files."""
+    """Return the table's name, which the server decodes from the name of its file."""
     if definition.name is None:
         path = definition.path
         query = f"SELECT {_NAME} AS db, {_NAME} AS name"

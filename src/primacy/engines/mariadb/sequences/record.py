@@ -25,12 +25,17 @@ _READ = "SELECT db, name, reserved, cycles, steps, final_at FROM primacy.sequenc
 
 
 class Reservation(NamedTuple):
+    """One sequence's row: its first unreserved value, and how often it has wrapped around."""
+
     reserved: int
     cycles: int
     steps: int
     """The most values that were ever reserved between two records."""
     final_at: int = 0
-    """If writes were disabled, the record's own place in the log. It is exact if none follows."""
+    """If writes were disabled, the record's own sequence in the log, and otherwise 0.
+
+    Such a record is exact if no transaction follows it.
+    """
 
 
 def read_record(connection: Connection) -> dict[TableName, Reservation]:

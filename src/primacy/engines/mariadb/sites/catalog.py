@@ -1,6 +1,8 @@
 """Makes a server a site, and reads what a site holds.
 
-The database `primacy_site` has these replicated tables:
+A *site* is a cluster that exchanges writes with other clusters. It writes in a GTID *domain* of its
+own, and a *link* is its replication from another site. The database `primacy_site` has these
+replicated tables:
 
 - `origins`: every domain that has been a site.
 - `repairs`: how often each domain has resolved conflicts, and what it had applied the last time.
@@ -112,7 +114,7 @@ def _by_domain(position: object) -> dict[int, int]:
 
 
 def set_variables(sql: Connection, variables: Mapping[str, int | str]) -> None:
-    """Also disconnect the clients if anything changes, since sessions keep the old values."""
+    """Set global variables. If any changes, disconnect the clients, which keep the old values."""
     now = rows(sql, "SELECT " + ", ".join(f"@@global.{name} AS {name}" for name in variables))[0]
     if changed := {name: each for name, each in variables.items() if now[name] != each}:
         rows(sql, "SET " + ", ".join(f"GLOBAL {name} = %s" for name in changed), *changed.values())
@@ -121,7 +123,10 @@ def set_variables(sql: Connection, variables: Mapping[str, int | str]) -> None:
 
 
 def create_tables(sql: Connection) -> None:
-    """They are logged in domain 0, so that a restore has them and no other site receives them."""
+    """Create the database `primacy_site`.
+
+    It is logged only in domain 0, so that a restore has it and no other site receives it.
+    """
     rows(sql, "SET sql_log_bin = (@@gtid_domain_id = 0)")
     rows(sql, "CREATE OR REPLACE DATABASE primacy_site CHARACTER SET utf8mb4")
     for definition in _DEFINITIONS:
@@ -141,6 +146,7 @@ def set_baseline(sql: Connection) -> None:
     else:
         schema = [(each, _read(sql, "SHOW COLUMNS FROM {}", each)) for each in tables]
         start = blake2b(repr(schema).encode(), digest_size=8).hexdigest()
+    # `set_local` fills in the domain, the name and the number.
     rows(sql, "INSERT INTO primacy_site.local VALUES (0, '', 0, %s)", start)
 
 

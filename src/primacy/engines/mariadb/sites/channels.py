@@ -3,8 +3,9 @@
 Such a connection is a *channel*. Two positions matter here, each with one GTID for each site's
 domain: `gtid_slave_pos` says what the channels have *applied*, and `gtid_binlog_pos` what this
 server has *logged*. They differ when a transaction changes nothing here, or is skipped or applied
-by primacy. `fill_log` and `mark_applied` bring them together again. `identity.py` explains why the
-channels skip domain 0.
+by primacy. `fill_log` and `mark_applied` bring them together again. Domain 0 has only a cluster's
+own heartbeats and epoch rows. The channels skip it by taking a position in it that is never
+reached, `SKIP_DOMAIN_0`.
 
 Change them only while holding `exclusive`. Connections here have `sql_log_bin = 0`.
 """
@@ -167,6 +168,7 @@ def set_position(sql: Connection, position: str) -> None:
 
 
 def log_next_as(sql: Connection, gtid: Gtid) -> None:
+    """Make the session log its next transaction under `gtid`."""
     rows(sql, "SET sql_log_bin = 1, gtid_domain_id = %s", gtid.domain)
     rows(sql, "SET server_id = %s, gtid_seq_no = %s", gtid.server_id, gtid.sequence)
 

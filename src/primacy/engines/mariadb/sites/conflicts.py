@@ -31,7 +31,7 @@ class RowConflict(NamedTuple):
 
     @property
     def had_no_effect(self) -> bool:
-        """Both sites made the same change. The server did not log it, so `place` may be early."""
+        """Whether both sites made the same change. That is not logged, so `place` may be early."""
         return self.change.before == self.change.after
 
 
@@ -103,7 +103,10 @@ def count(sql: Connection) -> int:
 
 
 def listed(sql: Connection, table: str | None, limit: int) -> list[dict[str, Any]]:
-    """Return the open conflicts and then the resolved ones, newest first."""
+    """Return the open conflicts and then the resolved ones, newest first.
+
+    `table` may be given with or without its database. None selects all tables.
+    """
     found: list[dict[str, Any]] = []
     for state, source, order in (("open", "conflicts", "time_s"), ("resolved", "resolved", "id")):
         query = (

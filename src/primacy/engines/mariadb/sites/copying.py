@@ -17,7 +17,12 @@ from primacy.runtime.files import replace_file, sync_tree
 
 
 def copy_site(settings: MariaDbSettings, target: Path, number: int) -> None:
-    """`number` is the new site's auto-increment offset. A failure leaves nothing behind."""
+    """Copy the local server into `target`. A failure leaves nothing behind.
+
+    `number` is the new site's auto-increment offset. The copy's identity file also gets the GTID
+    position of the backup, from which the new site will replicate. Domain 0 is left out, because it
+    belongs to this cluster alone.
+    """
     layout, program = settings.layout, settings.installed.backup
     account = login(settings.cluster_secret, MAINTENANCE)
     with tempfile.TemporaryDirectory(prefix=".copy-", dir=target.absolute().parent) as name:
@@ -27,6 +32,7 @@ def copy_site(settings: MariaDbSettings, target: Path, number: int) -> None:
         data.mkdir(mode=0o700)
         replace_file(options, [client_file(account, socket=layout.socket, data=layout.data)])
         copying = [program, f"--defaults-file={options}", "--backup", f"--target-dir={data}"]
+        # `owner` is the server's user, who has the directory meanwhile, or None to run as this one.
         with lent(settings.owner, program_path(program), scratch) as owner:
             output = run_blocking(copying, scratch, owner=owner)
             if (found := re.search(r"GTID of the last change '([\d,-]+)'", output)) is None:

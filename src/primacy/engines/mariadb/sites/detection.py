@@ -27,7 +27,10 @@ _OF_LINK = "primacy_site.checked WHERE domain = @@global.gtid_domain_id AND link
 
 
 def begin(sql: Connection, link: str) -> None:
-    """Call it before a link applies anything. An interrupted check keeps its position."""
+    """Note the position from which a new link is checked, before it applies anything.
+
+    A link that already has a position keeps it.
+    """
     if _checked(sql, link) is None:
         _set_checked(sql, link, catalog.positions(sql))
 
@@ -100,14 +103,18 @@ def _compare(
 
 
 def _recent_place(sql: Connection, following: Transaction | None) -> Place:
-    """Estimate the place of a transaction that was not logged by the start of the file."""
+    """Return a place at or before a transaction that was not logged: the start of a file."""
     return Place(following.place.file if following else str(value(sql, "SHOW MASTER STATUS")))
 
 
 def _differences(
     versions: Versions, sent: Mapping[str, Change], logged: Mapping[str, Change]
 ) -> dict[str, Change]:
-    """Return the changes, by row id, that did not find here the row that they found at the peer."""
+    """Return the changes, by row id, that did not find here the row that they found at the peer.
+
+    A *displaced* row was not deleted by a client, but removed because another took its unique
+    value.
+    """
     sent = {row_id: change for row_id, change in sent.items() if not change.is_displaced}
     # A change is not logged if the row already had the new values, as when two sites add 1.
     conflicting = {

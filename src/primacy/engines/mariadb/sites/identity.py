@@ -70,7 +70,10 @@ def write_identity(data: Path, identity: Identity | None) -> None:
 
 
 def renew_identity(seed: Path, *, is_alone: bool) -> None:
-    """Give a single node that starts from `copy_site` a new domain. Any other seed is no site."""
+    """Give a copy of a site a new domain, if it starts a cluster of one node.
+
+    Any other data from which a cluster starts stops being a site.
+    """
     old = read_identity(seed)
     if old is None or old.copied_at is None or not is_alone:
         write_identity(seed, None)
@@ -89,7 +92,10 @@ def shared_part(position: str) -> str:
 
 
 def begin_own_writes(connection: Connection) -> bool:
-    """Keep a session's writes to the `primacy` database from other sites. True on a site."""
+    """Prepare a session to write to the `primacy` database, and return whether this is a site.
+
+    On a site, logging is turned off, and only `write_numbered` logs a statement.
+    """
     is_site = integer(connection, "SELECT @@global.server_id") > SERVER_ID_BASE
     rows(connection, f"SET SESSION binlog_format = ROW, sql_log_bin = {int(not is_site)}")
     if is_site:  # The session may outlive the site.

@@ -42,8 +42,10 @@ IN_MEMORY_BYTES_MAX = 4 << 20
 """A larger transaction is buffered in a temporary file."""
 
 _FIRST_OFFSET = len(MAGIC)
+# A flag of COM_BINLOG_DUMP: do not wait for further events.
 _STOP_AT_END = 1
 _ROWS = {row_events.WRITE, row_events.UPDATE, row_events.DELETE, *row_events.COMPRESSED}
+# The type and the size that precede each event's body in a transaction's buffer.
 _BUFFERED = struct.Struct("<BI")
 
 
@@ -54,7 +56,7 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """It can be read only until the next one is taken from its stream."""
+    """The row events of one transaction, readable only until the next is taken from its stream."""
 
     gtid: Gtid
     place: Place
@@ -81,6 +83,7 @@ class Transaction:
         while header := self.buffer.read(_BUFFERED.size):
             kind, size = _BUFFERED.unpack(header)
             body = self.buffer.read(size)
+            # Both kinds of event begin with the table's ID, in six bytes.
             if kind == TABLE_MAP:
                 tables[body[:6]] = Table.parse(body)
             elif body[:6] in tables:
@@ -120,10 +123,12 @@ class Server:
         return (read(str(it["Log_name"])) for it in reversed(rows(self.sql, "SHOW BINARY LOGS")))
 
     def writer(self, session: Connection) -> RowWriter:
+        """Return a writer of row events for `session`, in the format of the present log file."""
         events = self._events(Place(self.log_end().file))
         return RowWriter(session, next(it for it in events if it[4] == FORMAT_DESCRIPTION))
 
     def _events(self, place: Place, state: str | None = None) -> Iterator[bytes]:
+        """Yield the raw events from `place`, or from the GTID position `state` if there is one."""
         with self.connect() as sql:
             rows(
                 sql,

@@ -1,4 +1,4 @@
-"""Gives a crashed site the repairs of a replica, for the transactions that its links were applying.
+"""Repairs a crashed site's log and data for the transactions that its links were applying.
 
 When MariaDB's crash recovery finishes an interrupted schema change, it logs the statement as a new
 local transaction, even if it came from another site (`recovery/log_correction.py`). The other sites
@@ -46,7 +46,7 @@ _DROP = re.compile(r"\s*(DROP\s+(?:TABLE|VIEW|SEQUENCE))\s+(?!IF\s)", re.IGNOREC
 
 
 def set_channels_aside(data: Path, owner: Owner) -> None:
-    """The server must be stopped."""
+    """Remove the channels of a stopped server, and rename their relay logs to `former-...`."""
     forget_channels(data, PREFIX, owner)
     for path in data.glob(f"{_RELAY}*"):
         path.rename(path.with_name(path.name.replace(_RELAY, _FORMER, 1)))

@@ -4,6 +4,8 @@ A site first catches up: it applies everything that its peers have, overwriting 
 while `detection.py` records what was overwritten. It then commits a repair (`repair.py`), which
 replicates like any other transaction. A stopped site catches up when it sees that a peer has one.
 Call these functions while holding `channels.exclusive`.
+
+A *peer* is another site, and a *channel* is the replication connection that reads from it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -76,6 +78,7 @@ def _skip(sql: Connection, gtid: Gtid, keep: str) -> str:
 
 
 def has_new_repair(own: Connection, peer: Connection) -> bool:
+    """Whether the peer has a repair that this site has not applied."""
     ours = conflicts.repair_counts(own)
     return any(n > ours.get(domain, 0) for domain, n in conflicts.repair_counts(peer).items())
 
@@ -149,6 +152,7 @@ def _overwrite(own: Server, peer: Server, gtid: Gtid) -> None:
         writer = own.writer(session)
         session.begin()
         for event in sent.events():
+            # A table without a shape, such as one without a key, has no versions to track.
             if versions.shape(event.table) is None:
                 writer.apply(event)
                 continue

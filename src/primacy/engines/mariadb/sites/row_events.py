@@ -56,6 +56,7 @@ class Table(NamedTuple):
     @classmethod
     def parse(cls, body: bytes) -> "Table":
         data = BytesIO(body[8:])
+        # Each name has a byte for its length before it, and a zero after it.
         names = [data.read(data.read(1)[0] + 1)[:-1] for _ in range(2)]
         database, name = (each.decode(errors="backslashreplace") for each in names)
         return cls(database, name, data.read())
@@ -86,6 +87,7 @@ class RowEvent(NamedTuple):
                 return None
         images = data.read()
         if kind in COMPRESSED:
+            # The first byte says in how many further bytes the plain length is given.
             images = zlib.decompress(images[1 + (images[0] & 7) :])
         return cls(table, plain_kind, int.from_bytes(body[6:8], "little"), images)
 
@@ -204,6 +206,7 @@ def _size_from_pair(kind: int, first: int, second: int) -> _Size:
 
 
 def _read_count(data: BytesIO) -> int:
+    """Read a length-encoded integer of one or three bytes."""
     first = data.read(1)[0]
     return first if first < 251 else int.from_bytes(data.read(2), "little")
 

@@ -34,6 +34,7 @@ _HAS_PLAIN_ROWS = (
     "SELECT 1 FROM information_schema.TABLES"
     " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND TABLE_TYPE = 'BASE TABLE'"
 )
+# A unique index on long values adds a hidden column with their hash to the logged rows.
 _HIDDEN_COLUMNS = (
     "SELECT DISTINCT INDEX_NAME FROM information_schema.STATISTICS"
     " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND INDEX_TYPE = 'HASH'"
@@ -73,7 +74,11 @@ class Versions:
         self._scratch_of: Table | None = None
 
     def shape(self, table: Table) -> Shape | None:
-        """None for sequences, and dropped, keyless, system-versioned and primacy's own tables."""
+        """Return the table's shape, or None if conflicts in it are not tracked.
+
+        That applies to sequences, to dropped, keyless and system-versioned tables, and to
+        primacy's.
+        """
         if table not in self._shapes:
             self._shapes[table] = _shape(self._own.sql, table)
         return self._shapes[table]
@@ -180,7 +185,10 @@ def _shape(sql: Connection, table: Table) -> Shape | None:
 
 
 def _weight_query(column: Row, prefix_bytes: int, indexed_length: object) -> str:
-    """A key may ignore case, accents, trailing spaces, and all but its first characters."""
+    """Return a query that turns a key's value into what its index compares.
+
+    A key may ignore case, accents, trailing spaces, and all but its first characters.
+    """
     text = f"SUBSTRING(UNHEX(%s), {prefix_bytes + 1})"
     if collation := column["collation"]:
         text = f"CONVERT({text} USING {column['charset']}) COLLATE {collation}"
