@@ -1,6 +1,9 @@
 """Renews certificates and adds a CA over SSH, which works even when no TLS connection does.
 
 Only certificates are read from a host. A node's key stays there, and is certified again.
+
+A *chain* is the certificates of one file, with the holder's own first. The `authority` is the CA
+whose key is in the administrator's directory, and `trusted` are the CAs in the CA file.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,7 +37,7 @@ from primacy.security.inspection import certificates_in, valid_until_s
 
 RENEW_BEFORE = timedelta(days=30)
 EARLIER_LIFETIME = timedelta(days=CERTIFICATE_DAYS) + CLOCK_SKEW
-"""That of the certificates of releases up to 0.4.0, which have no successors."""
+"""The short lifetime of the certificates that releases up to 0.4.0 issued."""
 OUTDATED = "the hosts have a newer CA than this directory"
 
 Chain = Sequence[x509.Certificate]
@@ -93,6 +96,7 @@ class Renewal:
             for node in config.members
             if config.node(node).host == host
         }
+        # An external database server has a certificate of its own, beside the node's.
         for node in () if config.engine.is_builtin else self._chains[host]:
             path = config.node_tls(node).database.cert_file
             self._database_chains[node] = await certificates(path)
@@ -118,6 +122,7 @@ class Renewal:
             return
         for host, chains in self._chains.items():
             for node, chain in chains.items():
+                # A missing certificate gives 0, and is not reported as expired.
                 if 0 < valid_until_s(chain, self._trusted_by[host]) < now.timestamp():
                     raise Rejected(
                         f"the certificate of {node} has expired, and the CA's key is not here",
@@ -142,7 +147,7 @@ class Renewal:
         bundles.save_authority(config, self._authority)
 
     async def carry_out(self) -> list[str]:
-        """Return the nodes that have got a new certificate."""
+        """Have all hosts trust the CA, renew what is due, and return the renewed nodes."""
         authority = self._authority
         if authority is None or self.is_outdated:
             return []

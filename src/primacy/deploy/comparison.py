@@ -59,6 +59,7 @@ async def _compare(parts: Components, jobs: Jobs, report: Callable[[str], None])
     primary, revision = await read(jobs.store, PRIMARY_KEY, PrimaryRecord)
     if primary is None or primary.node != parts.node:
         raise Conflict(f"{parts.node} is no longer the primary", hint="Run the command again.")
+    # A node resumes only a job whose steps have the usual names.
     steps = [
         replace(each, name=f"{each.name} before the upgrade")
         for each in primary_steps(parts, jobs.store, primary, unchanged(PRIMARY_KEY, revision))
@@ -67,6 +68,7 @@ async def _compare(parts: Components, jobs: Jobs, report: Callable[[str], None])
     job = await jobs.create(
         JOB_KIND,
         "Compare all copies for `primacy deploy`",
+        # A rate of 0 means no limit.
         {"mb_s": 0, "is_background": False, "is_for_upgrade": True},
         group=JOB_KIND,
         steps=tuple(each.name for each in steps),

@@ -59,6 +59,8 @@ def application_users(config: Config, deployed: Collection[str] = ()) -> dict[st
             continue
         name, password, text = path.stem, read_first_line(path), definition.read_text()
         if config.users_path is not None:
+            # SQLite has a file of users. For the other engines, an earlier `init` wrote an SQL
+            # script.
             is_defined = re.search(rf"^{re.escape(name)}\s", text, re.MULTILINE) is not None
         else:
             script = config.engine.user_script(name, password)
@@ -183,6 +185,7 @@ class _Fetch:
         while answer := await self._session.call(remote_files.read, path=path, offset=len(content)):
             chunk, mode, modified_s = answer
             if not chunk:
+                # The mask drops the file's type, and any permission beyond rw-r--r--.
                 return content, mode & PUBLIC, modified_s
             content += base64.b64decode(chunk)
             if len(content) > FILE_BYTES_MAX:

@@ -16,6 +16,7 @@ class Installation(msgspec.Struct, frozen=True):
     @property
     def age(self) -> tuple[tuple[int, ...], int]:
         """A key that sorts older releases first."""
+        # Leave out a suffix, as in `0.7.0rc1`.
         numbers = re.split(r"[^\d.]", self.release)[0]
         return tuple(int(each) for each in numbers.split(".") if each), self.level
 
@@ -25,9 +26,11 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
 
     installation: Installation | None
     """None if the program that the units name is gone or broken."""
+    # The installation before the last switch, to which `--rollback` returns.
     previous: Installation | None = None
     is_active: bool = True
     is_stopped: bool = False
+    """Whether both units are inactive or have failed. A node may be neither this nor active."""
 
 
 class Disk(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +68,8 @@ class FileState(msgspec.Struct, frozen=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
+    """All that is known about one host. Its `disks` are keyed by the names of its nodes."""
+
     has_systemd: bool
     has_apt: bool
     has_dnf: bool = False
@@ -80,7 +85,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     config_text: str
     is_config_lost: bool = False
     """Whether the file is missing or invalid, so that `config_text` is what will replace it."""
+    # The hash of the cluster secret on the host, or empty if it has none.
     secret_digest: str
+    # Whether it has the initial data of `primacy init --from`.
     has_seed: bool
     services: dict[str, Service]
     """By the name of the agent's unit, including those of other clusters."""
@@ -93,4 +100,5 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The copies that it keeps of the administrator's own files."""
     server: ServerProgram | None = None
     clock_offset_s: float = 0.0
+    """How far its clock is ahead of this machine's, give or take `clock_error_s`."""
     clock_error_s: float = 0.0

@@ -1,6 +1,9 @@
 """Decides which of the administrator's files and settings a host should get.
 
 The administrator's directory may be outdated, so nothing replaces a newer file on a host.
+
+A `NamedFile` is one that a setting of the configuration refers to. It is *portable* if it may be
+copied, and *replaceable* if the nodes read it again when it changes. `facts` describes the host.
 """
 
 import tomllib
@@ -39,6 +42,7 @@ def plan_files(
         elif theirs is None:
             plan.copies.append(file.name)
         elif ours.digest != theirs.digest:
+            # A file that the host's configuration does not name yet is not in use.
             may_change = file.is_replaceable or file.name not in facts.config_text
             if may_change and _is_newer(ours, theirs, facts):
                 plan.copies.append(file.name)
@@ -48,6 +52,7 @@ def plan_files(
 
 
 def _is_newer(ours: FileState, theirs: FileState, facts: Facts) -> bool:
+    """Compare the times on the host's clock. Within the clocks' error, ours counts as newer."""
     return ours.modified_s + facts.clock_offset_s + facts.clock_error_s > theirs.modified_s
 
 

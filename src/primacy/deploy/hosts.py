@@ -47,6 +47,7 @@ class Hosts:
         await self._stack.aclose()
 
     async def open(self, host: str) -> ssh.Session:
+        """Log in. The session's `python` then says whether Python is "ready" or "installable"."""
         opening = ssh.session(self._commands[host], lambda line: self.show(f"{host}: {line}"))
         session = self._sessions[host] = await self._stack.enter_async_context(opening)
         if session.python == "unsuitable":
@@ -96,6 +97,7 @@ async def on_each(hosts: Iterable[str], step: Callable[[str], Awaitable[object]]
 
 
 async def on_all(hosts: Iterable[str], step: Callable[[str], Awaitable[object]]) -> None:
+    """Run a step on several hosts at once, and raise `Unavailable` if it has failed on any."""
     if failures := await on_each(hosts, step):
         raise Unavailable(
             f"a step failed{listed(failures)}\nThe later steps were not begun",

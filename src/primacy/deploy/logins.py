@@ -14,6 +14,8 @@ from primacy.textfile import read_text
 
 
 class Login(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An SSH destination, and the user to log in as unless it names one. Empty is SSH's default."""
+
     destination: str
     user: str = ""
 

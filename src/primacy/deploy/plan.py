@@ -82,7 +82,12 @@ class Goal:
 
 @dataclass(slots=True, kw_only=True)
 class HostPlan:
-    """The steps that are missing on one host, in their order."""
+    """The steps that are missing on one host, in their order.
+
+    `user` is a system user to create. `masks` are the distribution's own units of the database, and
+    `profile` is an AppArmor profile to extend. `starts`, `switches` and `removes` give each node
+    with the installation that is to be used.
+    """
 
     packages: list[str] = field(default_factory=list)
     user: str = ""
@@ -353,6 +358,7 @@ def _plan_seed(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan
 def _check_disk_space(goal: Goal, facts: Facts, plan: HostPlan) -> _Problems:
     places = [("/opt", facts.free_bytes, PROGRAM_BYTES)] if plan.installs else []
     for node in (name for name in plan.starts if not facts.disks[name].has_state):
+        # The initial data is uploaded, and then copied into the data directory.
         data_bytes = 2 * (goal.seed_bytes or 0) if goal.config.node(node).database else 0
         free_bytes = facts.disks[node].free_bytes
         places.append((str(goal.config.state_dir(node)), free_bytes, DATA_BYTES_MIN + data_bytes))

@@ -25,6 +25,7 @@ from primacy.runtime.features import NEWEST_LEVEL
 CONSTRAINTS = Path(primacy.__file__).with_name("constraints.txt")
 """The versions with which this release was tested. `make lock` writes the file."""
 WHEEL_FILE = b"Wheel-Version: 1.0\nGenerator: primacy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+# Splits `name[extras] >= 1.0; condition` into the name, the extras and the condition.
 _REQUIREMENT = re.compile(r"([\w.-]+)\s*(?:\[([^]]*)\])?[^;]*(?:;(.*))?")
 _EXTRA = re.compile(r"""extra\s*==\s*['"]([^'"]+)""")
 
@@ -109,6 +110,8 @@ def _pin(
         try:
             required = metadata.distribution(name)
         except metadata.PackageNotFoundError:
+            # A package that is missing is an error, unless a condition such as the platform
+            # applies.
             if not _EXTRA.sub("", condition).strip(" '\""):
                 hint = install_hint(next(iter(_EXTRA.findall(condition)), ""))
                 raise Rejected(f"the package {name} is not installed here", hint=hint) from None

@@ -1,4 +1,8 @@
-"""Runs programs on a host, and answers the administrator. It is sent along with `remote.py`."""
+"""Runs programs on a host, and answers the administrator. It is sent along with `remote.py`.
+
+The code runs as root in the host's own Python, at the far end of an SSH session. Each answer is a
+line of JSON after `MARK`, which tells it apart from anything else that the login prints.
+"""
 
 import json
 import os
@@ -18,6 +22,7 @@ class Failure(Exception):
 
 
 def send(**message: object) -> None:
+    """Write one message to the administrator's machine: a result, an error or progress."""
     with suppress(OSError):  # The connection may be lost.
         os.write(1, f"{MARK}{json.dumps(message)}\n".encode())
 
@@ -25,7 +30,11 @@ def send(**message: object) -> None:
 def run(
     *command: str | Path, shown: str = "", timeout_s: float = COMMAND_WITHIN_S, **options: Any
 ) -> str:
-    """Return a program's output. The program inherits the lock, in case it outlives the caller."""
+    """Return a program's output, or raise `Failure`, which names the program as `shown`.
+
+    Descriptors stay open, so that the program inherits the lock that keeps other deployments off
+    this host. It may outlive the caller.
+    """
     done = subprocess.run(
         command,
         stdin=subprocess.DEVNULL,

@@ -1,4 +1,8 @@
-"""The operations of `remote.py` that read and write files. It is sent along with that module."""
+"""The operations of `remote.py` that read and write files. It is sent along with that module.
+
+They run as root on a host that may not have primacy yet, so they use only the standard library. The
+contents of uploaded files follow the request on standard input.
+"""
 
 import base64
 import hashlib
@@ -49,6 +53,7 @@ def data_version(state_dir: Path) -> dict[str, str]:
 
 
 def secret_digest(*, path: str) -> str:
+    """Return a hash by which two secrets can be compared, or an empty string if there is none."""
     secret = text_of(Path(path)).strip()
     return secret and hashlib.sha256(f"{MARK}{secret}".encode()).hexdigest()
 
@@ -129,6 +134,7 @@ def _move(source: Path, target: Path, *, is_public: bool) -> None:
 
 @contextmanager
 def received(directory: Path, files: list[tuple[str, int, int | None]]) -> Iterator[Path]:
+    """Read the uploaded files into a temporary folder in `directory`, and yield that folder."""
     upload = directory / UPLOAD
     shutil.rmtree(upload, ignore_errors=True)
     directory.mkdir(parents=True, exist_ok=True)
@@ -159,6 +165,7 @@ def _receive(path: Path, size: int) -> None:
 
 
 def _merge(source: Path, target: Path) -> None:
+    """Move what `target` lacks from `source`, and leave what it has."""
     if not os.path.lexists(target):
         source.rename(target)
     elif source.is_dir():

@@ -17,6 +17,13 @@ OUTDATED_NOTE = f"{OUTDATED}. Run `primacy config fetch`."
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
+    """The choices of the command that starts a deployment.
+
+    `user` is the SSH user, and `wheelhouse` a directory of wheels for hosts without a package
+    index. `only` names the nodes that are being added or replaced, and is empty for the whole
+    cluster. `version` is the database version that they need, if the running cluster has told it.
+    """
+
     destinations: Mapping[str, str] = field(default_factory=dict)
     """The SSH destination of each node that is not reached at its address."""
     user: str = ""

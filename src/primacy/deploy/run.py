@@ -166,6 +166,7 @@ class Deployment:
             facts = self._facts.pop(host)
             self._facts[host] = await with_server(self._goal.needs, facts, self._hosts[host])
 
+        # A repeated check needs new sessions, since Python may have been installed meanwhile.
         await self.aclose()
         self._facts, self._without_python = {}, []
         logins, given = self._hosts.logins, self._options.version
@@ -314,7 +315,10 @@ class Deployment:
         await on_all(self._plans, self._start)
 
     def _bundle(self, nodes: Sequence[str]) -> dict[str, Path]:
-        """Write a host's bundle anew, since the files may have changed since `init`."""
+        """Return the keys and other files of a host's nodes, without the configuration file.
+
+        This *bundle* is written anew, since the files may have changed since `init`.
+        """
         if not nodes:
             return {}
         config = self._config
@@ -338,6 +342,7 @@ class Deployment:
             return
         session.show(f"installing primacy {release.version}")
         if not self._config.engine.is_builtin:
+            # Trial restores of backups run as this user.
             await session.call(remote.add_user, name=PROOF_USERS[0])
         try:
             await session.upload(

@@ -101,7 +101,7 @@ class Server:
         return self.url(config, user)
 
     def plain_url(self, config: Config, user: str) -> str:
-        """Return that URL without the timeouts, which only some drivers accept."""
+        """Return the URL for applications without any timeouts, which only some drivers accept."""
         path = f"{_addresses(config)}/{config.sqlite.database}"
         has_login = user or config.users_path or config.tls.mode == "require"
         return f"primacy://{_login(user) if has_login else ''}{path}{_tls(config, 'tls_ca')}"

@@ -52,6 +52,7 @@ Files = Mapping[str, Path | bytes]
 
 _MODULES = (remote_commands, remote_files, remote)
 """What a host runs. Each may import only the standard library and those before it."""
+# Without an argument, this only tests the version of Python.
 _LOADER = f"""
 import sys
 if sys.version_info < (3, 11): sys.exit(1)
@@ -62,6 +63,7 @@ if sys.argv[1:]:
         exec(source, vars(module))
     module.main()
 """
+# `$1` is `_LOADER`. Without Python, the script waits for a line that tells it to install one.
 _AS_ROOT = f"""
 export PATH={remote.PATH} LC_ALL=C.UTF-8
 for python in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do

@@ -1,4 +1,8 @@
-"""Examines the hosts, without changing anything."""
+"""Examines the hosts, without changing anything.
+
+Each `session.call` runs a function on the host. The `Goal` is what the administrator asks for, and
+`Needs` is what the engine requires of a host.
+"""
 
 import statistics
 from collections.abc import Mapping
@@ -17,6 +21,8 @@ from primacy.operations.config_sync import parsed
 
 
 async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) -> Facts:
+    """Collect a host's facts, except those of `with_server`. `release` names the installation."""
+    # Paths stay relative, because the host's configuration may be in another directory.
     relative = goal.config.model_copy(update={"directory": Path()})
     fields = await session.call(
         remote.survey,
@@ -42,6 +48,7 @@ async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) ->
     clock = SystemClock()
     sent_s = clock.wall_s()
     there_s = await session.call(remote.clock)
+    # Assume that the host has read its clock halfway through the round trip.
     error_s = (clock.wall_s() - sent_s) / 2
     fields |= {"clock_offset_s": there_s - sent_s - error_s, "clock_error_s": error_s}
     return with_lost_config(goal, msgspec.convert(fields, Facts))

@@ -174,6 +174,8 @@ async def switch(  # noqa: PLR0913 - all are keywords.
             nonlocal since
             if node not in await records.reachable_members(loaded):
                 return f"{node} has not started"
+            # Any read gives the store's present revision. A status written after it comes from the
+            # restarted node.
             since = since or (await context.store.range(PRIMARY_KEY)).revision
             fresh = await records.statuses_since(context.store, Revision(since))
             return "" if node in fresh or not loaded.node(node).database else f"{node} is silent"
@@ -230,6 +232,7 @@ async def reconfigure(
 
 
 async def create_user(*, config: str, primary: str, user: str, password: str, resets: bool) -> bool:
+    """Create the application's user, or reset its password. Return whether it was created."""
     loaded = load(Path(config))
     if not loaded.engine.has_users_file:
         return server_of(loaded).create_user(loaded, primary, user, password, resets=resets)

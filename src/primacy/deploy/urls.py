@@ -4,6 +4,7 @@ import re
 
 from primacy.driver.target import DEFAULT_PORT, SCHEME
 
+# The groups are the scheme, the login with its `@`, the addresses, the path and the query.
 _URL = re.compile(r"(\w+)://([^/?]*@)?([^/?]*)([^?]*)\??(.*)")
 
 
@@ -11,7 +12,12 @@ def portable_url(url: str) -> str:
     """Return an equivalent of a `primacy://` or `postgresql://` URL whose addresses have ports.
 
     SQLAlchemy, dj-database-url and django-environ allow only one port before the path, so the
-    addresses move into options. A URL with one address is returned as it is.
+    addresses move into options. A URL with one address is returned as it is. For example:
+
+        postgresql://a:1,b:2/db  becomes  postgresql:///db?host=a,b&port=1,2
+        primacy://a:1,b:2/db     becomes  primacy://a:1/db?hosts=b:2
+
+    If all of primacy's addresses have the default port, the ports are simply left out.
     """
     parts = _URL.fullmatch(url)
     assert parts is not None

@@ -15,6 +15,10 @@ step 2 runs in those snapshots too.
 
 A range that cannot be examined is reported as *unchecked*, and never as equal or different.
 `docs/contributors/protocols/verification.md` has the details.
+
+An `Order` asks copies to do one of these steps, and each answers with an `Outcome` for each range.
+A table's *shape* identifies its definition. Definitions are themselves compared as the rows of
+pseudo-tables, `ALL_DEFINITIONS`.
 """
 
 import secrets
@@ -88,7 +92,7 @@ class _Readings:
 
 
 class Comparison:
-    """One use for each batch of ranges. `own` is the primary's copy, used in `thread`."""
+    """Compares one batch of ranges. `own` is the primary's copy, which is read in `thread`."""
 
     def __init__(
         self,
@@ -167,13 +171,17 @@ class Comparison:
             await self._examine(batch)
 
     def _is_all_changing(self, parts: Sequence[Range], unequal: Mapping[Range, Outcomes]) -> bool:
+        """Whether all parts of a range are unequal, so that it is locked instead of split again."""
         is_lockable = self._certainty is Certainty.LOCK and parts[0].table not in ALL_DEFINITIONS
         if self._snapshot or not is_lockable or len(parts) < SPLIT_HELPS_BELOW:
             return False
         return all(each in unequal for each in parts)
 
     async def _split(self, part: Range, outcomes: Outcomes) -> Sequence[Range]:
-        """The node with the most rows splits the range, since another may lack them all."""
+        """Return the parts of a range, or none if it no longer differs or cannot be split.
+
+        The node with the most rows splits it, since another may lack them all.
+        """
         counted = self._counted(part, outcomes)
         if len({each.digest for each in counted.values()}) <= 1:
             return ()
@@ -260,12 +268,14 @@ class Comparison:
                 findings.differences += attempt.differences
                 return
             reason = attempt.unchecked[0][1]
+            # Take back the differences that the failed attempt has counted.
             self._counts.subtract(self._counts - counts)
             if not (parts := [p for p, _ in await self._unequal(await self._read("hash", parts))]):
                 return
         findings.unchecked += [(part, reason) for part in parts]
 
     async def _pinned(self, parts: Sequence[Range]) -> None:
+        """Have all copies open a snapshot with the same rows, and compare the ranges in it."""
         paused = []
         if self._certainty is Certainty.PAUSE:
             answers = await self._ask(self._nodes, Order(kind="pause"))

@@ -101,6 +101,7 @@ def explain(difference: Difference) -> list[str]:
 def _how(key: str, own: str, other: str) -> str:
     """Describe a row from its two hashes, with {0} and {1} for the groups that have them."""
     if key == WHOLE_RANGE:
+        # A range that could not be listed has one entry, whose hash reads `N rows, HASH`.
         own_count, other_count = (each.partition(",")[0] for each in (own, other))
         if own and other and own_count != other_count:
             return f"there are {own_count} on {{0}}, and {other_count} on {{1}}"

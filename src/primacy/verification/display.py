@@ -16,7 +16,10 @@ _WORDS = {
 
 
 def as_of_now(summary: Summary, incarnations: Mapping[NodeId, Incarnation | None]) -> Summary:
-    """Return a summary of these data nodes, without results for data that has been replaced."""
+    """Return a summary of these data nodes, without results for data that has been replaced.
+
+    With fewer than two nodes there is nothing to compare, so it has no results.
+    """
     if len(incarnations) < 2:
         return replace(summary, nodes={})
     nodes = {}

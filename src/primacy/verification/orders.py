@@ -48,6 +48,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """With `Certainty.VERSIONS`, the table's shape before and after its rows were listed."""
     parts: tuple[Range, ...] = ()
     error: str = ""
+    # Whether the `error` is due to damaged data, or to a table that has been dropped.
     is_damaged: bool = False
     is_gone: bool = False
 
@@ -61,7 +62,10 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     opens_views: bool = True
     """For `version`. Up to release 0.5.0, MariaDB's definitions include the columns of views."""
     knows_objects: bool = False
-    """For `version`. Releases up to 0.6.0 cannot hash `OBJECTS`."""
+    """For `version`. The defaults of these two fields describe a node of an earlier release.
+
+    Releases up to 0.6.0 cannot hash the pseudo-table `OBJECTS`.
+    """
 
 
 class Copy:
@@ -112,6 +116,7 @@ class Copy:
                 assert_never(order.kind)
 
     def _hashed(self, order: Order) -> Answer:
+        """Return the digests. Outside a snapshot, empty tables are first found all at once."""
         reader = self.reader
         empty = cache(lambda: {} if order.snapshot else empty_tables(reader, order.ranges))
         return self._each(

@@ -25,14 +25,16 @@ UNCHECKED_MAX = 20
 
 
 class Progress(msgspec.Struct, kw_only=True):
-    """It is kept in the job's record, from which the next primary goes on."""
+    """How far a comparison has come. It is in the job's record, so the next primary can go on."""
 
     started_at_s: float
     first_epoch: int = 0
     """The epoch in which the first range was compared, or 0 if that is unknown."""
     cursor: Range | None = None
     """What is left of the current table."""
+    # The size of the next range, in rows or pages. 0 means that none has been measured.
     units: int = 0
+    # Whether all tables have been gone through.
     is_scanned: bool = False
     table_count: int = 0
     compared_bytes: int = 0
@@ -46,13 +48,14 @@ class Progress(msgspec.Struct, kw_only=True):
     unchecked_count: int = 0
 
     def add_difference(self, difference: Difference) -> None:
-        """One that divides the nodes in a new way is always kept, since it must be judged."""
+        """Count a difference, and keep it if there is room or it divides the nodes in a new way."""
         self.difference_count += 1
         is_new = all(sides(each) != sides(difference) for each in self.differences)
         if is_new or len(self.differences) < DIFFERENCES_MAX:
             self.differences.append(difference)
 
     def add_unchecked(self, entry: Unchecked) -> None:
+        """Note a table that was not compared. Those that never can be are listed last."""
         if all(each.table != entry.table for each in self.unchecked):
             self.unchecked_count += 1
             self.unchecked = sorted([*self.unchecked, entry], key=lambda each: each.is_lasting)
@@ -67,7 +70,10 @@ def sides(difference: Difference) -> tuple[object, ...]:
 def node_results(
     progress: Progress, nodes: Iterable[NodeId], earlier: Summary | None, now_s: float
 ) -> dict[NodeId, NodeResult]:
-    """Every difference must have been judged."""
+    """Return each node's result. Every difference must have been judged.
+
+    A node that was not compared in full keeps the time of its last full comparison in `earlier`.
+    """
     gaps = [each for each in progress.unchecked if not each.is_lasting]
     results = {}
     for node in nodes:

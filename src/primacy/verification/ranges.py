@@ -1,10 +1,16 @@
-"""Cuts tables into ranges of about the same size."""
+"""Cuts tables into ranges of about the same size.
+
+A range has the rows whose key is above `after` and at most `until`, and None leaves an end open.
+Sizes are in *units*, which are rows or, on PostgreSQL, pages. `reader.boundary` returns the key
+that ends the first so many units. A *leaf* is a range small enough to list row by row.
+"""
 
 from collections.abc import Iterable, Iterator
 
 from primacy.verification.model import RANGE_BYTES, Digest, FindsEmptyTables, Range, Reader
 
 PARTS = 16
+# A range has at most this many times the units of the one before.
 GROWTH_MAX = 8
 UNITS_MAX = 1 << 16
 
@@ -39,6 +45,7 @@ def empty_tables(reader: Reader, parts: Iterable[Range]) -> dict[Range, Digest]:
 
 def split(reader: Reader, within: Range, row_count: int) -> list[Range]:
     """Cut a range into up to `PARTS` parts. One that is small enough to list stays whole."""
+    # The double negation rounds the division up.
     units = max(reader.leaf_units(within.table), -(-reader.units(within, row_count) // PARTS))
     parts: list[Range] = []
     while len(parts) < PARTS - 1:

@@ -34,6 +34,7 @@ from primacy.verification.ranges import scan
 
 TABLES_MAX = 200
 RANGES_MAX = 2000
+# `DEFINITIONS` is a pseudo-table with a row for each object. At most this many are hashed.
 DEFINITIONS_MAX = 200
 UNSPLIT_BYTES_MAX = 256 << 20
 """A larger table is left out if it has no key, since its one range would take too long."""
@@ -105,6 +106,7 @@ def take_sample(
                 covered[table.name] = (
                     table.size_bytes if is_whole else min(read_bytes, table.size_bytes)
                 )
+        # End the snapshot, so that the present definitions can be read.
         reader.close()
         # DDL can show through the snapshot, so leave out the tables that it changed meanwhile.
         unchanged = shapes.items() & _shapes(reader, list(starts.values())).items()
@@ -150,6 +152,7 @@ def _difference(digest: Digest, expected: Digest) -> str:
 
 def _choose(tables: Sequence[Table], rng: random.Random) -> list[Table]:
     """Draw tables of one database, by size. The smallest come first and leave time to the rest."""
+    # These random keys give an order in which a table comes first in proportion to its size.
     drawn = sorted(tables, key=lambda each: rng.expovariate(1.0) / (each.size_bytes + 1))
     database = min(drawn, key=lambda each: each.is_system).name.database
     drawn.sort(key=lambda each: each.name != DEFINITIONS)

@@ -52,8 +52,10 @@ CATCH_UP_S = 0.25
 """How long a paused replica's lead over the primary may last. Commits may be waiting for it."""
 BATCH_ROWS_MAX = 16
 """A row has at most 8 MiB, which bounds the memory of a batch."""
+# A key that ends a range must be short, and is looked for among this many rows.
 LONG_KEYS_SKIPPED_MAX = 1000
 LEAF_ROWS = 32
+# A table's size is estimated from this many rows.
 PROBED_ROWS = 1000
 
 HoldApplier = Callable[[int, float], None]
@@ -69,6 +71,7 @@ SELECT type || ' ' || name AS object, tbl_name, sql FROM sqlite_schema
 WHERE NOT {_STATISTICS} AND name <> '{SEQUENCE}'
 UNION ALL SELECT 'pragma user_version', NULL, user_version FROM pragma_user_version
 UNION ALL SELECT 'pragma application_id', NULL, application_id FROM pragma_application_id)"""
+# A value of 2 marks a virtual generated column.
 _STORED_COLUMNS = "SELECT name, hidden <> 2 FROM pragma_table_xinfo(?) ORDER BY cid"
 _PRIMARY_KEY = "SELECT name, desc, coll FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno"
 """Given a table's name, this pragma has rows only for a WITHOUT ROWID table."""
@@ -313,6 +316,7 @@ def _layout(connection: apsw.Connection, table: TableName) -> _Layout:
     parts = connection.execute(_PRIMARY_KEY, (table.name,)).fetchall()
     if not parts:
         taken = {str(name).lower() for name, _ in described}
+        # A user's column can hide each of the rowid's three names.
         free = [name for name in ("rowid", "_rowid_", "oid") if name not in taken]
         alias = "SELECT name FROM pragma_table_xinfo(?) WHERE pk"
         rowid = free[0] if free else quoted(connection.execute(alias, (table.name,)).get)
@@ -324,6 +328,7 @@ def _layout(connection: apsw.Connection, table: TableName) -> _Layout:
         name + collation + (" DESC" if reverse else "")
         for name, collation, reverse in zip(names, collations, is_reversed, strict=True)
     )
+    # Only the columns before the first change of direction can delimit a range.
     width = [*is_reversed, True].index(True)
     return _Layout(source, tuple(names[:width]), tuple(collations[:width]), order, columns)
 

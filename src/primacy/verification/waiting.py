@@ -14,6 +14,7 @@ def attempts(within_s: float) -> Iterator[None]:
     clock = SystemClock()
     deadline_s = clock.now_s() + within_s
     pause_s = FIRST_PAUSE_S
+    # Waiting for it only sleeps.
     never_set = threading.Event()
     yield
     while clock.now_s() < deadline_s:

@@ -5,8 +5,8 @@ with mode 0600. The accounts are created with the data directory and again at ev
 being logged; `account_repair.py` looks after them in between.
 Only root has no password: it logs in through the socket, as the agent's operating-system user.
 
-The agent uses `ADMIN` for its routine work, and `MAINTENANCE` for backups, repairs and other tasks
-that have connections of their own.
+The agent uses `ADMIN` for its routine work, and `MAINTENANCE` for other tasks, such as backups and
+repairs.
 """
 
 import getpass

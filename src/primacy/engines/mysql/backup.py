@@ -146,7 +146,8 @@ class MySqlBackupSource(MariaDbBackupSource):
             first = _executed(sql)
             rows(sql, "CLONE LOCAL DATA DIRECTORY = %s", str(self._folder))
             last = _executed(sql)
-            # `archived` is None if the archive may not get the transactions that follow `first`.
+            # If `archived` is given, the backup may rely on the archive for its tail, and stores
+            # none.
             tail_end = last if archived is None else first
             with (scratch / _TAIL_NAME).open("wb") as tail:
                 reader = MySqlLogReader(self._settings)

@@ -25,6 +25,7 @@ from primacy.verification.records import ANSWERS_PREFIX, ORDER_KEY
 SIGN_OF_LIFE_S = 5.0
 SILENCE_MAX_S = 30.0
 """A node that is at work says so regularly. This also allows for the start of its process."""
+# A replica closes its snapshot after this long without an order, in case the primary has gone.
 SNAPSHOT_IDLE_S = 120.0
 
 OLD_LEADER = (
@@ -40,7 +41,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeId, ...]
     order: Order
     protects_authors: bool = False
-    """Absent up to release 0.5.0, which lets the replicas outvote the primary on every engine."""
+    """Whether the sender keeps replicas that may share a mistake from outvoting the primary.
+
+    Releases up to 0.5.0 do not, and do not send this field.
+    """
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,7 +55,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StoreReplicas:
-    """Implements `Replicas`. Orders are given only while `fences` hold."""
+    """Sends orders to the replicas. `fences` are the conditions under which this node may lead."""
 
     def __init__(self, store: Store, fences: Sequence[Compare]) -> None:
         self._store = store
@@ -84,7 +88,8 @@ async def answer_orders(
 ) -> None:
     """Carry out this node's orders until cancelled.
 
-    With `may_lack_rows`, the node gives no vote that could have the primary's data replaced.
+    `may_lack_rows` says that this engine's replicas may all have skipped the same rows. The node
+    then refuses the orders of a primary that would let such replicas outvote it.
     """
 
     async def reply(request: Request, revision: Revision, answer: Answer | None) -> None:

@@ -1,4 +1,8 @@
-"""The job that compares all copies. The side process of the primary runs it."""
+"""The job that compares all copies. The side process of the primary runs it.
+
+A *side process* is one that the agent starts for slow work. The job has two steps: it compares the
+databases, and then the members of the store, after which it publishes a `Summary`.
+"""
 
 from collections.abc import Sequence
 
@@ -56,6 +60,7 @@ def primary_steps(
             Delete(ORDER_KEY),
             Delete(ANSWERS_PREFIX, is_prefix=True),
         )
+        # A comparison after a schema change uses the same keys, so wait until it has its answers.
         async with TURN:
             result = await store.txn(Txn((run.fence,), changes))
         if not result.is_success:
@@ -78,6 +83,7 @@ async def _summary(parts: Components, store: Store, run: JobRun) -> Summary:
         reason = "a delayed replica is never at the primary's position"
         progress.add_unchecked(Unchecked(table=f"node {node}", reason=reason, is_lasting=True))
     await record_equal(store, progress, results)
+    # The epoch in which the latest comparison began that found all copies equal, or 0.
     equal_epoch = earlier.equal_epoch if earlier else 0
     if all(each.result == "equal" for each in results.values()):
         equal_epoch = max(equal_epoch, progress.first_epoch)

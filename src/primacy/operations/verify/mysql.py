@@ -11,10 +11,11 @@ from primacy.node.adapters.mariadb import MariaDbAdapter
 from primacy.verification.mysql.reader import MySqlReader
 
 READ_WITHIN_S = 86_400.0
-"""A table without a key is hashed by one statement."""
+"""The timeout for one statement is a day, since one must hash a whole table without a key."""
 
 
 def reader_for(config: Config, node: NodeId) -> MySqlReader:
+    """Return a reader that fingerprints the node's data, with primacy's maintenance account."""
     settings = cast(MariaDbAdapter, adapter_for(config)).settings(config, node)
     account = login(settings.cluster_secret, MAINTENANCE)
     target = Target(

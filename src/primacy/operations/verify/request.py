@@ -25,7 +25,10 @@ STALLED_S = 60.0
 
 
 async def request_comparison(jobs: Jobs, *, mb_s: float, is_background: bool) -> Job:
-    """Create the job. Raises `Conflict` if another comparison with other settings is running."""
+    """Create the job, which reads at most `mb_s` megabytes a second, or without a limit if 0.
+
+    Raises `Conflict` if another comparison with other settings is running.
+    """
     title = "Compare all copies" + (" in the background" if is_background else "")
     params = {"mb_s": mb_s, "is_background": is_background}
     return await jobs.create(JOB_KIND, title, params, group=JOB_KIND)
@@ -51,6 +54,7 @@ async def compare_now(
         job = await _follow(jobs, job, report)
     if job.state == "cancelled":
         raise Conflict("the comparison was cancelled", hint="See `primacy jobs`.")
+    # A job that had no copies to compare has saved no progress.
     progress = msgspec.convert(job.data.get("progress", {"started_at_s": 0.0}), Progress)
     return msgspec.convert(job.data["summary"], Summary), progress.differences
 
@@ -68,6 +72,7 @@ async def _follow(jobs: Jobs, job: Job, report: Callable[[Job], None]) -> Job:
         with suppress(Unavailable, OutcomeUnknown):  # The store may be electing a leader.
             earlier, job = job, await jobs.get(job.id)
             is_led = job.state == "running" and not await jobs.is_interrupted(job)
+            # New progress means that an earlier error is over.
             if job.data != earlier.data:
                 reason = ""
             reason = job.error.rstrip(".") or reason

@@ -18,7 +18,11 @@ async def read_statuses(store: Store) -> dict[NodeId, NodeStatus]:
 
 
 async def has_new_copy(store: Store, nodes: Collection[NodeId]) -> bool:
-    """Whether one of these nodes has a copy that gets its vote only through a comparison."""
+    """Whether one of these nodes has a copy that gets its vote only through a comparison.
+
+    That is a clone, which may repeat its donor's mistakes. `has_vote` is given no suspects here,
+    because only the origin of the copy matters.
+    """
     records = await read_prefix(store, COPIES_PREFIX, CopyRecord)
     copies = {NodeId(node): record for node, record in records.items()}
     return any(

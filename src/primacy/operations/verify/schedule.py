@@ -31,6 +31,7 @@ from primacy.verification.records import ACTIVE_KEY, SUMMARY_KEY, Summary
 CHECK_EVERY_S = 5.0
 FIRST_AFTER_S = 300.0
 """A primary leaves a cluster that has never been compared alone for this long."""
+# A voteless copy is compared once the set of copies has been the same for this long.
 CLONE_AFTER_S = 15.0
 AGAIN_AFTER_S = 3600.0
 """An incomplete comparison is repeated after this long."""
@@ -51,7 +52,7 @@ class Situation:
 
 
 def is_due(situation: Situation) -> bool:
-    """A dispute is examined even if comparisons in the background are off."""
+    """Whether to start a comparison. An `every_s` of 0 turns off all but those for disputes."""
     if situation.has_new_dispute:
         return True
     if not (every_s := situation.every_s):
@@ -71,7 +72,7 @@ def is_due(situation: Situation) -> bool:
 
 
 class Schedule:
-    """`run` it in a task of the agent."""
+    """Checks every `CHECK_EVERY_S` whether a comparison is due."""
 
     def __init__(self, parts: Components, store: DeclaredStore) -> None:
         self._parts = parts
@@ -103,6 +104,8 @@ class Schedule:
         summary, summary_revision = await read(store, SUMMARY_KEY, Summary)
         records = await read_prefix(store, COPIES_PREFIX, CopyRecord)
         copies = {NodeId(node): record for node, record in records.items()}
+        # The nodes marked as suspect since the last summary. One not known to be wrong is in
+        # dispute.
         marks = [
             decoded(SuspectRecord, item.value)
             for item in (await store.range(SUSPECTS_PREFIX, is_prefix=True)).items

@@ -2,6 +2,9 @@
 
 On a replica it carries out orders, and on the primary it also leads the job and the rounds that
 follow schema changes.
+
+An *order* asks a replica for hashes of its data. `ACTIVE_KEY` holds the ID of the running job, and
+`ROUND_KEY` exists while a round is wanted.
 """
 
 import asyncio
@@ -31,6 +34,7 @@ a failure, and delay the next start."""
 
 
 async def serve(parts: Components, _listener: socket.socket | None) -> None:
+    """Run until the comparisons are over. This side process has no socket to listen on."""
     copy = Copy(reader_for(parts.config, parts.node))
     async with store_client(parts.config, parts.clock, near=parts.node) as store:
         service = _Service(parts, store)
@@ -76,7 +80,7 @@ class _Service:
                         active_s = self._clock.now_s()
 
     async def lead_round(self) -> None:
-        """A round ends by itself when this node is no longer the primary, as its orders fail."""
+        """Run a wanted round if this node is the primary. Its orders fail once it no longer is."""
         if (await self._store.range(ROUND_KEY)).items and (election := await self._election()):
             primary = decoded(PrimaryRecord, election.value)
             if primary.node == self._parts.node:
@@ -107,7 +111,7 @@ class _Service:
             raise error
 
     async def _attempt(self, job_id: str, steps: Sequence[Step]) -> Exception | None:
-        """Return the error instead of raising it, which would cancel the task of `lead`."""
+        """Run the job, and return any error. Raising it would cancel the task of `lead`."""
         try:
             await Jobs(self._store, self._clock).run(job_id, steps)
         except (PrimacyError, OSError) as error:
@@ -115,4 +119,5 @@ class _Service:
         return None
 
     async def _election(self) -> KeyValue | None:
+        """Return the store's record of the primary, whose revision changes with each election."""
         return next(iter((await self._store.range(PRIMARY_KEY)).items), None)

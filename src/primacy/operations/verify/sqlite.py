@@ -12,9 +12,14 @@ from primacy.verification.sqlite import PAUSE_S, SqliteReader
 
 
 def reader_for(config: Config, node: NodeId) -> SqliteReader:
+    """Return a reader that fingerprints the node's file.
+
+    It runs in a thread without an event loop, so each request to the server gets a loop of its own.
+    """
     settings = sqlite_settings(config, node)
 
     async def hold(until: int, for_s: float) -> None:
+        """Have a replica apply its log up to the index `until`, and then wait for `for_s`."""
         client = ControlClient(settings.layout.control)
         try:
             await client.do(HoldApplier(until=until, for_s=for_s), within_s=PAUSE_S)

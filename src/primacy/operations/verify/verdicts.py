@@ -2,6 +2,9 @@
 
 A `Difference` groups the nodes by the data that they have. Differences that divide the nodes in the
 same way share one verdict.
+
+A node that is found wrong is *marked* in the store as a suspect, and the planner then replaces its
+data. `Progress` is the comparison's saved state.
 """
 
 from msgspec.structs import replace
@@ -53,6 +56,8 @@ async def _judge(
     # The range is left out, because keys are the users' data and `status` shows this to everyone.
     detail = f"`primacy verify` found a difference in {difference.table}"
     groups = [[member(node) for node in group] for group in difference.groups]
+    # If an engine's replicas can all make the same mistake, they may not outvote the node that
+    # wrote the data.
     judgement = await record_mismatch(
         store,
         groups,

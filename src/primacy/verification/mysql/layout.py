@@ -48,6 +48,7 @@ class Layout:
     key: tuple[tuple[str, str], ...]
     """The leading columns of a unique index that can delimit ranges. There may be none."""
     columns: tuple[tuple[str, str], ...]
+    # The columns' full definitions as text, by which a change of the table is noticed.
     declarations: str
 
     def source(self, within: Range) -> str:
@@ -66,7 +67,7 @@ class Layout:
 
     @property
     def key_values(self) -> str:
-        """The key as integers, text and bytes."""
+        """The SQL that selects the key's columns as integers, text and bytes."""
         return ", ".join(
             f"{name} + 0"
             if kind in INTEGERS
@@ -78,13 +79,18 @@ class Layout:
 
     @property
     def row_hash(self) -> str:
-        """Sixteen hexadecimal digits. No two different rows are hashed as the same text."""
+        """The SQL for a row's hash, in sixteen hexadecimal digits.
+
+        No two different rows are hashed as the same text. The empty binary string makes the whole
+        concatenation binary.
+        """
         fields = ", ".join(f"IFNULL({_field(*column)}, 'N')" for column in self.columns)
         fields = fields or "''"  # On MySQL, all columns of a table can be virtual.
         return f"LEFT(SHA2(CONCAT_WS(',', _binary '', {fields}), 256), 16)"
 
     @property
     def row_bytes(self) -> str:
+        """The SQL for a row's approximate size: 16 bytes, 6 for each fixed column, and the rest."""
         fixed = _WITHOUT_COMMAS | {"float", "double"}
         varying = [f"IFNULL(LENGTH({name}), 0)" for name, kind in self.columns if kind not in fixed]
         return " + ".join([str(16 + 6 * (len(self.columns) - len(varying))), *varying])
@@ -111,7 +117,7 @@ class Layout:
 
 @contextmanager
 def held_layout(session: Session, table: TableName) -> Iterator[Layout]:
-    """The table may be queried only within the block."""
+    """Yield a table's layout, and keep its definition from changing during the block."""
     with session.holding(table):
         yield _layout_of(session, table)
 

@@ -1,6 +1,6 @@
 """Chooses and opens the connection on which a table is read with the rights of its owner.
 
-If there is none, the table is not read. A superuser's connection never takes its place.
+If no such connection can be had, the table is not read, and `Withheld` is raised.
 
 Planning a query of a table can run its owner's functions, such as those in an index, and these must
 not get a superuser's rights. A *reader* is a role that primacy creates in order to log in with one
@@ -52,6 +52,7 @@ class Owners:
         return self._outside if self._session.has_snapshot else self._session
 
     def select(self, query: table_query.TableQuery, owner: Owner) -> list[tuple[str, ...]]:
+        """Run a query on its table's owner's connection, and return the rows as text."""
         database = query.table.database
 
         def has_same_owner() -> bool:
@@ -104,6 +105,8 @@ class Owners:
             if not session.rows(readers.IN_ORDER, owner.reader):
                 what = f"the role {owner.reader}, with its owner's rights, could not be created"
                 raise Withheld(what, hint="See the log of the primary's server.")
+        # Such a reader ignores row security, so the owner's functions must not be able to reach
+        # another table whose policies apply to the owner.
         if owner.reader.endswith(readers.BYPASSING):
             for (exposed,) in session.rows(readers.EXPOSED_TABLE, owner.oid):
                 raise Withheld(

@@ -4,6 +4,9 @@ A physical copy has each row version at the same place and with the same `xmin`,
 row includes both, and tables need no key. Definitions are the rows of the system catalogs.
 
 A superuser reads those catalogs, and every other table is read with the rights of its owner.
+
+`verification/model.py` describes the methods. A range's keys are page numbers here: it begins after
+one page and ends with another.
 """
 
 from collections.abc import Collection
@@ -39,6 +42,7 @@ COMMITS_WITHIN_S = 5.0
 _SYSTEM_SCHEMAS = ("pg_catalog", "information_schema")
 _HEARTBEAT = TableName("postgres", "primacy", "heartbeat")
 _FIRST_USER_OID = 16384
+# The connection limit is -2 while a database is being dropped.
 _DATABASES = """
 SELECT datname, datallowconn FROM pg_database
 WHERE datconnlimit <> -2 AND datname <> 'template0' ORDER BY datname"""
@@ -48,7 +52,10 @@ SELECT nspname, relname, relpersistence = 'u', relisshared,
 FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace,
   pg_stat_file(pg_relation_filepath(pg_class.oid), true)
 WHERE relkind IN ('r', 'm') AND relispopulated AND relpersistence <> 't'"""
-"""The size is read from the file, because `pg_relation_size` would wait for a lock."""
+"""The size is that of the first 1 GB segment, and an estimate for the rest.
+
+It is read from the file, because `pg_relation_size` would wait for a lock.
+"""
 _IS_STORED = "attgenerated <> 'v' AND (attnum > 0 OR attname = 'ctid')"
 _COLUMNS = f"""
 SELECT pg_relation_filenode(attrelid), attname, attisdropped, xmin::text FROM pg_attribute
@@ -156,9 +163,11 @@ class PostgresReader:
         return frozenset((f"ctid {place}", hashed) for place, hashed in listed)
 
     def _select(self, outputs: str, within: Range) -> list[tuple[Any, ...]]:
-        """The file's number seeds the hash, because a rewrite moves rows without changing `xmin`.
+        """Select `outputs` over the range's rows. They can use `place`, `line` and `{hash}`.
 
-        The output functions of types run as well, but users cannot write those in SQL.
+        `line` is a row as text. The file's number seeds its hash, because a rewrite moves rows
+        without changing `xmin`. The output functions of types run as well, but users cannot write
+        those in SQL.
         """
         table = within.table
         described = self._query(_TABLE, _relation(table), database=table.database, is_frequent=True)
@@ -194,7 +203,7 @@ class PostgresReader:
         return f"page {first}" if end == first + 1 else f"pages {first} to {end - 1}"
 
     def shape(self, within: Range) -> str:
-        """Dropped columns count too, so that an earlier shape never returns."""
+        """Hash the table's file number and columns. Dropped ones count, so no shape returns."""
         table = within.table
         described = self._query(_COLUMNS, _relation(table), database=table.database)
         if not described or described[0][0] is None:
@@ -265,7 +274,11 @@ class PostgresReader:
 
 
 def _end_of_record(inserted: int) -> str:
-    """At the start of a page, the insert position is past its header, where no record ends."""
+    """Convert the WAL's insert position to an LSN that a standby can reach.
+
+    At the start of a page, that position is past the page's header, where no record ends. The
+    header has 24 bytes, or 40 at the start of a segment.
+    """
     if (offset := inserted % 8192) == 24 or inserted % (1 << 20) == 40:
         inserted -= offset
     return f"{inserted >> 32:X}/{inserted & 0xFFFFFFFF:X}"

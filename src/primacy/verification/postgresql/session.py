@@ -22,8 +22,14 @@ OPTIONS = (
 """They are given at login, so that RESET ALL returns to them."""
 
 _DATABASES = "SELECT datname FROM pg_database WHERE datconnlimit <> -2"
-"""A failed login has no error code. The limit is -2 while the database is being dropped."""
+"""Shows whether a failed login, which has no error code, is due to a dropped database.
+
+The connection limit is -2 while a database is being dropped.
+"""
+# A threshold that is never reached, so that psycopg prepares only the `is_frequent` statements.
 _ONLY_ON_REQUEST = 1 << 30
+# Corrupted data or a corrupted index. The next are a missing file, an I/O error and an internal
+# error.
 _DAMAGE = ("XX001", "XX002")
 _UNREADABLE = ("58P01", "58030", "XX000")
 _DATA_FILE_READERS = ("md.c", "slru.c")
@@ -31,7 +37,10 @@ _DATA_FILE_READERS = ("md.c", "slru.c")
 
 
 class Session:
-    """Connects on first use, to one database at a time."""
+    """Connects on first use, to one database at a time.
+
+    An empty `database` stands for the one that is already connected, or else the default.
+    """
 
     def __init__(self, access: Access) -> None:
         self._access = access
@@ -86,7 +95,11 @@ class Session:
 
 
 def translated(error: Exception) -> PrimacyError:
-    """An error with a context comes from a function, which can raise any code."""
+    """Convert an error to `Corrupt` if it shows damaged data, and otherwise to `Unavailable`.
+
+    An error with a context never counts as damage. It comes from a function, which can raise any
+    code.
+    """
     what = f"PostgreSQL: {' '.join(str(error).partition('LINE 1:')[0].split())}"
     if isinstance(error, psycopg.Error) and not error.diag.context:
         is_about_data = error.diag.source_file in _DATA_FILE_READERS

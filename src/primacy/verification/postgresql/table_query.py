@@ -28,11 +28,16 @@ from primacy.verification.model import TableGone, TableName, Withheld
 from primacy.verification.postgresql.session import BEGIN, translated
 
 PLAN_WITHIN_S = 10.0
-"""The client enforces it, because a function can catch the server's timeout."""
+"""The limit for planning. It is enforced here, as a function can catch the server's timeout."""
 IS_EXPECTED_TABLE = "true OR array_eq(ARRAY[t.*], $1)"
-"""An output that cannot be parsed if the name of `t` has passed to another table or a view."""
+"""An output that cannot be parsed if the name of `t` has passed to another table or a view.
 
+$1 is declared as an array of the expected table's rows. Its value, NULL, is never used.
+"""
+
+# No function fits the row type, or the table or its schema is missing.
 _NO_SUCH_TABLE = ("42883", "42P01", "3F000")
+# The classes of internal, system and data errors.
 _FAILURES_OF_READING = ("XX", "58", "22")
 
 
