@@ -26,8 +26,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
 
     installation: Installation | None
     """None if the program that the units name is gone or broken."""
-    # The installation before the last switch, to which `--rollback` returns.
     previous: Installation | None = None
+    """The installation before the last switch, to which `--rollback` returns."""
     is_active: bool = True
     is_stopped: bool = False
     """Whether both units are inactive or have failed. A node may be neither this nor active."""
@@ -85,10 +85,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     config_text: str
     is_config_lost: bool = False
     """Whether the file is missing or invalid, so that `config_text` is what will replace it."""
-    # The hash of the cluster secret on the host, or empty if it has none.
     secret_digest: str
-    # Whether it has the initial data of `primacy init --from`.
+    """The hash of the cluster secret on the host, or empty if it has none."""
     has_seed: bool
+    """Whether it has the initial data of `primacy init --from`."""
     services: dict[str, Service]
     """By the name of the agent's unit, including those of other clusters."""
     disks: dict[str, Disk]

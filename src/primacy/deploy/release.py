@@ -25,8 +25,8 @@ from primacy.runtime.features import NEWEST_LEVEL
 CONSTRAINTS = Path(primacy.__file__).with_name("constraints.txt")
 """The versions with which this release was tested. `make lock` writes the file."""
 WHEEL_FILE = b"Wheel-Version: 1.0\nGenerator: primacy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-# Splits `name[extras] >= 1.0; condition` into the name, the extras and the condition.
 _REQUIREMENT = re.compile(r"([\w.-]+)\s*(?:\[([^]]*)\])?[^;]*(?:;(.*))?")
+"""Splits `name[extras] >= 1.0; condition` into the name, the extras and the condition."""
 _EXTRA = re.compile(r"""extra\s*==\s*['"]([^'"]+)""")
 
 

@@ -4,8 +4,8 @@ import re
 
 from primacy.driver.target import DEFAULT_PORT, SCHEME
 
-# The groups are the scheme, the login with its `@`, the addresses, the path and the query.
 _URL = re.compile(r"(\w+)://([^/?]*@)?([^/?]*)([^?]*)\??(.*)")
+"""The groups are the scheme, the login with its `@`, the addresses, the path and the query."""
 
 
 def portable_url(url: str) -> str:

@@ -14,8 +14,8 @@ class BatchWriter:
     def __init__(self, transport: asyncio.WriteTransport) -> None:
         self._transport = transport
         self._loop = asyncio.get_running_loop()
-        # None until the first write of an iteration.
         self._batch: bytearray | None = None
+        """None until the first write of an iteration."""
 
     def write(self, data: bytes) -> None:
         if self._batch is None:

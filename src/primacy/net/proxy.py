@@ -11,12 +11,12 @@ from primacy.model import Address
 SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 BODY_BYTES_MAX = 512
 
-# The signature, the version and command, the address family, and the length of the rest.
 _HEAD = struct.Struct("!12sBBH")
-# The type and the length of an optional field, which follows the addresses.
+"""The signature, the version and command, the address family, and the length of the rest."""
 _FIELD = struct.Struct("!BH")
-# Version 2 in the upper four bits, and the command PROXY in the lower four.
+"""The type and the length of an optional field, which follows the addresses."""
 _PROXY_COMMAND = 0x21
+"""Version 2 in the upper four bits, and the command PROXY in the lower four."""
 _TCP4 = 0x11
 _TCP6 = 0x21
 

@@ -4,8 +4,8 @@ import socket
 import struct
 from contextlib import suppress
 
-# `struct linger`: enabled, with a timeout of zero.
 _NO_LINGER = struct.pack("ii", 1, 0)
+"""`struct linger`: enabled, with a timeout of zero."""
 
 
 def reset_on_close(sock: socket.socket | None) -> None:

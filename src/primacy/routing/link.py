@@ -33,8 +33,8 @@ class Link(Side):
         self.buffer = bytearray()
         self.receiver: Callable[[bytes], None] | None = None
         self.tls: TlsSession | None = None
-        # Set once data has been dropped because `may_pass` was false.
         self.is_withheld = False
+        """Set once data has been dropped because `may_pass` was false."""
         self.sent_bytes = 0
 
     @property

@@ -74,8 +74,8 @@ class Counts:
     held: int = 0
     """Connections that had to wait for a database."""
     refused: int = 0
-    # Established connections that the router has ended.
     cut: int = 0
+    """Established connections that the router has ended."""
     from_clients_bytes: int = 0
     to_clients_bytes: int = 0
 

@@ -15,8 +15,8 @@ class Load:
     """The share of a core that the event loop has used in the latest sample."""
     saturated_until_s: float = float("-inf")
     """Until when to report that the process has been saturated."""
-    # The `now_s` and `used_s` of the previous sample.
     _last: tuple[float, float] | None = None
+    """The `now_s` and `used_s` of the previous sample."""
     _full_samples: int = 0
 
     def sample(self, now_s: float, used_s: float, connections: int) -> None:

@@ -27,8 +27,7 @@ _CODES = {
 """The error code and SQLSTATE. Pools retry connection errors, which have class 08.
 
 The `mysql` and `mariadb` clients print the SQLSTATE of such an early error as a part of its
-text.
-The last entry therefore has none, since it would be only the generic HY000.
+text. The last entry therefore has none, since it would be only the generic HY000.
 """
 
 

@@ -44,9 +44,9 @@ class RefusalDialogue:
 
     def __init__(self, error: bytes, tls: Tls | None) -> None:
         self._error = error
-        # An empty `cluster` turns off the check of the cluster's name in a client's certificate.
-        # The database accepts any certificate of the authority, so the router does too.
         self._tls = tls and msgspec.structs.replace(tls, cluster="")
+        """An empty `cluster` turns off the check of the cluster's name in a client's certificate.
+        The database accepts any certificate of the authority, so the router does too."""
         self._session: TlsSession | None = None
         self._pending = b""
         self._requests = {SSL_REQUEST, GSS_REQUEST}

@@ -20,8 +20,8 @@ from primacy.routing.route import Intent
 FORWARDED_TYPE, PROOF_TYPE, PURPOSE_TYPE, NAME_TYPE, READER_TYPE = range(0xE0, 0xE5)
 """From the range that the protocol leaves to applications. Unknown fields are skipped."""
 
-# The value of the field `FORWARDED_TYPE`: the intent's number and the epoch.
 _FORWARDED = struct.Struct("!BQ")
+"""The value of the field `FORWARDED_TYPE`: the intent's number and the epoch."""
 _INTENTS = {Intent.RW: 1, Intent.RO: 2}
 
 

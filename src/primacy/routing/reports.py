@@ -60,8 +60,8 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     """A part of one router's answer. The first is empty, and shows that the router is at work."""
 
     sessions: tuple[SessionReport, ...] = ()
-    # The tables whose rows a change of primary would lose, such as unlogged ones.
     emptied_tables: tuple[str, ...] = ()
+    """The tables whose rows a change of primary would lose, such as unlogged ones."""
     connections: int = 0
     """In `tcp` mode, the connections that pass through the router."""
     is_tcp: bool = False

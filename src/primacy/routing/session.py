@@ -83,8 +83,8 @@ class SessionContext:
 
     here: NodeId
     policy: RoutePolicy
-    # How long a client may wait for a database.
     hold_s: float
+    """How long a client may wait for a database."""
     send_proxy_header: bool
     encode_refusal: RefusalEncoder
     session_type: "type[Session]"
@@ -98,16 +98,16 @@ class SessionContext:
     clock: Clock
     events: Sink
     view: Callable[[], RouterView]
-    # Counts up, to choose replicas in round-robin order.
     next_turn: Callable[[], int]
+    """Counts up, to choose replicas in round-robin order."""
     pacers: Mapping[NodeId, Pacer] = field(default_factory=lambda: defaultdict(Pacer))
     siblings: Siblings = field(default_factory=Siblings)
     app_name: str = ""
     """Set on an application's host, where `secret` is this router's own key."""
     outage: Callable[[], str] = str
     """Returns the reason if the primary has been out of reach for longer than `hold_s`."""
-    # Holds a PostgreSQL primary's replies after an interrupted commit.
     gate: Gate | None = None
+    """Holds a PostgreSQL primary's replies after an interrupted commit."""
 
     @property
     def silent_s(self) -> float:

@@ -27,8 +27,8 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_rw_open: bool
     primary: str | None
     epoch: int
-    # The time since the store last confirmed the router's view, or None if it never has.
     confirmed_age_s: float | None
+    """The time since the store last confirmed the router's view, or None if it never has."""
     open_connections: int
     # The connections that are waiting for a database now. The next six fields are totals since the
     # start, and `cut` counts the established connections that the router has ended.
@@ -52,11 +52,11 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_listening: bool = True
 
 
-# The fields that are summed over the router's processes.
 _ADDED = (
     *("open_connections", "held_connections", "opened", "held", "refused", "cut"),
     *("from_clients_bytes", "to_clients_bytes", "sessions", "held_replies"),
 )
+"""The fields that are summed over the router's processes."""
 
 
 def socket_of_process(path: Path, index: int) -> Path:

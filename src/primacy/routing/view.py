@@ -98,8 +98,8 @@ class RouterView:
     upgrade_seen_at_s: float = NEVER_S
     drained_mod: Revision = Revision(0)
     """The last request for which this router has found its own node drained."""
-    # The work that each node has been asked to do, such as a restart.
     tasks: Mapping[NodeId, tuple[NodeTask, Revision]] = field(default_factory=dict)
+    """The work that each node has been asked to do, such as a restart."""
     lossless: Mapping[Epoch, bool] = field(default_factory=dict)
     """For each epoch in the history, whether it is known to have every earlier write."""
     history: Mapping[Epoch, HistoryRecord] = field(default_factory=dict)

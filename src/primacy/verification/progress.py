@@ -32,10 +32,10 @@ class Progress(msgspec.Struct, kw_only=True):
     """The epoch in which the first range was compared, or 0 if that is unknown."""
     cursor: Range | None = None
     """What is left of the current table."""
-    # The size of the next range, in rows or pages. 0 means that none has been measured.
     units: int = 0
-    # Whether all tables have been gone through.
+    """The size of the next range, in rows or pages. 0 means that none has been measured."""
     is_scanned: bool = False
+    """Whether all tables have been gone through."""
     table_count: int = 0
     compared_bytes: int = 0
     incarnations: dict[NodeId, Incarnation] = {}

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from primacy.verification.model import RANGE_BYTES, Digest, FindsEmptyTables, Range, Reader
 
 PARTS = 16
-# A range has at most this many times the units of the one before.
 GROWTH_MAX = 8
+"""A range has at most this many times the units of the one before."""
 UNITS_MAX = 1 << 16
 
 

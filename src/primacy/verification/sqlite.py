@@ -52,11 +52,11 @@ CATCH_UP_S = 0.25
 """How long a paused replica's lead over the primary may last. Commits may be waiting for it."""
 BATCH_ROWS_MAX = 16
 """A row has at most 8 MiB, which bounds the memory of a batch."""
-# A key that ends a range must be short, and is looked for among this many rows.
 LONG_KEYS_SKIPPED_MAX = 1000
+"""A key that ends a range must be short, and is looked for among this many rows."""
 LEAF_ROWS = 32
-# A table's size is estimated from this many rows.
 PROBED_ROWS = 1000
+"""A table's size is estimated from this many rows."""
 
 HoldApplier = Callable[[int, float], None]
 """Tells a replica's server to apply up to an index (0: no further) and then to wait for some

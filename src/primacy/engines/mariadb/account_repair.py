@@ -58,7 +58,6 @@ SETTLED_AFTER_S = 2.0
 TABLES_SETTLED_AFTER_S = 10.0
 
 _OWN = f"(User IN ('{ADMIN}', '{MAINTENANCE}') OR User LIKE 'primacy\\_repl\\_%')"
-# The queries that read primacy's accounts and grants. The first lists the accounts.
 _IN_MARIADB = (
     "SELECT User, Host, JSON_REMOVE(Priv, '$.password_last_changed', '$.account_locked',"
     " '$.version_id') AS settings, JSON_VALUE(Priv, '$.password_last_changed') = 0 AS is_expired,"
@@ -66,6 +65,7 @@ _IN_MARIADB = (
     f" AS account_locked FROM mysql.global_priv WHERE {_OWN}",
     f"SELECT User, Host, Db, Select_priv FROM mysql.db WHERE {_OWN}",
 )
+"""The queries that read primacy's accounts and grants. The first lists the accounts."""
 _IN_MYSQL = (
     f"SELECT * FROM mysql.user WHERE {_OWN}",
     _IN_MARIADB[1],

@@ -63,8 +63,8 @@ class Audit:
         """The last scans' durations. The shortest shows their cost, since load slows the others."""
         self._applied = (0, 0.0)
         """The applied sequence, and when it was reached."""
-        # The size of the server's error log at the last round, or None before the first.
         self._log_bytes: int | None = None
+        """The size of the server's error log at the last round, or None before the first."""
         self._failed = ("", float("-inf"))
         """The value of `init_connect` that last failed, and when."""
         self._of_server: list[Finding] = []
@@ -72,8 +72,8 @@ class Audit:
         self._of_versioning: list[Finding] = []
         self._of_sequences: list[Finding] = []
         self._keyless = KeylessTables()
-        # MySQL's global variables as first read, against which later changes are recognised.
         self._first_values: dict[str, str] = {}
+        """MySQL's global variables as first read, against which later changes are recognised."""
         self.local_objects: tuple[LocalObject, ...] = ()
         """The plugins, variables and the like that only this server has, as last read.
 

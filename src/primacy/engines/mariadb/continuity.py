@@ -35,8 +35,8 @@ class Continuity:
         self._source = source
         self._notices = notices
         self._kill = kill
-        # The last reading that was believed.
         self._furthest: Status | None = None
+        """The last reading that was believed."""
         self._run: tuple[object, ...] = ()
         """Identifies the data, the server's start and its role. Only one run is compared."""
         self._is_suspect = False

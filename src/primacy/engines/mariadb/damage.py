@@ -36,8 +36,8 @@ _AT_START = re.compile(
 """Recovery has failed, because it cannot read the binary log or InnoDB's own files."""
 _TABLESPACE = re.compile(r"'\./([^']+\.ibd)'")
 _BAD_PAGE = re.compile(r"Fail: page:* ?(\d+) invalid")
-# The offset of a tablespace's flags in its first page.
 _FLAGS_AT = 54
+"""The offset of a tablespace's flags in its first page."""
 _ENCRYPTED_IN_MYSQL = 1 << 13
 """MySQL's innochecksum cannot check a tablespace with this flag."""
 

@@ -16,8 +16,8 @@ from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.settings import SERVER_IDS_PER_NODE, MariaDbSettings
 from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SERVER_ID_BASE
 
-# SELECT shows a switch as a number.
 _AS_SELECTED = {"ON": "1", "OFF": "0"}
+"""SELECT shows a switch as a number."""
 
 
 WATCHED = re.compile(

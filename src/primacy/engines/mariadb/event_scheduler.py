@@ -38,13 +38,13 @@ LOADED_AFTER_S = 5.0
 A dump's rows are applied by then. Until they are, a parallel applier may have to roll them back.
 """
 
-# Each event's character set and collations, with the present default of its database.
 _CONTEXTS = (
     "SELECT EVENT_SCHEMA AS db, EVENT_NAME AS name, CHARACTER_SET_CLIENT AS client,"
     " COLLATION_CONNECTION AS connection, DATABASE_COLLATION AS own,"
     " DEFAULT_COLLATION_NAME AS inherited FROM information_schema.EVENTS"
     " JOIN information_schema.SCHEMATA ON BINARY SCHEMA_NAME = BINARY EVENT_SCHEMA"
 )
+"""Each event's character set and collations, with the present default of its database."""
 _RESTORE = (
     "UPDATE mysql.event SET character_set_client = %s, db_collation = %s"
     " WHERE db = %s AND name = %s"

@@ -17,10 +17,11 @@ EventName = tuple[str, str]
 
 HEAD_BYTES_MAX = 1 << 16
 _END = b"/*!*/;"
-# Matches the tokens, joined by spaces, up to EVENT: `CREATE DEFINER = ? @ ? EVENT `, for example.
 _HEAD = re.compile(
     r"(CREATE|ALTER) (OR REPLACE )?(DEFINER = \S+ (@ \S+ (\. \S+ )*|\( \) )?)?EVENT "
 )
+"""Matches the tokens, joined by spaces, up to EVENT: `CREATE DEFINER = ? @ ? EVENT `, for
+example."""
 
 
 class EventStatements:

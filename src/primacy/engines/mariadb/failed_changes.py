@@ -33,8 +33,8 @@ def is_counted(code: Sequence[Token]) -> bool:
 class FailedChanges:
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
-        # The attempts that had left no log entry at the last comparison. None before the first.
         self._unlogged_count: int | None = None
+        """The attempts that had left no log entry at the last comparison. None before the first."""
         self._sample = (0, 0)
         self._due_s = 0.0
 

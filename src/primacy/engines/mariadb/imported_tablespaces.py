@@ -14,9 +14,9 @@ from primacy.engines.mariadb.errors import code_of
 from primacy.errors import Unavailable
 
 _UNKNOWN_VARIABLE = 1193
-# Matches `DDL tracking : delete 12 "./shop/t.ibd"`, for example. The groups are the action, the
-# tablespace's ID and the file, which for a rename is the new one.
 _TRACKED = re.compile(r'DDL tracking : (create|rename|delete) (\d+) (?:"[^"]*",)?"([^"]*)"')
+"""Matches `DDL tracking : delete 12 "./shop/t.ibd"`, for example. The groups are the action, the
+tablespace's ID and the file, which for a rename is the new one."""
 
 
 def make_checkpoint(connection: Connection) -> None:

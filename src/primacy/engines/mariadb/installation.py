@@ -20,14 +20,14 @@ Version = tuple[int, int, int]
 
 FIRST_SAFE: Mapping[tuple[int, int], int] = {(10, 11): 9, (11, 4): 3}
 """By long-term series, the first release in which `--init-rpl-role=SLAVE` truncates the log."""
-# From this version on, every release does that.
 ALL_SAFE_FROM = (11, 6, 1)
-# Matches either an error without its prefixes, as in `[ERROR] mariadbd: unknown variable 'x=1'`, or
-# the warning about a value that was not recognised.
+"""From this version on, every release does that."""
 _OPTION_ERROR = re.compile(
     r"\[ERROR\] (?!.*Aborting)(?:\[\S+\] )*(?:Buffered error: )?(?:\S+: )?(.*)"
     r"|(option '.*(?:wasn't|not) recognized)"
 )
+"""Matches either an error without its prefixes, as in `[ERROR] mariadbd: unknown variable 'x=1'`,
+or the warning about a value that was not recognised."""
 
 
 def server_version(program: str, owner: Owner = None) -> Version | None:

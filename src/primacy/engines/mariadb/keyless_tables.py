@@ -35,8 +35,9 @@ class KeylessTables:
 
     def __init__(self) -> None:
         self.findings: list[Finding] = []
-        # The schema changes that the server has counted. -1 makes the first look count as a change.
         self._count = -1
+        """The schema changes that the server has counted. -1 makes the first look count as a
+        change."""
         self._changes_s: tuple[float, float] | None = None
         """When the first and the last change since the last listing were noticed."""
 

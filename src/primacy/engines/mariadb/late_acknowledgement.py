@@ -15,8 +15,8 @@ from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.dialect import Dialect
 from primacy.engines.mariadb.observe import Status, available_epochs, semi_sync_counters
 
-# A flag of COM_BINLOG_DUMP: do not wait for further events.
 _STOP_AT_END = 1
+"""A flag of COM_BINLOG_DUMP: do not wait for further events."""
 
 
 def acknowledge_received(

@@ -63,13 +63,13 @@ from primacy.telemetry import Event
 _NO_NETWORK = "--skip-networking"
 _REFUSES_CUT = "Cannot truncate the binary log"
 _LACKS_GRANT_TABLES = re.compile(r"privilege (system|tables)|Table 'mysql\.\w+' doesn't exist")
-# Errors at a start that come from the host or the settings, so that a new copy would not help.
 _NOT_IN_THE_DATA = re.compile(
     r"Address already in use|Bind on|Cannot assign requested address|unknown (variable|option)"
     r"|Error while setting value|Cannot allocate memory|Too many open files|is not installed"
     r"|Can't open shared library|SSL error|init_file|Illegal or unknown",
     re.IGNORECASE,
 )
+"""Errors at a start that come from the host or the settings, so that a new copy would not help."""
 
 
 class Tuning(msgspec.Struct, frozen=True):

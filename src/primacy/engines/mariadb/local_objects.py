@@ -57,8 +57,8 @@ _SET_BY_AGENT = re.compile(
     | (rpl_semi_sync|gtid|slave|replica|replicate|clone)_\w+""",
     re.VERBOSE,
 )
-# A switch can be written in several ways.
 _SPELLINGS = {"1": "on", "true": "on", "0": "off", "false": "off"}
+"""A switch can be written in several ways."""
 
 
 def read_first_values(connection: Connection, settings: MariaDbSettings) -> dict[str, str]:

@@ -24,11 +24,11 @@ from primacy.replication.records import NODES_PREFIX, NodeStatus, decoded
 from primacy.runtime.timeofday import TimeOfDay
 
 EVERY_S = 15.0
-# A node that has published no status for this long no longer needs the log.
 SILENT_AFTER_S = 600.0
+"""A node that has published no status for this long no longer needs the log."""
 FREE_SHARE_MIN = 0.1
-# A file that is dated this far in the future was written under a wrong clock.
 AHEAD_MAX_S = 3600.0
+"""A file that is dated this far in the future was written under a wrong clock."""
 
 
 async def retain_log(

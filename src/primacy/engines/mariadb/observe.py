@@ -103,7 +103,10 @@ class Upstream:
     relay_offset: int = 0
     """The place in the relay log after the last applied transaction."""
     partial_xa: PartialXa | None = None
-    """Set if MySQL's applier has failed at a partly received XA transaction."""
+    """Set if MySQL's applier has failed at a partly received XA transaction.
+
+    Attaching the replica again cures that.
+    """
     is_stopped_by_dump: bool = False
     """A loaded dump has replaced MariaDB's `gtid_slave_pos`, and so stopped the applier.
 
@@ -147,8 +150,8 @@ class Status:
     """gtid_binlog_pos"""
     replicated_text: str
     """gtid_slave_pos"""
-    # This node, with the number by which its own transactions are recognised.
     author: Author
+    """This node, with the number by which its own transactions are recognised."""
     written: tuple[Gtid, ...]
     """gtid_binlog_state: the last logged transaction of each server ID."""
     is_read_only: bool

@@ -25,8 +25,8 @@ class Overruling:
         self._server = server
         self._receiver = receiver
         self._seals = seals
-        # The server's count of starts and the applied sequence at the last `begin`.
         self._tried_at: tuple[int, int] | None = None
+        """The server's count of starts and the applied sequence at the last `begin`."""
 
     async def begin(self, epoch: Epoch) -> None:
         """Relax the applier until it has left `epoch`, and let it go on.

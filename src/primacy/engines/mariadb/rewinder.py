@@ -47,8 +47,8 @@ class Rewind:
     shared_gtid: str
     """The last transaction that both histories have."""
     current_position: Position
-    # The tables that the diverged transactions have changed.
     tables: frozenset[str]
+    """The tables that the diverged transactions have changed."""
 
 
 class Rewinder:

@@ -17,10 +17,11 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import PrimacyError
 
 TABLE = "transaction_registry"
-# Matches `DROP DATABASE mysql` and `CREATE OR REPLACE DATABASE mysql`, with any words in between.
 _DROP = re.compile(
     r"\b(DROP|REPLACE)\s+(DATABASE|SCHEMA)\b.*(?<![\w$-])mysql(?![\w$-])", re.IGNORECASE | re.DOTALL
 )
+"""Matches `DROP DATABASE mysql` and `CREATE OR REPLACE DATABASE mysql`, with any words in
+between."""
 _WAITING = (
     "SELECT ID, USER, INFO FROM information_schema.PROCESSLIST"
     " WHERE STATE = 'Waiting for table metadata lock'"

@@ -16,8 +16,8 @@ from primacy.engines.mariadb.data_checks import (
 )
 from primacy.errors import Rejected
 
-# A file by which each engine's data directory is recognised.
 _SYSTEM_TABLES = {"mariadb": "mysql/global_priv.frm", "mysql": "mysql.ibd"}
+"""A file by which each engine's data directory is recognised."""
 _LOCKED_BY_SERVER = ("ibdata1", "aria_log_control")
 _HISTORY = ("*." + "[0-9]" * 6, "*.idx", "*.index", "*.state", "*.info", "*.pid", "*.cnf")
 """Binary and relay logs, replication settings and the old server's identity."""

@@ -12,8 +12,8 @@ import re
 from typing import Any
 
 _ENCODING = "primacy_server_text"
-# A quoted name, which is skipped, or a string literal, whose content is the group.
 _QUOTED = re.compile(rb"`[^`]*+`|'((?:[^'\\]++|\\.|'')*+)'", re.DOTALL)
+"""A quoted name, which is skipped, or a string literal, whose content is the group."""
 _ESCAPE = re.compile(rb"\\(.)|'(')", re.DOTALL)
 _ESCAPED = {b"0": b"\0", b"n": b"\n", b"r": b"\r", b"Z": b"\x1a"}
 """The escapes that a server writes, beside those of a quote and a backslash."""

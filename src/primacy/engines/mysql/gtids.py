@@ -21,8 +21,8 @@ from primacy.replication.gtid import GtidSet, Interval
 UUID_PREFIX = "7072696d"
 """The letters `prim` in hexadecimal."""
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-# Matches `7`, `1-42`, or `7#15` with the ID of the owning thread.
 _INTERVAL = re.compile(r"([0-9]+)(?:-([0-9]+))?(?:#[0-9]+)?")
+"""Matches `7`, `1-42`, or `7#15` with the ID of the owning thread."""
 _TAG = re.compile(r"[a-z_][a-z0-9_]{0,31}")
 
 

@@ -17,8 +17,8 @@ from primacy.replication.gtid import Gtid
 XA_WRONG_STATE = 1399
 FORMAT_DESCRIPTION_ENDS = ("126", "127")
 """No event of a transaction ends at these offsets of a binary log."""
-# Finds the GTID's UUID and number, and the failed event's end offset, in a worker's error.
 _FAILURE = re.compile(r"transaction '([0-9a-f-]{36}):(\d{1,19})' at .*?end_log_pos (\d+)")
+"""Finds the GTID's UUID and number, and the failed event's end offset, in a worker's error."""
 
 
 def partial_xa_of(code: int, message: str, *, received: str, executed: str) -> PartialXa | None:

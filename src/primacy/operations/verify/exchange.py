@@ -25,8 +25,8 @@ from primacy.verification.records import ANSWERS_PREFIX, ORDER_KEY
 SIGN_OF_LIFE_S = 5.0
 SILENCE_MAX_S = 30.0
 """A node that is at work says so regularly. This also allows for the start of its process."""
-# A replica closes its snapshot after this long without an order, in case the primary has gone.
 SNAPSHOT_IDLE_S = 120.0
+"""A replica closes its snapshot after this long without an order, in case the primary has gone."""
 
 OLD_LEADER = (
     "the primary compares with an earlier release, which could replace the only right copy; see"

@@ -31,8 +31,8 @@ from primacy.verification.records import ACTIVE_KEY, SUMMARY_KEY, Summary
 CHECK_EVERY_S = 5.0
 FIRST_AFTER_S = 300.0
 """A primary leaves a cluster that has never been compared alone for this long."""
-# A voteless copy is compared once the set of copies has been the same for this long.
 CLONE_AFTER_S = 15.0
+"""A voteless copy is compared once the set of copies has been the same for this long."""
 AGAIN_AFTER_S = 3600.0
 """An incomplete comparison is repeated after this long."""
 CLOCK_ERROR_S = 60.0

@@ -26,8 +26,9 @@ class EngineHooks(ABC):
     announces_end = True
     """Whether the server tells an idle session why it ends it."""
 
-    # Whether the last reading of the state is still current, and what it found that cannot move.
     _saved: SavedState
+    """Whether the last reading of the state is still current, and what it found that cannot
+    move."""
 
     @abstractmethod
     async def _greet(self) -> bool:

@@ -48,8 +48,8 @@ RELEASE_AFTER_S = 0.2
 """Sessions that send nothing for this long after a switchover is requested leave their server."""
 RELEASES_AT_ONCE = 8
 PUBLISH_EVERY_S = 0.5
-# The store keeps the counts of this many epochs.
 EPOCHS_KEPT = 100
+"""The store keeps the counts of this many epochs."""
 
 
 @asynccontextmanager

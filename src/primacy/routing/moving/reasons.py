@@ -30,8 +30,8 @@ class Ended(Enum):
 class Alarm(Enum):
     """An event in a session's traffic after which nothing more may be passed on."""
 
-    # A commit has stopped waiting for replicas, so its success must not be reported.
     CANCELLED_COMMIT = auto()
+    """A commit has stopped waiting for replicas, so its success must not be reported."""
     LEFT_BEHIND = auto()
     """A request needs something that stayed on the former server, such as a sequence's value."""
     SHUTDOWN = auto()

@@ -75,8 +75,8 @@ class MovableSession(ConnectingSession):
         """The data that the session has seen belongs to this epoch or an earlier one."""
         self._saved = SavedState()
         self._upkeep: asyncio.Event | None = None
-        # Whether a switchover or an upgrade was under way at the last look.
         self._is_paused = False
+        """Whether a switchover or an upgrade was under way at the last look."""
         self._is_released = False
         """The upkeep is to leave the server ahead of a switchover."""
         self._client.take_over(side, side.take_early())

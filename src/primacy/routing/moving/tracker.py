@@ -8,8 +8,8 @@ from primacy.routing.moving.reasons import Alarm
 class Tracker(Protocol):
     """Follows the messages of one protocol."""
 
-    # Set once the tracker has seen something after which nothing more may be passed on.
     alarm: Alarm | None
+    """Set once the tracker has seen something after which nothing more may be passed on."""
     farewell: bytes
     """The message that caused `Alarm.SHUTDOWN`."""
     held_bytes: int

@@ -25,8 +25,9 @@ RESULT_BYTES_MAX = 16 * 1024 * 1024
 """The limit for all answers to one batch of the router's own statements."""
 LOGIN_MESSAGES_MAX = 1000
 
-# The authentication requests that cannot be relayed. 10 is SASL with another mechanism than SCRAM.
 _METHODS = {7: "a login with GSSAPI", 9: "a login with SSPI", 10: "a login with OAuth"}
+"""The authentication requests that cannot be relayed. 10 is SASL with another mechanism than
+SCRAM."""
 
 
 class ServerError(ConnectionError):

@@ -25,11 +25,11 @@ class Frontend:
 
     def __init__(self, link: Link | BlockingLink, tls: Tls | None) -> None:
         self._link = link
-        # An empty `cluster` turns off the check of the cluster's name in a client's certificate.
-        # The database accepts any certificate of the authority, so this does too.
         self._tls = tls and msgspec.structs.replace(tls, cluster="")
-        # The hash of the certificate, for SCRAM's channel binding. None without TLS.
+        """An empty `cluster` turns off the check of the cluster's name in a client's certificate.
+        The database accepts any certificate of the authority, so this does too."""
         self._binding: bytes | None = None
+        """The hash of the certificate, for SCRAM's channel binding. None without TLS."""
 
     async def accept(self) -> Startup | Cancel:
         """Answer requests for encryption, and return the request that follows them."""

@@ -22,12 +22,12 @@ ITERATIONS_MAX = 10_000_000
 """Limits the work that a server can demand for one login to a few seconds."""
 
 _BINDING_FLAG = b"p=tls-server-end-point"
-# As in `n,,n=,r=NONCE`. The groups are the flag for channel binding, the rest, and the nonce.
 _CLIENT_FIRST = re.compile(rb"([ny]|p=[\w.-]+),,(n=[^,]*,r=([!-+\--~]+)(?:,.*)?)", re.DOTALL)
-# As in `c=BINDING,r=NONCE,p=PROOF`. The first group is all that precedes the proof.
+"""As in `n,,n=,r=NONCE`. The groups are the flag for channel binding, the rest, and the nonce."""
 _CLIENT_FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,[^p][^,]*)*),p=([^,]*)")
-# As in `r=NONCE,s=SALT,i=4096`.
+"""As in `c=BINDING,r=NONCE,p=PROOF`. The first group is all that precedes the proof."""
 _SERVER_FIRST = re.compile(rb"r=([^,]+),s=([^,]+),i=(\d{1,10})")
+"""As in `r=NONCE,s=SALT,i=4096`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +112,8 @@ class ClientExchange:
 
     def __init__(self, nonce: bytes) -> None:
         self._nonce = nonce
-        # The user's name is empty, because PostgreSQL takes it from the startup packet.
         self._transcript = self._bare = b"n=,r=" + nonce
+        """The user's name is empty, because PostgreSQL takes it from the startup packet."""
         self._signature = b""
 
     @property

@@ -36,8 +36,8 @@ class RemoteCluster:
         self._name = name
         self._key = key
         self._network = network
-        # Counts the failed requests, and so selects the node to ask.
         self._turn = 0
+        """Counts the failed requests, and so selects the node to ask."""
         self.peers = peers
         self.silence_s = REQUEST_S
         """How long a watch may be silent."""

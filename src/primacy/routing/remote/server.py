@@ -37,8 +37,8 @@ from primacy.telemetry import Event
 REQUEST_S = 15.0
 REQUESTS_MAX = 10_000
 """Requests at one time. Each router has one watch and a few brief ones."""
-# How many signs of life a watch gets within the duration of the primary's lease.
 BEATS_PER_LEASE = 4
+"""How many signs of life a watch gets within the duration of the primary's lease."""
 
 
 class VerifierSource(Protocol):

@@ -48,8 +48,8 @@ class Layout:
     key: tuple[tuple[str, str], ...]
     """The leading columns of a unique index that can delimit ranges. There may be none."""
     columns: tuple[tuple[str, str], ...]
-    # The columns' full definitions as text, by which a change of the table is noticed.
     declarations: str
+    """The columns' full definitions as text, by which a change of the table is noticed."""
 
     def source(self, within: Range) -> str:
         """Return the FROM and WHERE clauses. They contain literals, so bind no values to them."""

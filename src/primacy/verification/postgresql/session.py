@@ -26,8 +26,8 @@ _DATABASES = "SELECT datname FROM pg_database WHERE datconnlimit <> -2"
 
 The connection limit is -2 while a database is being dropped.
 """
-# A threshold that is never reached, so that psycopg prepares only the `is_frequent` statements.
 _ONLY_ON_REQUEST = 1 << 30
+"""A threshold that is never reached, so that psycopg prepares only the `is_frequent` statements."""
 # Corrupted data or a corrupted index. The next are a missing file, an I/O error and an internal
 # error.
 _DAMAGE = ("XX001", "XX002")

@@ -35,10 +35,10 @@ IS_EXPECTED_TABLE = "true OR array_eq(ARRAY[t.*], $1)"
 $1 is declared as an array of the expected table's rows. Its value, NULL, is never used.
 """
 
-# No function fits the row type, or the table or its schema is missing.
 _NO_SUCH_TABLE = ("42883", "42P01", "3F000")
-# The classes of internal, system and data errors.
+"""No function fits the row type, or the table or its schema is missing."""
 _FAILURES_OF_READING = ("XX", "58", "22")
+"""The classes of internal, system and data errors."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

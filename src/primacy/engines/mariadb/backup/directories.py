@@ -26,8 +26,8 @@ from primacy.engines.mariadb.binlog.statements import (
 )
 from primacy.sqlwire.lexer import tokens
 
-# A flag of MariaDB's GTID event.
 _IS_DDL = 0x20
+"""A flag of MariaDB's GTID event."""
 _TABLES = ("TABLE", "SEQUENCE")
 _PROGRAMS = ("PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE", "VIEW")
 _NEEDS_ARIA = re.compile(rb"CREATE (OR REPLACE )?TABLE (IF NOT EXISTS )?`?(event|proc)\b")

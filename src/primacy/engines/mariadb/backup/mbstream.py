@@ -17,8 +17,8 @@ from primacy.engines.unpacking import BaseReader, make_directory, malformed, pat
 _MAGIC = b"XBSTCK01"
 _HEADER = struct.Struct("<8sxcI")
 """The magic, the type of the chunk and the length of the file's name."""
-# The length of a chunk's data, its offset in the file, and a checksum.
 _PAYLOAD = struct.Struct("<QQ4x")
+"""The length of a chunk's data, its offset in the file, and a checksum."""
 _NAME_BYTES_MAX = 4096
 
 

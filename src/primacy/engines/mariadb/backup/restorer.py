@@ -66,10 +66,10 @@ from primacy.model import Position
 from primacy.replication.upgrade import series_name, series_of
 from primacy.runtime.files import sync_tree
 
-# A replay fails if the applier is idle for this many polls, about 30 s, before its target.
 IDLE_POLLS_MAX = 300
-# The statement that an applier's error quotes.
+"""A replay fails if the applier is idle for this many polls, about 30 s, before its target."""
 _STATEMENT = re.compile(r"Query: '.*")
+"""The statement that an applier's error quotes."""
 _NO_SETTINGS = (
     "an earlier release took this backup and did not record the server's settings, so the log was"
     " replayed with the defaults. If the cluster had others, such as innodb_ft_min_token_size,"

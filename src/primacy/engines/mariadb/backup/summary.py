@@ -41,8 +41,8 @@ _WITHOUT_CHANGES = (
 _OMITTED = re.compile(
     r"(BEGIN|COMMIT)$|XA (START|END)|(UPDATE|(INSERT|REPLACE) INTO|DELETE FROM) primacy\."
 )
-# The surrogates that stand for bytes which are not valid UTF-8.
 _NOT_UTF8 = re.compile("[\\udc80-\\udcff]")
+"""The surrogates that stand for bytes which are not valid UTF-8."""
 _PASSWORD = re.compile(r"(\bIDENTIFIED\s+(?:BY|VIA|WITH)|^SET\s+PASSWORD)\b.*", re.I | re.S)
 
 

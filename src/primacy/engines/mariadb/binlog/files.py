@@ -32,8 +32,8 @@ class RelayLogSyncer:
     def __init__(self, data: Path) -> None:
         self._data = data
         self._lock = threading.Lock()
-        # The inode, size and modification time of each file at its last sync.
         self._synced: dict[Path, tuple[int, int, int]] = {}
+        """The inode, size and modification time of each file at its last sync."""
         self._failed_at: int | None = None
         self.stop_server: Callable[[str], None] = lambda _reason: None
         """Is called at once if a sync fails."""

@@ -24,8 +24,9 @@ from primacy.engines.mariadb.observe import EpochRow
 from primacy.errors import Corrupt
 from primacy.model import Epoch, NodeId
 
-# The header line of a GTID event. The groups are the GTID and its flags, such as `trans` or `ddl`.
 _GTID = re.compile(rb"^#\d+ .*\tGTID (\d+-\d+-\d+)\b(.*)$")
+"""The header line of a GTID event. The groups are the GTID and its flags, such as `trans` or
+`ddl`."""
 ROWS_OF = re.compile(rb"^### (INSERT INTO|UPDATE|DELETE FROM) (`.*`\.`.*`)$")
 _COLUMN = re.compile(rb"^###   @(\d+)=")
 _COMMENT = re.compile(rb" /\*.*$")
@@ -44,8 +45,8 @@ UNDOABLE = frozenset(
 """Row events and the events that frame them. DDL, statements, XA and compressed rows cannot be
 reversed."""
 
-# The header line of any event. The group is its type, such as `Query` or `Xid`.
 EVENT_LINE = re.compile(rb"^#\d{6} .*\bend_log_pos \d+.*\t([A-Z][A-Za-z_]+)")
+"""The header line of any event. The group is its type, such as `Query` or `Xid`."""
 DELIMITER = b"/*!*/;"
 GROUP_BEGINS = (b"START TRANSACTION", b"XA START")
 STATEMENTS = frozenset({b"Query", b"Query_compressed"})
@@ -119,10 +120,11 @@ class Scan:
         self._table = ""
         self._image: list[int] = []
         self._is_new_row = False
-        # The columns read so far of a row that is inserted into `primacy.epochs`, by their numbers.
         self._epoch: dict[int, str] | None = None
-        # Equal sets of tables share one object, since a log can have millions of transactions.
+        """The columns read so far of a row that is inserted into `primacy.epochs`, by their
+        numbers."""
         self._interned: dict[frozenset[str], frozenset[str]] = {}
+        """Equal sets of tables share one object, since a log can have millions of transactions."""
 
     def feed(self, line: bytes) -> None:
         if line.startswith(b"###"):

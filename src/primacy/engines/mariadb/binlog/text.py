@@ -6,10 +6,10 @@ output is therefore not safe to execute; `transactions.sql` is the file to repla
 
 import re
 
-# Matches a line such as `#260301 12:00:00 server id 7 ... GTID 0-7-42`.
 _GTID = re.compile(
     rb"^#(\d{2})(\d{2})(\d{2}) +(\d+:\d+:\d+) server id (\d+) .*\tGTID (\d+-\d+-\d+)"
 )
+"""Matches a line such as `#260301 12:00:00 server id 7 ... GTID 0-7-42`."""
 _QUERY = re.compile(rb"^#\d{6} .*\tQuery(?:_compressed)?\t")
 _STATEMENT = b"#Q> "
 

@@ -30,8 +30,8 @@ _FRAMING = frozenset(
 """The events that describe the log itself. They can interrupt a transaction."""
 _ENDINGS = frozenset({events.XID, events.XA_PREPARE})
 _EXAMINED = frozenset({events.TABLE_MAP, *QUERIES, *_ENDINGS})
-# `primacy.epochs` as a table map event names it, with a length before each part.
 _EPOCH_TABLE = b"\x07primacy\0\x06epochs\0"
+"""`primacy.epochs` as a table map event names it, with a length before each part."""
 _TABLE_NAME_OFFSET = 8
 _TRANSACTION_CONTROL = (b"XA END ", b"SAVEPOINT ", b"ROLLBACK TO ")
 
@@ -71,8 +71,8 @@ class Transaction:
     """Its first statement that does more than control the transaction."""
     tables: set[bytes] = field(default_factory=set)
     """The tables whose rows it changes, each as `schema.table` in lower case."""
-    # The ID in its closing XID event, or 0 if it has none.
     xid: int = 0
+    """The ID in its closing XID event, or 0 if it has none."""
     has_epoch_row: bool = False
     is_complete: bool = False
     is_rolled_back: bool = False

@@ -62,12 +62,12 @@ HEAD_CHARS = 4096
 
 _TABLES = "information_schema.INNODB_SYS_TABLES WHERE NOT LOCATE('#sql', NAME)"
 _NOT_OWN = "WHERE LEFT(User, 8) <> 'primacy_'"
-# The columns of which a checksum is taken, each with its table.
 _OBJECTS = {
     "SCHEMA_NAME, DEFAULT_COLLATION_NAME": "information_schema.SCHEMATA",
     "db, name, body": "mysql.event",
     "Host, User, Priv": f"mysql.global_priv {_NOT_OWN}",
 }
+"""The columns of which a checksum is taken, each with its table."""
 _EVENTS = """
 SELECT db, name, CRC32(body), definer, execute_at, interval_value, interval_field, starts, ends,
   on_completion, sql_mode, CRC32(comment), UNIX_TIMESTAMP(modified) FROM mysql.event"""

@@ -36,12 +36,12 @@ EMPTYING_TABLE = (
 )
 """These let an applier that a dump has stopped try again. It uses a new key each time."""
 _DEFINITION = "mysql/gtid_slave_pos.frm"
-# Removes domain 0 from the position, which strict mode would refuse.
 _FORGET_POSITION = (
     "SET GLOBAL gtid_strict_mode = OFF;\n"
     f"SET GLOBAL gtid_slave_pos = REGEXP_REPLACE(@@gtid_slave_pos, '^{DOMAIN}-[^,]*,?', '');\n"
     "SET GLOBAL gtid_strict_mode = ON;\n"
 )
+"""Removes domain 0 from the position, which strict mode would refuse."""
 
 
 def changes_only_table(transaction: Transaction) -> bool:

@@ -24,8 +24,8 @@ from primacy.sqlwire.volatile_defaults import TableName, leading_name
 
 NOTE_NAME = "primacy-lost-table.json"
 
-# Encodes a name as the server does for its files.
 _FILE_NAME = "SELECT CONVERT(BINARY CONVERT(%s USING filename) USING ascii)"
+"""Encodes a name as the server does for its files."""
 _STARTING_WITH = (
     "SELECT NAME FROM information_schema.INNODB_SYS_TABLES WHERE LOCATE(BINARY %s, NAME) = 1"
 )

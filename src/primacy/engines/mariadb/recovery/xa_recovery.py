@@ -41,11 +41,11 @@ REPLAY_BYTES_MAX = 256 << 20
 _HAS_COMMIT_ID = 2
 _PREPARES = 64
 _COMPLETES = 128
-# The error XA_RBROLLBACK, with which a transaction that has no changes ends.
 _CHANGED_NOTHING = 1402
+"""The error XA_RBROLLBACK, with which a transaction that has no changes ends."""
 _XA_STATEMENT = re.compile(rb"XA (?:END|COMMIT|ROLLBACK) X'")
-# The lines that would set a GTID, which an unlogged replay must not have.
 _NOT_REPLAYED = (b"/*M!100001 SET @@session.gtid_", b"/*!100001 SET @@session.gtid_")
+"""The lines that would set a GTID, which an unlogged replay must not have."""
 
 
 class Logged(NamedTuple):

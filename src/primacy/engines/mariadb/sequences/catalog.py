@@ -26,8 +26,8 @@ from primacy.sqlwire.volatile_defaults import TableName, leading_name
 
 READ_TOGETHER_MAX = 50
 
-# Decodes the name of a file or directory.
 _NAME = "CONVERT(CONVERT(BINARY %s USING filename) USING utf8mb4)"
+"""Decodes the name of a file or directory."""
 _COLUMNS = (
     "SELECT COLUMN_NAME, COLUMN_DEFAULT, COLUMN_TYPE, COLUMN_KEY, DATA_TYPE, NUMERIC_PRECISION,"
     " NUMERIC_SCALE, CHARACTER_MAXIMUM_LENGTH FROM information_schema.COLUMNS"

@@ -42,11 +42,11 @@ IN_MEMORY_BYTES_MAX = 4 << 20
 """A larger transaction is buffered in a temporary file."""
 
 _FIRST_OFFSET = len(MAGIC)
-# A flag of COM_BINLOG_DUMP: do not wait for further events.
 _STOP_AT_END = 1
+"""A flag of COM_BINLOG_DUMP: do not wait for further events."""
 _ROWS = {row_events.WRITE, row_events.UPDATE, row_events.DELETE, *row_events.COMPRESSED}
-# The type and the size that precede each event's body in a transaction's buffer.
 _BUFFERED = struct.Struct("<BI")
+"""The type and the size that precede each event's body in a transaction's buffer."""
 
 
 class Place(NamedTuple):

@@ -34,11 +34,11 @@ _HAS_PLAIN_ROWS = (
     "SELECT 1 FROM information_schema.TABLES"
     " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND TABLE_TYPE = 'BASE TABLE'"
 )
-# A unique index on long values adds a hidden column with their hash to the logged rows.
 _HIDDEN_COLUMNS = (
     "SELECT DISTINCT INDEX_NAME FROM information_schema.STATISTICS"
     " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND INDEX_TYPE = 'HASH'"
 )
+"""A unique index on long values adds a hidden column with their hash to the logged rows."""
 
 
 class Change(NamedTuple):

@@ -92,8 +92,8 @@ VARIABLES: Mapping[bytes, Effect] = {
     **_all(Effect.NONE, b"resultset_metadata error_count warning_count last_gtid"),
 }
 
-# The variables that `SET NAMES` assigns.
 CHARACTER_SETS = (b"character_set_client", b"character_set_results", b"collation_connection")
+"""The variables that `SET NAMES` assigns."""
 
 READ_AT_EXECUTION = frozenset(
     name

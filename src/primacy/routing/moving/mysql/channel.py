@@ -11,8 +11,8 @@ RESULT_BYTES_MAX = 16 * 1024 * 1024 - 2
 """The limit for the answer to one of the router's own statements."""
 TIMED_OUT = (1969, 3024)
 """The errors of MariaDB and MySQL for a statement that exceeds the session's time limit."""
-# How often such a statement is repeated.
 TIMEOUTS_MAX = 100
+"""How often such a statement is repeated."""
 
 
 class ServerError(ConnectionError):

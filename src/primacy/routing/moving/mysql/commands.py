@@ -72,8 +72,8 @@ class Awaited:
     """The command, if its outcome cannot be judged from `request` alone."""
     ends_left: int = 0
     """The EOF packets up to the end of the current result. 0 before its first packet."""
-    # A move has changed the number of the statement's columns, which the client must be told.
     has_other_columns: bool = False
+    """A move has changed the number of the statement's columns, which the client must be told."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,8 +63,8 @@ Without a limit, a crowd would finish together, and could all miss the end of a 
 """
 
 _SHUTTING_DOWN, _ACCESS_DENIED, _TOO_MANY = 1053, 1045, (1040, 1203, 1226)
-# The beginning of an error packet: its marker, the code 1043 and the SQLSTATE.
 _BAD_HANDSHAKE = b"\xff\x13\x04#08S01"
+"""The beginning of an error packet: its marker, the code 1043 and the SQLSTATE."""
 _KILLED = b"\xff\x87\x07#08S01"
 """Error 1927, after which pools replace a connection."""
 _STORED_HASH = re.compile(rb"'\*([0-9A-F]{40})'")
@@ -83,8 +83,8 @@ class ConnectionMode(SessionMode, ABC):
         super().__init__()
         self._inspector = inspector
         self._recording = asyncio.Lock()
-        # For each user, the password hashes that SHOW CREATE USER has last shown.
         self.stored_hashes: dict[bytes, list[bytes]] = {}
+        """For each user, the password hashes that SHOW CREATE USER has last shown."""
         self.logins: WeakValueDictionary[bytes, Login] = WeakValueDictionary()
         """For each user, the latest login, for as long as its session is open."""
         self.inventories: SharedReadings[Inventory] = SharedReadings()

@@ -152,12 +152,12 @@ _VARIABLE_VALUES = {
 _SHOWN_VALUES = {b"warnings": Value.CONDITIONS, b"errors": Value.CONDITIONS}
 _SHOWN_VALUES |= {b"count": Value.CONDITIONS, b"profile": Value.PROFILES}
 _SHOWN_VALUES |= {b"profiles": Value.PROFILES}
-# The value to which each kind of statement gives a new content.
 _REPLACED_BY = {
     b"insert": Value.INSERT_ID,
     b"replace": Value.INSERT_ID,
     b"select": Value.FOUND_ROWS,
 }
+"""The value to which each kind of statement gives a new content."""
 _NO_TERM = Term(b"", b"", b"", b"")
 
 

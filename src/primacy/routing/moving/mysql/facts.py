@@ -87,8 +87,9 @@ class Facts:
         """It may have a temporary table that `temporary` lacks."""
         self.may_find_inserted = False
         """It may have turned on `sql_auto_is_null`."""
-        # Whether `sql_log_bin` is off now, and whether the session may have written while it was.
         self.is_unlogged = self.has_unlogged_writes = False
+        """Whether `sql_log_bin` is off now, and whether the session may have written while it
+        was."""
         self._charset = _COLLATIONS.get(origin.collation_id, b"other")
         self._has_ansi_quotes = False
         self._reader: tuple[int, Reader] | None = None

@@ -78,8 +78,8 @@ _FUNCTIONS_OF_MYSQL = """
 SELECT topic.name FROM mysql.help_topic topic JOIN mysql.help_category kind USING (help_category_id)
 WHERE kind.name REGEXP 'Function|XML|GTID'
 """, "SELECT udf_name AS name FROM performance_schema.user_defined_functions"  # fmt: skip
-# MySQL lists its functions only as help topics, such as `abs`, `uuid()` or `if function`.
 _FUNCTION_TOPIC = re.compile(rb"(\w+)(?:\(\)| function)?")
+"""MySQL lists its functions only as help topics, such as `abs`, `uuid()` or `if function`."""
 _TEMPORARY_TABLE = re.compile(rb"#sql[0-9a-f]+_([0-9a-f]+)_[0-9a-f]+")
 """MySQL names one after its process, its connection and a serial number."""
 

@@ -32,15 +32,15 @@ _HARMLESS = frozenset(
 ) | {b""}
 _RECORDED_ELSEWHERE = frozenset(b"prepare deallocate lock unlock handler flush".split())
 """`Facts` knows what these leave."""
-# The variables that decide how the text of later statements is read.
 _PARSING = frozenset((NAMES, b"sql_mode", b"character_set_connection", *catalog.CHARACTER_SETS))
+"""The variables that decide how the text of later statements is read."""
 _REPEATABLE = server_lists.MOVABLE_VARIABLES | _PARSING
 
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    # What the entry assigns: a set of variables, or the code of the command.
     key: Hashable
+    """What the entry assigns: a set of variables, or the code of the command."""
     payload: bytes
     changes_parsing: bool = False
     has_user_variable: bool = False

@@ -22,11 +22,11 @@ from primacy.routing.moving.mysql.packets import CACHING_SHA2, EOF, NATIVE, OK, 
 from primacy.routing.moving.reasons import Ended, Unmovable
 
 ROUNDS_MAX = 20
-# In `caching_sha2_password`, the server says that its cache confirms the proof, or asks for the
-# password. A client without TLS then asks for the server's public key.
 _CACHED, _SEND_PASSWORD, _SEND_KEY = b"\x01\x03", b"\x01\x04", b"\x02"
-# The length of a password that is encrypted with a 2048-bit RSA key.
+"""In `caching_sha2_password`, the server says that its cache confirms the proof, or asks for the
+password. A client without TLS then asks for the server's public key."""
 _ENCRYPTED_BYTES_MIN = 256
+"""The length of a password that is encrypted with a 2048-bit RSA key."""
 # These two find an account's public key in the result of SHOW CREATE USER.
 _ED25519 = re.compile(rb"ed25519 USING '([\w+/]{43})'")
 _PARSEC = re.compile(rb"parsec USING 'P(\d):([\w+/]+):([\w+/]+)'")

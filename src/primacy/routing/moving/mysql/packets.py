@@ -12,13 +12,13 @@ PAYLOAD_BYTES_MAX = 0xFFFFFF
 LOGIN_BYTES_MAX = 128 * 1024
 """Connection attributes alone may take 64 KiB."""
 SSL_REQUEST_BYTES = 32
-# The first byte of a server's packet. 0xFB is also NULL in a row, and the lowest first byte that is
-# not a length-encoded integer by itself.
 OK, MORE_DATA, LOCAL_FILE, EOF, ERROR = 0x00, 0x01, 0xFB, 0xFE, 0xFF
+"""The first byte of a server's packet. 0xFB is also NULL in a row, and the lowest first byte that
+is not a length-encoded integer by itself."""
 NATIVE, CACHING_SHA2 = b"mysql_native_password", b"caching_sha2_password"
 
-# The status flags in OK and EOF packets.
 IN_TRANSACTION, AUTOCOMMIT, MORE_RESULTS, CURSOR_EXISTS, LAST_ROW_SENT = 1, 2, 8, 0x40, 0x80
+"""The status flags in OK and EOF packets."""
 NO_BACKSLASH_ESCAPES, METADATA_CHANGED, READ_ONLY, ANSI_QUOTES = 0x200, 0x400, 0x2000, 0x8000
 
 

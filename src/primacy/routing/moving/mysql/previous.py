@@ -22,10 +22,10 @@ from primacy.routing.moving.reasons import Ended, Unmovable
 FOLLOW_UPS_MAX = 3
 """How many questions about the previous statement a drain lets through."""
 
-# The values that almost any further statement replaces, so that a client asks for them at once.
 _BRIEF = frozenset((Value.ROW_COUNT, Value.FOUND_ROWS, Value.CONDITIONS, Value.LAST_GTID))
-# INSERT ... SELECT and ON DUPLICATE KEY UPDATE can report a key that was not generated.
+"""The values that almost any further statement replaces, so that a client asks for them at once."""
 _COPIES_ID = frozenset((b"select", b"duplicate"))
+"""INSERT ... SELECT and ON DUPLICATE KEY UPDATE can report a key that was not generated."""
 
 
 class Expected(Enum):

@@ -47,7 +47,6 @@ LISTS_TEMPORARY_TABLES = 110200
 _ALWAYS = (*catalog.CHARACTER_SETS, b"autocommit")
 """The client has chosen them at its login, or sees them in every answer."""
 _NO_LIMIT = b"%d" % (2**64 - 1)
-# Values under which the router's own queries are neither misread, cut short nor kept waiting.
 _PLAIN = {
     b"sql_mode": b"''",
     b"max_join_size": _NO_LIMIT,
@@ -55,6 +54,7 @@ _PLAIN = {
     b"sql_select_limit": _NO_LIMIT,
     b"lock_wait_timeout": b"1",
 }
+"""Values under which the router's own queries are neither misread, cut short nor kept waiting."""
 _COUNTERS = b"SHOW SESSION STATUS WHERE LEFT(variable_name, 4) = 'Com_' AND value <> '0'"
 _CHANGED_ON_MARIADB = b"""SELECT LOWER(variable_name) FROM information_schema.system_variables
 WHERE read_only = 'NO' AND variable_scope <> 'GLOBAL' AND (variable_scope = 'SESSION ONLY'
@@ -99,8 +99,8 @@ class Reading:
         self._server, self._facts, self.reach, self._inspect = server, facts, reach, inspect
         self._engine = facts.origin.engine
         self._counters: Counter[bytes] = Counter()
-        # The system variables that the session has assigned, and that have to be restored.
         self.chosen = set(facts.chosen)
+        """The system variables that the session has assigned, and that have to be restored."""
         self.has_unseen_assignments = False
 
     async def run(self) -> State:

@@ -28,11 +28,11 @@ from primacy.routing.moving.mysql.statements import AS_AT_LOGIN, Context, Statem
 from primacy.routing.moving.reasons import Ended, Unmovable
 
 _UTF8 = b"SET NAMES utf8mb4"
-# The error for an assignment that needs a privilege.
 _RESTRICTED = 1227
+"""The error for an assignment that needs a privilege."""
 _IDENTITY_NAMES = ("default database", "role", "LAST_INSERT_ID()")
-# A derived table of ten rows. Joining n of them gives 10^n rows.
 _DIGITS = b"(SELECT 0" + b"".join(b" UNION ALL SELECT %d" % n for n in range(1, 10)) + b")"
+"""A derived table of ten rows. Joining n of them gives 10^n rows."""
 
 
 def _use(database: bytes) -> list[bytes]:

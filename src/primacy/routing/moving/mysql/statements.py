@@ -17,8 +17,8 @@ from primacy.routing.moving.mysql.sql_text import Request
 STATEMENT_BYTES_MAX = 16 * 1024 * 1024
 """For all prepared statements of a session."""
 CLAUSE_BYTES_MAX = 4096
-# In COM_STMT_EXECUTE: the command's code, the statement's ID, the flags and an iteration count.
 EXECUTE_HEAD_BYTES = 10
+"""In COM_STMT_EXECUTE: the command's code, the statement's ID, the flags and an iteration count."""
 DATABASE = b"use"
 """The name under which a context notes that its database is not known."""
 AS_AT_LOGIN = b"NAMES AS AT LOGIN"

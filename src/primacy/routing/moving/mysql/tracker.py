@@ -29,8 +29,8 @@ from primacy.routing.moving.reasons import Alarm, Ended, Unmovable
 
 KEPT_BYTES_MAX = 1024 * 1024
 """This much of a command is read before any of it is sent. The rest streams."""
-# This much of a server's packet is enough to interpret it.
 ANSWER_HEAD_BYTES = 32
+"""This much of a server's packet is enough to interpret it."""
 PIPELINE_MAX = 100_000
 
 _PREVENTED_BY_OPTION = b"\xff\x0a\x05"

@@ -62,8 +62,8 @@ class Activity:
         self.roles: dict[bytes, None] = {}
         """The roles that it has assumed, under which it may have set what its login may not."""
         self.has_used_sequences = False
-        # Whether the session's `synchronous_commit` makes commits wait for a replica.
         self.commits_wait = True
+        """Whether the session's `synchronous_commit` makes commits wait for a replica."""
         self.has_weak_commits = False
         """Whether it may have commits that no replica had when they returned."""
         self.unlogged: list[bytes] = []

@@ -141,8 +141,9 @@ UNION ALL SELECT 'unlogged', 'r', relname, '', '' FROM pg_class WHERE relpersist
 An edge has the letters of all nodes that it leads to. The numbers are the OIDs of the catalogs,
 which are the same in all versions.
 """
-# A function in the language `internal` names its C function, which may differ from the SQL name.
 _INTERNAL_NAMES = {b"set_config_by_name": b"set_config"}
+"""A function in the language `internal` names its C function, which may differ from the SQL
+name."""
 
 Connect = Callable[[], AbstractAsyncContextManager[Probe]]
 
@@ -175,8 +176,8 @@ class Catalog:
     _bodies: dict[bytes, tuple[bytes, Findings]] = field(default_factory=dict)
     """The version and the findings of each function, by its OID."""
     _functions: Rows = field(default_factory=list)
-    # The input of `build_graph` for all objects but the users' functions.
     _others: list[tuple[bytes, bytes, Findings]] = field(default_factory=list)
+    """The input of `build_graph` for all objects but the users' functions."""
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def for_another_server(self) -> "Catalog":

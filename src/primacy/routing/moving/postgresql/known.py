@@ -128,11 +128,11 @@ TABLE_READERS = _names(
 """They read tables that their statement names only in a string, or not at all."""
 EXTENSION_FUNCTIONS = _all(Effect.ENDS, "dblink_connect dblink_connect_u isn_weak sepgsql_setcon")
 """After any other volatile function in C, the router reads what the server can list."""
-# Each of these removes the state that the other function has left.
 UNDOING_FUNCTIONS = {
     b"pg_backup_stop": b"pg_backup_start",
     b"pg_replication_origin_session_reset": b"pg_replication_origin_session_setup",
 }
+"""Each of these removes the state that the other function has left."""
 
 _MOVING_SETTINGS = """
     allow_in_place_tablespaces allow_system_table_mods application_name array_nulls

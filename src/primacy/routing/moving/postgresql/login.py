@@ -18,8 +18,8 @@ from primacy.routing.pgwire.frontend import Frontend
 from primacy.routing.pgwire.messages import Auth, Message
 from primacy.sqlwire.scram import parse_verifier
 
-# Returns the role's verifier if the given test accepts it, and otherwise None.
 FindVerifier = Callable[[Callable[[bytes], object]], Awaitable[bytes | None]]
+"""Returns the role's verifier if the given test accepts it, and otherwise None."""
 
 _ANY_ITERATIONS = 1 << 31
 """The router never hashes a password, so the number of iterations costs it nothing."""

@@ -44,8 +44,8 @@ ASKER_BYTES = 1 << 16
 SURVEY_AGE_S = 0.5
 NAMES_SHOWN = 3
 
-# The nodes through which a session can run code without calling it by name.
 _IMPLICIT = {LOGIN, traits.DEFINITION} | {kind + ANY for kind in (traits.READ, *traits.EVERY_WRITE)}
+"""The nodes through which a session can run code without calling it by name."""
 _DATABASES = b"SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
 
 

@@ -15,8 +15,8 @@ from primacy.routing.moving.postgresql.known import Effect
 from primacy.routing.moving.postgresql.traits import ANY, Findings, Kind, Trait
 
 _CALL = re.compile(rb"\{FUNCEXPR :funcid (\d+) [^{}]*? :args (?:\(|<>)")
-# An escaped character, or a bracket that changes the depth or ends the arguments.
 _MARK = re.compile(rb"\\.|[{})]", re.DOTALL)
+"""An escaped character, or a bracket that changes the depth or ends the arguments."""
 _CONSTANT = re.compile(
     rb"(?:\{RELABELTYPE :arg )?\{CONST :consttype (\d+) [^{}]* :constvalue \d+ \[([-\d ]*)\]\}"
 )

@@ -10,11 +10,11 @@ from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.backend import RESULT_BYTES_MAX, Backend, Result
 
 NAME = b"primacy router"
-# The server's WAL position as a number.
 POSITION = (
     b"CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn()"
     b" ELSE pg_catalog.pg_current_wal_flush_lsn() END OPERATOR(pg_catalog.-) '0/0'"
 )
+"""The server's WAL position as a number."""
 ROLLBACKS_MAX = 100
 """A session's own timeout can cancel even a ROLLBACK, which is then repeated."""
 VERSION_WITH_TRANSACTION_TIMEOUT = 17
@@ -23,8 +23,9 @@ Rows = list[list[bytes]]
 
 CLOSE = messages.close(NAME)
 _CLOSE_PORTAL = messages.message(b"C", b"P", NAME, b"\0")
-# A lock timeout, a cancellation, a serialization failure, a deadlock, a full disk and no memory.
 _INTERRUPTED = ("55P03", "57014", "40001", "40P01", "53100", "53200")
+"""A lock timeout, a cancellation, a serialization failure, a deadlock, a full disk and no
+memory."""
 
 
 def query(text: bytes, *values: bytes | None) -> bytes:
@@ -51,8 +52,8 @@ _PLAIN_SETTINGS = query(
     b" set_config('enable_hashjoin', 'on', true), set_config('quote_all_identifiers', 'off', true),"
     b" set_config('max_parallel_workers_per_gather', '0', true)) IS NULL"
 )
-# The local settings under which the router's queries behave the same in any session.
 SHIELD = LIMIT_LOCKS + _SEARCH_PATH + _PLAIN_SETTINGS
+"""The local settings under which the router's queries behave the same in any session."""
 _LOGIN_ROLE = query(b"SET LOCAL SESSION AUTHORIZATION DEFAULT") + query(b"SET LOCAL ROLE NONE")
 
 

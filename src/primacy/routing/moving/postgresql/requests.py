@@ -34,8 +34,8 @@ from primacy.routing.moving.postgresql.traits import ANY, NAME_BYTES_MAX, Kind, 
 from primacy.routing.pgwire import messages
 
 LAST_QUERY_BYTES_MAX = 2000
-# The message types of ParseComplete, CloseComplete and RowDescription.
 PARSED, CLOSED, DESCRIBED = b"13T"
+"""The message types of ParseComplete, CloseComplete and RowDescription."""
 BARRIER = b"\0"
 """Stands for the name in the router's own Close, which no client's name can be."""
 
@@ -44,8 +44,9 @@ _STATELESS_OIDS = frozenset((715, 764, 765, 767, *range(952, 959), 964, 1004, 31
 _NOTHING = Usage()
 _OTHER = Role.OTHER
 _UTF8 = ((b"client_encoding", b"UTF8"),)
-# The server applies these to a whole query string, so a SET within the string has no effect on it.
 _OF_WHOLE_QUERY = (b"client_encoding", b"standard_conforming_strings")
+"""The server applies these to a whole query string, so a SET within the string has no effect on
+it."""
 _CLOSING_CURSORS = (b"CLOSE CURSOR", b"CLOSE CURSOR ALL", b"DISCARD ALL")
 
 

@@ -28,7 +28,6 @@ from primacy.routing.pgwire.messages import Report
 # The OIDs of these built-in functions are the same in all versions.
 _CURRENT_USER, _SET_CONFIG, _CURRENT_SETTING, _TO_REGROLE = 745, 2078, 3294, 4093
 _CANCELLED, _PERMISSION_DENIED = "57014", "42501"
-# Lists the settings that have a default for this login. An empty name stands for a login trigger.
 _LOGIN = b"""
 SELECT DISTINCT lower(split_part(setting, '=', 1))
 FROM pg_db_role_setting, unnest(setconfig) setting
@@ -36,6 +35,8 @@ WHERE setrole IN (0, (SELECT usesysid FROM pg_stat_get_activity(pg_backend_pid()
   AND setdatabase IN (0, (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())))
 UNION ALL SELECT '' FROM pg_event_trigger WHERE evtevent = 'login' AND evtenabled <> 'D'
 """
+"""Lists the settings that have a default for this login. An empty name stands for a login
+trigger."""
 
 Values = dict[bytes, bytes | None]
 """Settings by name. None stands for a custom setting that is defined, but has no value."""

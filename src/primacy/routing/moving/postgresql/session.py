@@ -56,18 +56,18 @@ VIEW_LAG_S = 0.1
 """How long after a server's refusal the view may show that the server is changing its role."""
 INSERTS_TO_LEARN = 3
 """A client that has made more inserts without asking for a key is not expected to ask."""
-# How old the catalog may be for a prediction of whether the session would move.
 FORECAST_AGE_S = 0.5
-# The pause before a new client's second attempt at a server that is full.
+"""How old the catalog may be for a prediction of whether the session would move."""
 ROOM_S = 0.25
+"""The pause before a new client's second attempt at a server that is full."""
 
-# The server is shutting down, has crashed, or does not accept connections yet.
 _TRANSIENT = ("57P01", "57P02", "57P03")
+"""The server is shutting down, has crashed, or does not accept connections yet."""
 # `_NO_RULE` is a refusal by `pg_hba.conf` if it comes from one of `_RULE_ROUTINES`.
 _NO_RULE, _TOO_MANY = "28000", "53300"
 _RULE_ROUTINES = ("ClientAuthentication", "auth_failed")
-# Matches `-c name=value` and `--name=value` in the startup parameter `options`.
 _OPTION = re.compile(rb"(?:-c\s*|--)([^\s=]+)=(\S*)")
+"""Matches `-c name=value` and `--name=value` in the startup parameter `options`."""
 _REFUSAL_HINT = (
     "The server sees the address of primacy's router and no client certificate, and the router"
     " encrypts only if [tls] is configured. Change postgresql.hba, or set router.mode to tcp for"

@@ -16,19 +16,19 @@ NAME = rb'(?:%b|"\d++")' % WORD
 """A name in a skeleton."""
 ARGUMENTS_BYTES_MAX = 20_000
 
-# One string of a skeleton, as in `'0'`, `text '0'` or `'0'::varchar`.
 _LITERAL = re.compile(rb"\s*(?:(?:text|varchar)\s*)?'(\d+)'(?:\s*::\s*[\w.]+(?: varying)?)*\s*")
+"""One string of a skeleton, as in `'0'`, `text '0'` or `'0'::varchar`."""
 _PUNCTUATION = re.compile(rb"[][(),]")
-# In `E'...'`: a doubled quote, a backslash escape, or the gap between two parts of the string.
 _ESCAPE = re.compile(
     rb"''|\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|(.))|'[^']*'",
     re.DOTALL,
 )
+"""In `E'...'`: a doubled quote, a backslash escape, or the gap between two parts of the string."""
 # In `U&'...'`: `\0041`, `\+000041` or a doubled backslash.
 _UNICODE_ESCAPE = re.compile(rb"\\(?:([0-9a-fA-F]{4})|\+([0-9a-fA-F]{6})|\\)")
 _CONTROL = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t"}
-# Adjacent strings, which SQL joins into one.
 _CONTINUED = re.compile(rb"'(\d+)'(?:\s+'\d+')+")
+"""Adjacent strings, which SQL joins into one."""
 
 
 def syntax(*, has_escapes: bool) -> lexer.Syntax:

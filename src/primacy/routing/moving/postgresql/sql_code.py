@@ -25,18 +25,18 @@ NESTING_MAX = 5
 ALL_STATEMENTS = node(traits.READ, b"pg_prepared_statements")
 """Code with this node may need any of the session's prepared statements."""
 
-# A name with up to two qualifiers. The group is its last part.
 _QUALIFIED = rb"(?:%b\s*\.\s*){0,2}(%b)" % (NAME, NAME)
+"""A name with up to two qualifiers. The group is its last part."""
 _EDGE = rb"(?<![\w$\x80-\xff])"
 _NAMES = re.compile(rb"%b(%b)(\s*\()?" % (_EDGE, NAME))
-# `(row).name`, which can call a function.
 _FIELDS = re.compile(rb"\)\s*\.\s*(%b)" % NAME)
+"""`(row).name`, which can call a function."""
 _OPERATORS = re.compile(rb"[-+*/<>=~!@#%^&|`?]+")
-# The table of a write. The groups are the verb, which is empty for UPDATE, and the name.
 _TARGETS = re.compile(
     rb"\b(?:(insert|merge)\s+into|(delete)\s+from|update(?!\s+(?:set|of|nowait|skip)\b))\b"
     rb"\s*(?:only\b\s*\(?\s*)?%b" % _QUALIFIED
 )
+"""The table of a write. The groups are the verb, which is empty for UPDATE, and the name."""
 _WAYS_OF_WRITING = {
     b"insert": (traits.WRITE, traits.INSERT),
     b"": (traits.WRITE, traits.UPDATE),
@@ -51,13 +51,13 @@ _BLOCK_HEAD = re.compile(
     rb"(?=(%b)\s*+(?![:=.,)[]|(?:else|end|when)\b))" % WORD
 )
 """A word that begins a command, and is not a variable or a column."""
-# A SET or RESET command. The groups are `reset`, `local`, the setting and the value.
 _SET = re.compile(
     rb"\s*(?:set|(reset))\b\s*(?:(?:session|(local))\s+(?!\.|authorization\b|to\b|=))?"
     rb"(time\s+zone\b|session\s+authorization\b|xml\s+option\b|%b(?:\s*\.\s*%b)*)"
     rb"\s*(?:to\b|=)?(.*)" % (NAME, NAME),
     re.DOTALL,
 )
+"""A SET or RESET command. The groups are `reset`, `local`, the setting and the value."""
 _SETTING_PHRASES = {
     b"time zone": b"timezone",
     b"session authorization": b"session_authorization",
@@ -68,24 +68,24 @@ _SETTING_PHRASES = {
 _OF_TRANSACTION = (b"transaction", b"constraints")
 _VALUE = re.compile(rb"\s*(?:'(\d+)'|(%b)|([-+]?[\d.]+))\s*" % NAME)
 _PARAMETER = re.compile(rb"\$(\d{1,5})(?:\s*::\s*[\w.]+)*")
-# PL/pgSQL's EXECUTE. The group is the expression that gives the command.
 _DYNAMIC = re.compile(
     rb"(?:\A|\b(?:begin|then|else|loop|query|in|for)\b)\s*+execute\b"
     rb"(.*?)(?=\b(?:into|using|loop)\b|\Z)",
     re.DOTALL,
 )
+"""PL/pgSQL's EXECUTE. The group is the expression that gives the command."""
 _FORMATTED = re.compile(rb"[\s(]*(?:pg_catalog\.)?(format|concat)\s*\(")
-# A placeholder of `format()`, such as `%I` or `%1$s`.
 _FORMAT_FIELD = re.compile(rb"%(?:\d+\$)?-?\d*([sIL%])")
+"""A placeholder of `format()`, such as `%I` or `%1$s`."""
 _STRINGS = re.compile(rb"'(\d+)'")
 _LANGUAGE = re.compile(rb"\blanguage\b\s*(?:(%b)|'(\d+)')" % NAME)
-# The definitions that name code without running it.
 _RUNS_NOTHING = re.compile(
     rb"\s*(?:drop|grant|revoke|comment|security|create\s+(?:or\s+replace\s+)?(?:constraint\s+"
     rb"|temp\w*\s+|recursive\s+)?(?:function|procedure|view|trigger|policy|rule|aggregate|operator"
     rb"|cast|event|role|user|domain|type)|alter\s+(?:function|procedure|routine|view|trigger|policy"
     rb"|role|user|database|system|default|event))\b"
 )
+"""The definitions that name code without running it."""
 _NEW_TABLE = re.compile(rb"\s*create\s+(?:\w+\s+){0,2}table\b")
 _FILLS_TABLE = re.compile(rb"\bas\b[\s(]*(?:select|with|values|table|execute)\b")
 _DEFINING = frozenset(b"create alter drop grant revoke comment security import refresh".split())
@@ -95,17 +95,17 @@ _COPY_IN = re.compile(rb"\s*copy\b\s*%b\s*(?:\([^)]*\)\s*)?from\b" % _QUALIFIED)
 _LOAD = re.compile(rb"\s*load\s*'")
 _SEQUENCE_FUNCTIONS = (b"nextval", b"setval")
 
-# A call such as `plpy.execute("..." + x)` in another language. The groups are the quote, the text,
-# and an operator that continues the text.
 _FOREIGN_SQL = re.compile(
     rb"\b(?:execute|prepare|cursor|spi_(?:exec|query|prepare)(?!\w*_prepared)\w*)\b\s*\(?\s*"
     rb"""(?:[a-z]?(\"\"\"|'''|["'`])((?:(?!\1)[^\\]|\\.){0,9999})\1(\s*[+.%])?)?""",
     re.DOTALL,
 )
-# A value that is put into such a text, as with `{x}`, `%s` or `$x`.
+"""A call such as `plpy.execute("..." + x)` in another language. The groups are the quote, the text,
+and an operator that continues the text."""
 _FOREIGN_FIELD = re.compile(rb"\$?\{[^{}]*\}|%s|\$[a-z_]\w*")
-# PL/Python's `GD` and `SD`, and PL/Perl's `%_SHARED`, which last as long as the session.
+"""A value that is put into such a text, as with `{x}`, `%s` or `$x`."""
 _FOREIGN_MEMORY = re.compile(rb"\b[GS]D\s*[\[.]|[$%]_SHARED\b")
+"""PL/Python's `GD` and `SD`, and PL/Perl's `%_SHARED`, which last as long as the session."""
 _FOREIGN_COMMENT = re.compile(rb"^\s*(?:#|//).*", re.MULTILINE)
 
 

@@ -29,28 +29,28 @@ from primacy.sqlwire import lexer
 
 REMEMBERED_MAX = 2000
 REMEMBERED_BYTES_MAX = 4096
-# A long statement is read in pieces, each of which repeats about this much of the one before.
 OVERLAP_BYTES = 8192
+"""A long statement is read in pieces, each of which repeats about this much of the one before."""
 
 _ZEROS = bytes.maketrans(b"123456789", b"000000000")
-# A digit that matters: in a name such as `t1`, or in a parameter that is followed by a comma.
 _DIGIT_IN_NAME = re.compile(rb"[A-Za-z_\x80-\xff][0-9]|\"[^\"]*[0-9]|\$[0-9]+\s*(?:::\s*\w+\s*)?,")
-# A string that names a setting or a sequence, as in `set_config('a.b'`. The shape keeps it.
+"""A digit that matters: in a name such as `t1`, or in a parameter that is followed by a comma."""
 _NAMING = r"(?:(?<=_config\()|(?<=_setting\()|(?<=nextval\())'[\w.]++'"
-# What replaces a number, a string or a comment in the shape, by its first byte.
+"""A string that names a setting or a sequence, as in `set_config('a.b'`. The shape keeps it."""
 _STAND_INS = {
     **{bytes([first]): b" 0 " for first in b"0123456789"},
     **{bytes([first]): b" '' " for first in b"'$eE"},
     **{bytes([first]): b" " for first in b"-/"},
 }
+"""What replaces a number, a string or a comment in the shape, by its first byte."""
 _MORE_CONSTANTS = re.compile(rb"(?<=\)),\s*\((?:[-\s0',.]++|NULL|null|true|false|DEFAULT)*\)")
 """The further rows of a long VALUES list, which add nothing."""
-# `EXECUTE name`, also after EXPLAIN or CREATE TABLE ... AS.
 _EXECUTE = re.compile(
     rb"\s*(?:(?:explain|create)\b.*?\b(?:explain|as|analy[sz]e|verbose)\b\s*|explain\s*"
     rb"(?:\([^)]*\)\s*)?)??execute\b\s*(%b)" % NAME,
     re.DOTALL,
 )
+"""`EXECUTE name`, also after EXPLAIN or CREATE TABLE ... AS."""
 _PREPARE = re.compile(rb"\s*prepare\b\s*(%b)\s*(?:\(.*?\)\s*)?as\b(.*)" % NAME, re.DOTALL)
 _DEALLOCATE = re.compile(
     rb"\s*(?:deallocate\b\s*(?:prepare\b\s*(?=\S))?|discard\s+(?=all\b))(%b)" % NAME
@@ -62,14 +62,14 @@ _FUNCTION = re.compile(
 _BODY = re.compile(rb"\bas\s*'(\d+)'")
 _LANGUAGE = re.compile(rb"\blanguage\s+(\w+)")
 _QUERY = re.compile(rb"[\s(]*(?:select|insert|update|delete|merge|with|values|table)\b")
-# The INTO of SELECT ... INTO.
 _NEW_TABLE = re.compile(rb"(?<!insert)(?<!merge)\s+into\b")
+"""The INTO of SELECT ... INTO."""
 _INSERT = re.compile(rb"\s*insert\b(?!.*\breturning\b)", re.DOTALL)
 _COMMIT = re.compile(rb"\s*(?:commit|end)\b")
-# A string with a date or time type, as in `date '0'` or `'0'::timestamp`.
 _MOMENT = re.compile(
     rb"(?:\b(?:date|time\w*|zone)\s*('\d+')|('\d+')\s*(?:::\s*|as\s+)(?:date|time))"
 )
+"""A string with a date or time type, as in `date '0'` or `'0'::timestamp`."""
 _MOMENT_WORD = re.compile(rb"\b(?:now|today|tomorrow|yesterday)\b", re.IGNORECASE)
 _ASKS_FOR_SEQUENCE = {traits.node(traits.CALL, b"lastval"), traits.node(traits.CALL, b"currval")}
 

@@ -27,8 +27,8 @@ H = TypeVar("H", bound=Hashable)
 
 ENCODING = b"client_encoding"
 
-# The router changes these for its own queries, so it reads them first with SHOW.
 _SHOWN = (ENCODING, b"session_authorization", b"role")
+"""The router changes these for its own queries, so it reads them first with SHOW."""
 _USER = b"""
 SELECT 'user', current_user, pg_catalog.to_regrole(pg_catalog.quote_ident(current_user))
   ::pg_catalog.oid, '', ''

@@ -18,11 +18,11 @@ from primacy.routing.moving.postgresql.traits import NAME_BYTES_MAX
 
 TEXT_BYTES_MAX = 16 * 1024 * 1024
 """The text of further statements is not kept, so using one after a move ends the session."""
-# An empty list of parameter types in a Parse message.
 NO_TYPES = b"\0\0"
+"""An empty list of parameter types in a Parse message."""
 
-# Names with their values. None stands for the default.
 Settings = tuple[tuple[bytes, bytes | None], ...]
+"""Names with their values. None stands for the default."""
 
 _RESOLVING_NAMES = (b"search_path", b"role", b"session_authorization")
 _REPORTED = frozenset(each.lower() for each in known.REPORTED_LITERAL_SETTINGS)
@@ -43,8 +43,8 @@ class Prepared:
     """The settings for reading its text that the server had reported."""
     description: bytes | None = None
     """The RowDescription that the client has seen, by which it may decode rows."""
-    # False if the text is not known.
     is_complete: bool = True
+    """False if the text is not known."""
     is_missing: bool = False
     """Whether the current server lacks it, because the session has moved."""
     tried_in: int = -1

@@ -40,8 +40,8 @@ _COPY_ENDS = frozenset(b"cf")
 _WATCHED = frozenset(b"ZENSGC")
 _ANSWERS = frozenset(b"13Tn")
 _WATCHED_WHILE_PREPARING = _WATCHED | _ANSWERS | {_PARAMETER_TYPES}
-# The first seven bytes of the most frequent command tags, which need no further look.
 _PLAIN_TAGS = frozenset((b"SELECT ", b"UPDATE ", b"INSERT ", b"DELETE ", b"BEGIN\0", b"COMMIT\0"))
+"""The first seven bytes of the most frequent command tags, which need no further look."""
 _SHUTDOWN_STATES = ("57P01", "57P02")
 _NO_SUCH_STATEMENT = "26000"
 _SEQUENCE_FUNCTIONS = ("lastval", "currval_oid")

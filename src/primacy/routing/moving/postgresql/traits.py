@@ -44,12 +44,12 @@ class Kind(Enum):
     """It sets the named custom setting for a transaction, which leaves it empty afterwards."""
     MENTIONS = auto()
     """It reads the named custom setting, or defines code that uses it."""
-    # It may set a setting whose name is computed.
     COMPUTES_SETTING = auto()
+    """It may set a setting whose name is computed."""
     OTHER_STATE = auto()
     """It uses the named thing, whose effect can be neither read nor repeated."""
-    # It may set the values that `currval` and `lastval` return.
     SEQUENCE = auto()
+    """It may set the values that `currval` and `lastval` return."""
     WRITES = auto()
     WEAK_COMMIT = auto()
     """It lets commits return before a replica has them."""
