@@ -3,6 +3,7 @@
 import atexit
 import os
 import queue
+import re
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +26,10 @@ LINES_QUEUED_MAX = 10_000
 """Further lines are left out of the file while its disk hangs."""
 FLUSH_WITHIN_S = 0.2
 
+REPEAT_AFTER_S = 10.0
+_PER_CONNECTION = ("router-held", "router-refused")
+_DURATION = re.compile(r"[\d.]+ s\b")
+
 _FILES: list["LogFile"] = []
 
 
@@ -37,7 +42,11 @@ def event_sink(clock: Clock, node: NodeId, *, is_json: bool, state_dir: Path | N
     elif state_dir is not None:
         file = LogFile(partial(_append, state_dir / LOG_NAME))
 
+    repeats = _Repeats()
+
     def write(event: Event) -> None:
+        if repeats.is_repeat(event, clock.now_s()):
+            return
         wall_s = clock.wall_s()
         time = log_time(wall_s)
         line = f"{time} {node} {event}"
@@ -49,6 +58,29 @@ def event_sink(clock: Clock, node: NodeId, *, is_json: bool, state_dir: Path | N
         show(line)
 
     return write
+
+
+class _Repeats:
+    """Finds the events that would flood a log: countdowns, and those of each waiting client."""
+
+    def __init__(self) -> None:
+        self._decision = ""
+        self._reasons: set[str] = set()
+        self._forget_at_s = 0.0
+
+    def is_repeat(self, event: Event, now_s: float) -> bool:
+        """Events that differ only in a duration count as equal."""
+        if event.name != "decided" and event.name not in _PER_CONNECTION:
+            return False
+        text = _DURATION.sub("", str(event))
+        if event.name == "decided":  # A return to an earlier decision is news.
+            previous, self._decision = self._decision, text
+            return text == previous
+        if now_s >= self._forget_at_s:
+            self._reasons, self._forget_at_s = set(), now_s + REPEAT_AFTER_S
+        is_known = text in self._reasons
+        self._reasons.add(text)
+        return is_known
 
 
 @atexit.register
