@@ -93,6 +93,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     """Why the node would not start again."""
     saturated_router: tuple[int, int] | None = None
     """The router's processes and usable cores, if one has been saturated within the last day."""
+    name_problems: list[str] = []
+    """Its look-ups of the cluster's host names that fail or are slow."""
 
 
 class Report(msgspec.Struct, frozen=True):

@@ -16,7 +16,9 @@ from primacy.coordination.store_locks import Kind, StoreLocks
 from primacy.coordination.url import EMBEDDED, StoreUrl, parse_url
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.net.threads import wait_for_first
 from primacy.net.tls import Tls
+from primacy.net.tunnels import routed
 from primacy.runtime.extras import install_hint
 
 
@@ -31,6 +33,7 @@ async def open_store(
     url = parse_url(url) if isinstance(url, str) else url
     url.require_store()
     clock = clock or SystemClock()
+    await _look_up(url)
     if url.scheme != EMBEDDED:
         async with _backend(url).open_store(url, clock) as store:
             yield store
@@ -50,8 +53,15 @@ async def open_locks(url: str | StoreUrl, kind: Kind = "locks") -> AsyncIterator
         async with open_store(url) as store:
             yield StoreLocks(store, SystemClock(), kind)
     else:
+        await _look_up(url)
         async with _backend(url).open_locks(url, SystemClock()) as backend:
             yield backend
+
+
+async def _look_up(url: StoreUrl) -> None:
+    """The time limits of requests leave no room for a first look-up."""
+    hosts = (routed(each).host for each in url.servers)
+    await wait_for_first(hosts, needs_majority=url.scheme == EMBEDDED)
 
 
 def _import_thread_pools() -> None:

@@ -71,6 +71,11 @@ class StoreUrl:
         return list(self.members.values())
 
     @property
+    def servers(self) -> list[Address]:
+        """The hosts, unless the URL names an account, a table or a bucket in their place."""
+        return [] if self.scheme in ("azure", "dynamodb", "gs") else self.hosts
+
+    @property
     def prefix(self) -> str:
         """The path as a key prefix."""
         return f"{self.path}/" if self.path else ""

@@ -31,6 +31,7 @@ from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.daemon.agent_tasks import twins
+from primacy.daemon.agent_tasks.addresses import keep_addresses
 from primacy.daemon.agent_tasks.allowed_clients import AllowedClientsFile
 from primacy.daemon.agent_tasks.failed_start import restart_for_new_settings
 from primacy.daemon.agent_tasks.feature_sync import sync_feature_level
@@ -173,6 +174,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
     monitor = Monitor(replace(parts, events=causes), window)
     parts = replace(parts, events=monitor)
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+        tasks.create_task(keep_addresses(parts), name="addresses")
         store = await stack.enter_async_context(
             store_client(parts.config, parts.clock, near=parts.node)
         )

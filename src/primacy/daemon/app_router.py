@@ -20,6 +20,7 @@ from primacy.coordination.api import Store
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import Address, NodeId
 from primacy.net.network import PLAIN, Network
+from primacy.net.threads import wait_for_first
 from primacy.net.tls import Tls
 from primacy.node.adapter import EngineAdapter
 from primacy.node.lifecycle import event_sink, until_signal
@@ -92,6 +93,7 @@ async def _run(own: RouterFile, network: Network, events: Sink) -> None:
     peers = {node: Address(*address) for node, address in own.nodes.items()}
     cluster = RemoteCluster(own.name, bytes.fromhex(own.key), peers, network)
     purposes: dict[NodeId, str] = {}
+    await wait_for_first(each.host for each in peers.values())
     settings = await _refresh(cluster, purposes, events)
     router = Router(
         _router_settings(own, settings, cluster, purposes, network),

@@ -7,7 +7,6 @@ connections from each replica's host.
 
 import asyncio
 import errno
-import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -23,12 +22,12 @@ from primacy.coordination.api import Store
 from primacy.engines.layout import Layout
 from primacy.errors import PrimacyError
 from primacy.model import Finding, NodeId
+from primacy.net.names import known
 from primacy.node.components import Components
 from primacy.runtime.disk_probe import SLOW_SYNC_S, DiskProbe
 from primacy.runtime.files import DISK_ERRORS, is_full
 from primacy.runtime.tcp_statistics import TcpStatistics, accepted_connections, host_key
 
-RESOLVE_EVERY_S = 60.0
 REPORT_WITHIN_S = 3.0
 """Long enough for the other members of the store to elect a leader."""
 
@@ -45,7 +44,6 @@ class HostMonitor:
             DiskProbe(layout.data, parts.clock, may_name_files=False),
         )
         self._links: defaultdict[NodeId, LinkMeter] = defaultdict(LinkMeter)
-        self._addresses: dict[str, tuple[set[str], float]] = {}
 
     def view(self) -> HostView:
         now_s = self._parts.clock.now_s()
@@ -93,20 +91,11 @@ class HostMonitor:
     def _connections(
         self, port: int, hosts: dict[NodeId, str]
     ) -> dict[NodeId, list[TcpStatistics]]:
-        addresses = {node: self._resolve(host) for node, host in hosts.items()}
+        addresses = {node: {*map(host_key, known(host).addresses)} for node, host in hosts.items()}
         connections = accepted_connections(port)
         return {
             node: [each for each in connections if each.peer in addresses[node]] for node in hosts
         }
-
-    def _resolve(self, host: str) -> set[str]:
-        now_s = self._parts.clock.now_s()
-        addresses, due_s = self._addresses.get(host, (set(), now_s))
-        if now_s >= due_s:
-            with suppress(OSError):
-                addresses = {host_key(str(each[4][0])) for each in socket.getaddrinfo(host, None)}
-            self._addresses[host] = (addresses, now_s + RESOLVE_EVERY_S)
-        return addresses
 
 
 @asynccontextmanager

@@ -20,6 +20,7 @@ from primacy.clock import SystemClock
 from primacy.config import Config, load
 from primacy.errors import PrimacyError
 from primacy.model import NodeId
+from primacy.net import names
 from primacy.node.components import Components
 from primacy.node.event_log import event_sink
 from primacy.node.lifecycle import until_signal
@@ -143,6 +144,7 @@ def main() -> int:
     try:
         config = load(options.config)
         state_dir = config.state_dir(options.node)
+        names.use_file(state_dir)
         events = event_sink(clock, options.node, is_json=False, state_dir=state_dir)
         events = noting_failures(events, state_dir / "run", options.name)
         parts = Components(config, options.config, options.node, clock, events)

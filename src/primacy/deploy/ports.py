@@ -16,6 +16,8 @@ from primacy.deploy.facts import Facts
 from primacy.deploy.hosts import Hosts, on_each
 from primacy.deploy.plan import Goal, Obstacle
 from primacy.model import Address
+from primacy.net.listening import OWN_NAME_REMEDY
+from primacy.net.names import is_literal
 
 
 async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) -> list[Obstacle]:
@@ -29,6 +31,8 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
     ]
     targets: list[Address] = []
     obstacles: list[Obstacle] = []
+    own_loopback: dict[str, str] = {}
+    """For each host that resolves its own name to a loopback address, that address."""
 
     async def probe(
         host: str, operation: Callable[..., object], addresses: Sequence[Address]
@@ -42,6 +46,9 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         errors = await probe(host, remote.listen, list(addresses))
         obstacles.extend(_port_obstacles(host, errors))
         targets.extend(to for own, to in addresses.items() if to and not errors[own])
+        by_name = [own for own, to in addresses.items() if own == to and not is_literal(own.host)]
+        if by_name and (bound := (await probe(host, remote.loopback, by_name))[by_name[0]]):
+            own_loopback[host] = bound
 
     async def connect(host: str) -> None:
         others = [
@@ -50,7 +57,7 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         errors = await probe(host, remote.connect, others)
         # A node that is just starting, or has an external store, refuses this connection.
         errors |= {each: "" for each in live_peers if "refused" in errors.get(each, "")}
-        obstacles.extend(_route_obstacles(host, errors))
+        obstacles.extend(_route_obstacles(host, errors, own_loopback))
 
     for step in (listen, connect, partial(probe, operation=remote.listen, addresses=())):
         if failures := await on_each(idle, step):
@@ -101,9 +108,13 @@ def _port_obstacles(host: str, errors: Mapping[Address, str]) -> Iterator[Obstac
         yield Obstacle(host, f"it cannot listen on {other}, port {ports}: {error}", remedy)
 
 
-def _route_obstacles(host: str, errors: Mapping[Address, str]) -> Iterator[Obstacle]:
+def _route_obstacles(
+    host: str, errors: Mapping[Address, str], own_loopback: Mapping[str, str]
+) -> Iterator[Obstacle]:
     for (other, error), ports in _grouped(errors).items():
         remedy = "Open these TCP ports between the hosts, and check the node's address."
+        if bound := own_loopback.get(other):
+            remedy = f"{other} resolves its own name to {bound}. {OWN_NAME_REMEDY} there."
         yield Obstacle(host, f"it cannot reach {other}, port {ports}: {error}", remedy)
 
 

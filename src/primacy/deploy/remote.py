@@ -305,6 +305,13 @@ def _listen(host: str, port: int) -> None:
     _listeners.append(socket.create_server(address, family=family))
 
 
+def loopback(*, addresses: list[tuple[str, int]]) -> list[str]:
+    """Return for each listener the loopback address to which it is bound, or ""."""
+    bound = {port: host for host, port, *_ in (each.getsockname() for each in _listeners)}
+    hosts = (bound.get(port, "") for _, port in addresses)
+    return [host if host.startswith("127.") or host == "::1" else "" for host in hosts]
+
+
 def _stop_listening() -> None:
     while _listeners:
         _listeners.pop().close()
@@ -485,7 +492,7 @@ def _interrupt_on_hangup(process: "subprocess.Popen[str]") -> None:
 # ---- serving requests
 
 READS: tuple[Callable[..., object], ...] = (
-    *(missing, server, clock, listen, connect),
+    *(missing, server, clock, listen, loopback, connect),
     *(config_path, secret_digest, file_states, names_in, mentioned, read, certificates, relay),
 )
 LOCKED: tuple[Callable[..., object], ...] = (

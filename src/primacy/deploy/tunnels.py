@@ -24,6 +24,7 @@ from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.deploy.logins import logins_for
 from primacy.model import Address
+from primacy.net import names
 from primacy.net.network import Network
 from primacy.net.tunnels import ENTRANCES
 
@@ -77,9 +78,10 @@ class Tunnels:
 
 def _answers_directly(config: Config) -> bool:
     def connect(address: Address) -> None:
-        socket.create_connection((address.host, address.port), DIRECT_WITHIN_S).close()
+        names.create_connection(address.host, address.port, DIRECT_WITHIN_S).close()
 
     addresses = [node.rw if config.store.url else node.store for node in config.nodes.values()]
+    names.wait_for_first(each.host for each in addresses)
     attempts = [spawn(partial(connect, each)) for each in addresses]
     with suppress(TimeoutError):  # A name server may not answer either.
         return any(each.exception() is None for each in as_completed(attempts, 2 * DIRECT_WITHIN_S))

@@ -15,6 +15,7 @@ from primacy.driver.connection import monotonic_s, nonce
 from primacy.driver.parameters import Given
 from primacy.driver.session import Session, checked_level
 from primacy.driver.target import Target, target_of
+from primacy.net.threads import wait_for_first
 from primacy.sqlwire.protocol import Access, Description, Value
 
 
@@ -39,6 +40,7 @@ class AsyncConnection(ConnectionAttributes):
         """For cursors: execute the steps of one call."""
 
     async def open(self) -> None:
+        await wait_for_first(each.host for each in self._sql_session.core.target.hosts)
         await self.run(self._sql_session.open())
 
     def cursor(self) -> "AsyncCursor":

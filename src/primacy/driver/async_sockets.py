@@ -32,6 +32,7 @@ from primacy.net.keepalive import (
     set_keepalive,
 )
 from primacy.net.resets import reset_on_close
+from primacy.net.threads import open_transport
 from primacy.net.tls import TlsSession
 from primacy.net.tls_transport import start_tls
 
@@ -181,10 +182,10 @@ class AsyncRunner:
             case Connect(host, within_s):
                 if self._active is not None:
                     self.close()
+                stream = _Stream(self._on_lost)
                 async with asyncio.timeout(within_s):
-                    _, self._active = await asyncio.get_running_loop().create_connection(
-                        lambda: _Stream(self._on_lost), host.host, host.port
-                    )
+                    await open_transport(host.host, host.port, lambda: stream)
+                self._active = stream
             case StartTls(tls, within_s):
                 stream = self._connected()
                 session = TlsSession(tls, is_server=False)

@@ -38,6 +38,8 @@ from primacy.driver.rows import RowFactory, dict_row
 from primacy.driver.session import Session, checked_level
 from primacy.driver.sockets import BlockingRunner
 from primacy.driver.target import Target, target_of
+from primacy.net.names import wait_for_first
+from primacy.net.tunnels import routed
 from primacy.sqlwire.protocol import NONCE_BYTES, Access, Cancel, Description, Row, frame_of
 
 T = TypeVar("T")
@@ -117,6 +119,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         self.explicit_settings = frozenset()
         try:
             if is_new:
+                wait_for_first(routed(each).host for each in target.hosts)
                 self._run_steps(self._sql_session.open())
         except BaseException:
             self._step_runner.close()

@@ -33,6 +33,7 @@ from primacy.driver.effects import (
 )
 from primacy.model import Address
 from primacy.net.keepalive import SILENT_S, keepalive_within, set_keepalive
+from primacy.net.names import create_connection
 from primacy.net.resets import reset_on_close
 from primacy.net.tls import Tls, TlsSession
 from primacy.net.tunnels import routed
@@ -172,7 +173,7 @@ class BlockingRunner:
                 if self._spare[0] is not None and self._process != os.getpid():
                     raise ConnectionError("the session belongs to the parent process")
                 target = routed(Address(host.host, host.port))
-                self._socket = socket.create_connection((target.host, target.port), within_s)
+                self._socket = create_connection(target.host, target.port, within_s)
                 self._process = os.getpid()
                 _set_options(self._socket)
             case StartTls(tls, within_s):

@@ -3,22 +3,27 @@
 import asyncio
 import socket
 from contextlib import suppress
+from ipaddress import ip_address
 
 from primacy.model import Address
+from primacy.net.names import addresses_of
 
 BACKLOG_MAX = 128
+OWN_NAME_REMEDY = "Set the node's `listen` to 0.0.0.0, or correct the name in /etc/hosts"
+"""For a host that maps its own name to a loopback address, as Debian and Ubuntu often do."""
+
+
+def family_of(ip: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
 def listen(address: Address) -> socket.socket:
     """Open a listening socket. Raises `OSError` if the port is taken."""
-    found = socket.getaddrinfo(
-        address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    )
-    family, kind, protocol, _, socket_address = found[0]
-    listener = socket.socket(family, kind, protocol)
+    host = addresses_of(address.host)[0]
+    listener = socket.socket(family_of(host))
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(socket_address)
+        listener.bind((host, address.port))
         listener.listen(BACKLOG_MAX)  # Clients queue here until the server has started.
     except BaseException:
         listener.close()
@@ -42,8 +47,8 @@ async def wait_for_client(listener: socket.socket, *, within_s: float | None = N
 def listens_on(listener: socket.socket, address: Address) -> bool:
     """Whether the socket is bound to one of the addresses that `address` resolves to. Blocks."""
     with suppress(OSError):
-        found = socket.getaddrinfo(
-            address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        host, port, *_ = listener.getsockname()
+        return port == address.port and ip_address(host) in map(
+            ip_address, addresses_of(address.host)
         )
-        return listener.getsockname() in [each[4] for each in found]
     return False

@@ -1,7 +1,7 @@
 """Listening and connecting, with or without TLS, for every TCP protocol of primacy.
 
 An application protocol sees a connection only after the TLS handshake and the check of the peer's
-certificate. Host names are resolved again for every connection.
+certificate. `names.py` resolves host names.
 """
 
 import asyncio
@@ -14,6 +14,7 @@ import msgspec
 from primacy import telemetry
 from primacy.errors import Rejected
 from primacy.model import Address
+from primacy.net.threads import open_transport, resolve
 from primacy.net.tls import SNIFF_BYTES, Kind, Tls, TlsSession, is_client_hello, untrusted
 from primacy.net.tls_transport import TlsTransport, start_tls
 from primacy.net.tunnels import routed
@@ -99,7 +100,7 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
             )
             return await asyncio.get_running_loop().create_server(
                 secured if wrap is None else wrap(secured, events),
-                ["::", "0.0.0.0"] if host == "::" else host,
+                ["::", "0.0.0.0"] if host == "::" else await resolve(host),
                 address.port,
                 backlog=BACKLOG,
             )
@@ -148,9 +149,8 @@ async def connect(
     session = None if tls is None else TlsSession(tls, is_server=False)
     first = _Attempt(protocol if session is None else asyncio.Protocol())
     async with asyncio.timeout(tcp_s):
-        loop = asyncio.get_running_loop()
         try:
-            raw, _ = await loop.create_connection(lambda: first, address.host, address.port)
+            raw = await open_transport(address.host, address.port, lambda: first)
         except asyncio.CancelledError:
             first.report_loss()
             raise

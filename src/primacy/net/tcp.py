@@ -20,6 +20,7 @@ from primacy.clock import Clock
 from primacy.errors import Corrupt, Rejected
 from primacy.model import Address, NodeId
 from primacy.net.keepalive import Keepalive, set_keepalive
+from primacy.net.names import is_literal
 from primacy.net.network import PLAIN, Network
 from primacy.net.tls_transport import identity_of
 from primacy.net.versions import Versions
@@ -53,6 +54,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     sender: NodeId
     newest: int = 0
     """The sender speaks the versions from `version` to this one."""
+    recipient: str = ""
+    """Whom the sender means to reach, if it has used a host name. Earlier releases ignore it."""
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
@@ -187,15 +190,16 @@ class TcpTransport:
             else:
                 was_reported = False
                 began_s = self._clock.now_s()
-                await self._use(peer, link)
+                await self._use(peer, address, link)
                 if self._clock.now_s() - began_s >= BACKOFF_MAX_S:  # A short one may be a refusal.
                     backoff_s = BACKOFF_MIN_S
             await self._clock.sleep(backoff_s * (0.5 + self._rng.random()))
             backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
-    async def _use(self, peer: NodeId, link: "_Outgoing") -> None:
+    async def _use(self, peer: NodeId, address: Address, link: "_Outgoing") -> None:
         """Send `Hello`, and then use the connection until it is lost."""
-        hello = Hello(VERSIONS.oldest, self._cluster, self._node, VERSIONS.newest)
+        recipient = "" if is_literal(address.host) else peer
+        hello = Hello(VERSIONS.oldest, self._cluster, self._node, VERSIONS.newest, recipient)
         link.send(encode_frame(msgspec.msgpack.encode(hello)))
         self._outgoing[peer] = link
         self.counts.connects += 1
@@ -237,6 +241,8 @@ class TcpTransport:
             self.refuse(f"{hello.sender} presented the certificate of {holder}")
         elif hello.cluster != self._cluster:
             self.refuse(f"cluster {hello.cluster}")
+        elif hello.recipient not in ("", self._node):
+            self.refuse(f"{hello.sender} expects {hello.recipient} at this address")
         elif hello.sender not in self._peers:
             self.refuse(f"unknown sender {hello.sender}")
         else:

@@ -5,14 +5,14 @@ executors down when the main thread returns, although other threads keep running
 """
 
 import asyncio
-import ipaddress
-import socket
 import ssl
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import ParamSpec, TypeVar
+
+from primacy.net import names
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,26 +33,80 @@ async def in_new_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs)
     return await asyncio.wrap_future(outcome)
 
 
-async def resolve(host: str) -> list[str]:
+async def resolve(host: str) -> tuple[str, ...]:
     """Return the IP addresses of a host in order of preference. Raises `OSError`."""
-    with suppress(ValueError):
-        ipaddress.ip_address(host)
-        return [host]
-    try:
-        found = await in_new_thread(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
-    except UnicodeError as error:
-        raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from error
-    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+    name = names.refreshed(host)
+    await _wait_for_lookup(name, name.wait_s)
+    return name.result()
+
+
+async def refresh(hosts: Iterable[str]) -> list[names.Name]:
+    """Look these hosts up together, and wait for those that are not slow."""
+    found = list(map(names.refreshed, hosts))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(names.SLOW_S):
+            for name in found:
+                await _wait_for_lookup(name, names.SLOW_S)
+    return found
+
+
+async def wait_for_first(hosts: Iterable[str], *, needs_majority: bool = False) -> None:
+    """See `names.wait_for_first`."""
+    hosts = list(hosts)
+    if any(each.is_new and not each.addresses for each in map(names.known, hosts)):
+        await in_new_thread(names.wait_for_first, hosts, needs_majority=needs_majority)
+
+
+async def _wait_for_lookup(name: names.Name, within_s: float) -> None:
+    if (lookup := name.lookup) is not None and within_s > 0:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await asyncio.wrap_future(lookup)
 
 
 async def on_first_address(host: str, connect: Callable[[str], Awaitable[T]]) -> T:
-    """Try `connect` on the IP addresses of a host in turn, and raise the last `OSError`."""
-    *preferred, last = await resolve(host)
-    for address in preferred:
-        try:
-            return await connect(address)
-        except ssl.SSLError:
-            raise
-        except OSError:
-            continue
-    return await connect(last)
+    """Try `connect` on the IP addresses of a host in turn, and raise the last `OSError`.
+
+    If they all fail, it tries those to which the name has moved meanwhile.
+    """
+    name, failures = names.known(host), dict[str, OSError]()
+    while untried := [each for each in await resolve(host) if each not in failures]:
+        for address in untried:
+            try:
+                result = await connect(address)
+            except ssl.SSLError:
+                raise
+            except OSError as error:
+                failures[address] = error
+            else:
+                name.note_attempt(has_connected=True)
+                return result
+        name.note_attempt(has_connected=False)
+    raise failures.popitem()[1]
+
+
+async def open_transport(
+    host: str, port: int, factory: Callable[[], asyncio.Protocol]
+) -> asyncio.Transport:
+    """Open a TCP connection. Raises `OSError`.
+
+    A connection to an address that was not fresh is closed if the next answer of the resolver
+    lacks that address. It might otherwise stay with the wrong node for good.
+    """
+    loop, name = asyncio.get_running_loop(), names.known(host)
+
+    def close_if_moved(transport: asyncio.Transport, address: str, answer_count: int) -> None:
+        if address not in names.known(host).addresses:
+            transport.abort()
+        elif name.answer_count == answer_count and not transport.is_closing():
+            names.refreshed(host)
+            loop.call_later(names.FRESH_S, close_if_moved, transport, address, answer_count)
+
+    async def connect(address: str) -> asyncio.Transport:
+        is_fresh, answer_count = name.is_fresh, name.answer_count
+        transport, _ = await loop.create_connection(factory, address, port)
+        if not is_fresh:
+            loop.call_later(names.GRACE_S, close_if_moved, transport, address, answer_count)
+        return transport
+
+    return await on_first_address(host, connect)

@@ -4,8 +4,8 @@ All problems are reported together. Ports are probed but not reserved. Ports hel
 database or router are accepted, because those processes outlive the agent.
 """
 
+import errno
 import os
-import socket
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
@@ -15,11 +15,14 @@ from primacy.config import (
     Config,
     ConfigRejected,
     Problem,
+    is_loopback,
     port_keys,
 )
 from primacy.engines.directory import MARK_NAME, has_lost_its_mark
 from primacy.engines.layout import Layout
-from primacy.model import NodeId
+from primacy.model import Address, NodeId
+from primacy.net import names
+from primacy.net.listening import OWN_NAME_REMEDY, listen
 from primacy.node.adapter import adapter_for
 from primacy.node.lifecycle import find_by_arguments, read_pid_file
 from primacy.runtime import kept_listeners
@@ -35,6 +38,8 @@ def check_run(config: Config, node: str) -> None:
         rule = f"the node is already running, as process {agent.pid}"
         raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
     check_bundle(config, node)
+    names.use_file(config.state_dir(node), follows=False)
+    _check_own_name(config, node)
     keys = set(port_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
     if _has_router(config, node):
         keys -= {*ROUTER_PORTS}
@@ -53,6 +58,7 @@ def check_run(config: Config, node: str) -> None:
 
 def check_router(config: Config, node: str) -> None:
     """Raise `ConfigRejected` if the router cannot listen on its ports."""
+    names.use_file(config.state_dir(node))
     problems = list(_port_problems(config, node, ROUTER_PORTS))
     if problems:
         raise ConfigRejected(f"the router of {node} cannot start here", tuple(problems))
@@ -72,6 +78,26 @@ def check_bundle(config: Config, node: str) -> None:
             f" here, and start {node} from its own bundle on {host}"
         )
         raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
+
+
+def _check_own_name(config: Config, node: str) -> None:
+    """Refuse to listen on loopback because of the host's own name, if other nodes are elsewhere."""
+    own = config.node(node)
+    if own.listen or is_loopback(own.host):
+        return
+    others = {each.host for each in config.nodes.values()} - {own.host}
+    names.wait_for_first([own.host])
+    if not all(map(is_loopback, names.known(own.host).addresses)):
+        return
+    names.wait_for_first(others)
+    is_apart = not all(is_loopback(ip) for host in others for ip in names.known(host).addresses)
+    if is_apart and (addresses := names.awaited(own.host)) and all(map(is_loopback, addresses)):
+        rule = (
+            f"this host resolves the name to {addresses[0]}, where the other nodes cannot reach"
+            f" it. {OWN_NAME_REMEDY}"
+        )
+        problem = Problem(f"nodes.{node}.host", own.host, rule)
+        raise ConfigRejected(f"node {node} cannot start here", (problem,))
 
 
 def _port_problems(config: Config, node: str, keys: Collection[str]) -> Iterator[Problem]:
@@ -102,12 +128,13 @@ def _api_problems(config: Config, node: str) -> Iterator[Problem]:
 def _refusal(host: str, port: int) -> str | None:
     """Return why the port cannot be bound, or None if it can."""
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        family, kind, protocol, _, address = found[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(address)
-            probe.listen(1)
+        try:
+            listen(Address(host, port)).close()
+        except OSError as error:
+            if error.errno != errno.EADDRNOTAVAIL:
+                raise
+            names.awaited(host)  # The host may have moved while the node was down.
+            listen(Address(host, port)).close()
     except OSError as error:
         return (error.strerror or str(error)).lower()
     return None

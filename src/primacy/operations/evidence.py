@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -20,7 +20,8 @@ from primacy.errors import OutcomeUnknown, Unavailable
 from primacy.model import NodeId
 from primacy.multiprimary.records import LinkStatus
 from primacy.multiprimary.status import site_status
-from primacy.node.store.access import roster, singles_of
+from primacy.net import names
+from primacy.node.store.access import hosts_of, roster, singles_of
 from primacy.operations.membership.records import files_seen
 from primacy.operations.notify_records import LEDGER_KEY, READINESS_PREFIX, Ledger, Readiness
 from primacy.replication.records import ConfigSeen
@@ -54,6 +55,8 @@ class Evidence:
     """Why the primary's router holds its replies, if it does."""
     admin_expires_s: float = 0.0
     """When the administrator's certificate expires, if this machine has one."""
+    name_problems: Sequence[str] = ()
+    """This process's look-ups of the cluster's host names that fail or are slow."""
 
     @property
     def has_store(self) -> bool:
@@ -69,11 +72,12 @@ async def read_evidence(config: Config, store: Store, clock: Clock) -> Evidence:
 
 async def evidence_for(config: Config, store: Store, status: ClusterStatus) -> Evidence:
     """Read the records that `status` lacks. If the store has failed since, leave them out."""
+    evidence = Evidence(config=config, status=status, is_complete=False)
     if status.has_majority:
         with suppress(Unavailable, OutcomeUnknown, TimeoutError):
             async with asyncio.timeout(READ_WITHIN_S):
-                return await _read(config, store, status)
-    return Evidence(config=config, status=status, is_complete=False)
+                evidence = await _read(config, store, status)
+    return replace(evidence, name_problems=names.problems(hosts_of(config)))
 
 
 async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence:

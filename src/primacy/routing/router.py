@@ -18,8 +18,10 @@ from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.pagination import read_all
 from primacy.errors import Compacted, PrimacyError
 from primacy.model import Address, NodeId, Revision
+from primacy.net import names
 from primacy.net.allowed import AllowedClients
 from primacy.net.network import PLAIN, Network
+from primacy.net.threads import refresh
 from primacy.replication.records import (
     DRAINED_PREFIX,
     PREFIX,
@@ -71,8 +73,8 @@ One task polls for all sessions, and only while some are waiting for it to open.
 
 DRAIN_POLL_S = 0.002
 
-RESOLVE_AGAIN_S = 1.0
-"""The minimum interval between the peer name lookups that unknown addresses trigger."""
+RESOLVE_EVERY_S = 10.0
+"""How often the peers' names are looked up in advance, since any peer may be the next primary."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,8 +133,6 @@ class Router:
         self._read_revision = Revision(0)
         self._turn = 0
         self._listeners: Listeners | None = None
-        self._peer_hosts: dict[NodeId, frozenset[str]] = {}
-        self._unknown_peer_connected = asyncio.Event()
         self._page_awaited = asyncio.Event()
         self._rw_changed = asyncio.Event()
         self._announced = asyncio.Event()
@@ -152,7 +152,6 @@ class Router:
 
     async def run(self) -> None:
         """Serve until cancelled, which ends all sessions. Raises `Rejected` if it cannot listen."""
-        await self._resolve_peers()
         mode, shared, siblings = self._settings.mode, self._settings.shared, self._settings.siblings
         remote = None
         if mode is not None and shared is not None:
@@ -179,7 +178,7 @@ class Router:
             self._listeners = listeners
             tasks.create_task(self._follow())
             tasks.create_task(self._confirm(tasks))
-            tasks.create_task(self._learn_unknown_peers())
+            tasks.create_task(self._resolve_peers())
             tasks.create_task(self._poll_page())
             tasks.create_task(self._measure_load(listeners))
             self._start_surveyor(tasks)
@@ -338,32 +337,20 @@ class Router:
         return not self._permits.permits(epoch)
 
     def _is_peer(self, host: str) -> bool:
-        is_known = any(
-            host in self._peer_hosts.get(each, ()) for each in self._settings.peer_addresses
-        )
-        if not is_known:
-            self._unknown_peer_connected.set()
-        return is_known
-
-    async def _learn_unknown_peers(self) -> None:
-        """Resolve the peers again when an unknown address connects, in case a host has moved."""
-        while True:
-            await self._unknown_peer_connected.wait()
-            self._unknown_peer_connected.clear()
-            await self._resolve_peers()
-            await self._clock.sleep(RESOLVE_AGAIN_S)
+        peers = self._settings.peer_addresses.values()
+        return any(host in names.refreshed(each.host).looked_up for each in peers)
 
     async def _resolve_peers(self) -> None:
-        """Resolve the peers' host names. A failed lookup is logged and keeps the old addresses."""
-        loop = asyncio.get_running_loop()
-        for node, address in list(self._settings.peer_addresses.items()):
-            try:
-                entries = await loop.getaddrinfo(address.host, address.port)
-            except OSError as error:
-                fields = {"node": str(node), "host": address.host, "error": str(error)}
-                self._events(Event("router-host-unknown", {**fields}))
-                continue
-            self._peer_hosts[node] = frozenset(str(entry[4][0]) for entry in entries)
+        """Keep the peers' addresses current, and log each new problem with a name."""
+        logged: dict[NodeId, str] = {}
+        while True:
+            hosts = {node: each.host for node, each in self._settings.peer_addresses.items()}
+            for node, name in zip(hosts, await refresh(hosts.values()), strict=True):
+                if (problem := name.problem) and problem != logged.get(node):
+                    fields = {"node": str(node), "host": name.host, "error": problem}
+                    self._events(Event("router-host-unknown", {**fields}))
+                logged[node] = problem
+            await self._clock.sleep(RESOLVE_EVERY_S)
 
     async def _follow(self) -> None:
         """Keep the view up to date, reloading the records after any store error."""

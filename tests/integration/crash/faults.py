@@ -123,6 +123,7 @@ class Faults:
         first = next(node for node in others if node in bed.config.data_nodes)
         others.sort(key=lambda node: node != first)
         groups = {"primary": [primary], "replica": others[:1], "replicas": others[:2]}
+        groups["pair"] = [primary, others[0]]
         return groups.get(target, [primary, *others])
 
     # ---- moments
@@ -169,6 +170,9 @@ class Faults:
             self._kill_part(victims, fault.kind.removeprefix("kill-"))
         else:
             getattr(self, f"_{fault.kind.replace('-', '_')}")(victims)
+        if fault.exchanges_addresses:
+            bed.processes.network.exchange(*victims)
+            bed.report.count("Faults", "exchange of addresses")
         bed.logs.follow()
 
     def _record(self, fault: Fault, victims: Sequence[str]) -> None:

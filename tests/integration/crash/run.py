@@ -13,6 +13,8 @@ import tempfile
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 from tests import servers
@@ -22,11 +24,20 @@ from tests.integration.crash.faults import Faults
 from tests.integration.crash.groups.shards import Shards
 from tests.integration.crash.groups.sites import Sites
 from tests.integration.crash.report import Report, say
-from tests.integration.crash.schedule import PHASES, Fault, Setup, draw_round, draw_setup
+from tests.integration.crash.schedule import (
+    PHASES,
+    Fault,
+    Setup,
+    draw_round,
+    draw_round_with_names,
+    draw_setup,
+    draw_trouble,
+)
 from tests.integration.crash.scripts import SCRIPTS, Script, is_supported
 from tests.integration.crash.shapes import SHAPES
 from tests.integration.crash.work import Work
 from tests.loops import why_no_loop
+from tests.name_servers import enter_namespaces
 
 import primacy
 from primacy.local.network import why_no_namespaces
@@ -95,12 +106,22 @@ def _play_round(bed: testbed.Testbed, number: int, planned: Sequence[Fault] | st
         getattr(script := Script(bed, work, number), planned)()
         return script
     bed.say(f"round {number}: {'; then '.join(map(str, planned))}")
-    with work.running():
+    with work.running(), _name_trouble(bed, number, planned[0]):
         (faults := Faults(bed, work, number)).play(*planned)
     return faults
 
 
+def _name_trouble(bed: testbed.Testbed, number: int, fault: Fault) -> AbstractContextManager[None]:
+    if not bed.setup.has_names:
+        return nullcontext()
+    trouble = draw_trouble(bed.setup.seed, number, has_exchange=fault.exchanges_addresses)
+    bed.say(f"  trouble with the name servers: {trouble}")
+    bed.report.count("Trouble with the name servers", trouble)
+    return bed.processes.network.name_servers.troubled(trouble)
+
+
 def _options() -> argparse.Namespace:
+    """Parse and check the options. With `--names`, the process then has its own resolver."""
     listed = (each.stem for each in servers.INSTALLER.with_name("servers").glob("*.toml"))
     versions = [
         name
@@ -126,7 +147,14 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--second-faults", type=int, default=0, help="go on until so many have reached their moment"
     )
+    parser.add_argument(
+        "--names",
+        action="store_true",
+        help="give the nodes host names, disturb the name servers and exchange addresses",
+    )
     options = parser.parse_intermixed_args()
+    if options.names and (options.shape not in SHAPES or SHAPES[options.shape].has_etcd):
+        parser.error(f"{options.shape} cannot have host names")
     if not is_supported(options.shape, options.server):
         parser.error(f"{options.server} cannot run {options.shape}")
     if options.rounds < 1 or not options.minutes >= 0 or not 1 <= options.lease <= 60:
@@ -135,6 +163,8 @@ def _options() -> argparse.Namespace:
         parser.error(f"{options.shape} has no second faults")
     if reason := why_no_loop() or why_no_namespaces():
         parser.error(f"cannot create disks and networks: {reason}")
+    if options.names:
+        enter_namespaces()
     return options
 
 
@@ -171,7 +201,7 @@ def main() -> int:
 
     def rounds(seed: int) -> Iterator[list[Fault]]:
         for number in range(1, options.rounds + 1):
-            yield draw_round(seed, number)
+            yield (draw_round_with_names if options.names else draw_round)(seed, number)
             if options.minutes and is_time_up():
                 return
 
@@ -179,7 +209,7 @@ def main() -> int:
     try:
         for seed in options.seeds or _seeds(options, began_s):
             shape = _shape_of(seed, options.shape, options.server)
-            setup = draw_setup(seed, SCRIPTS.get(shape, shape))
+            setup = replace(draw_setup(seed, SCRIPTS.get(shape, shape)), has_names=options.names)
             planned = [shape] if shape in SCRIPTS else rounds(seed)
             try:
                 play(options.server, setup, planned, report, options.lease)
@@ -188,7 +218,8 @@ def main() -> int:
                 say(
                     f"seed {seed} FAILED\n{traceback.format_exc(limit=-2)}Repeat it with: "
                     f"make crash-test ENGINE={options.server} SHAPE={shape} SEED={seed} MINUTES=0 "
-                    f'ARGS="--rounds {options.rounds} --lease {options.lease:g}"\nFAILED {seed}'
+                    f'ARGS="--rounds {options.rounds} --lease {options.lease:g}'
+                    f'{" --names" if options.names else ""}"\nFAILED {seed}'
                 )
             if is_time_up():
                 break

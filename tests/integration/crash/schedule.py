@@ -33,15 +33,18 @@ PHASES = {
 class Fault:
     kind: str
     target: str
-    """One of `TARGETS`, or "busy" for the node that is in the phase."""
+    """One of `TARGETS`, "busy" for the node in the phase, or "pair" for the primary and another."""
     moment: str = "random"
     """Also "file-end", for the end of a log file, or one of `PHASES`."""
     stays_away: bool = False
     """Whether one victim, preferably the primary, returns only after writes have resumed."""
+    exchanges_addresses: bool = False
+    """Whether the two victims of a crash return with each other's addresses."""
 
     def __str__(self) -> str:
         away = ", one stays away" if self.stays_away else ""
-        return f"{self.kind} of {self.target} at {self.moment}{away}"
+        exchange = ", exchanging their addresses" if self.exchanges_addresses else ""
+        return f"{self.kind} of {self.target} at {self.moment}{away}{exchange}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,6 +58,8 @@ class Setup:
     backup_every_s: float
     shape: str = "three"
     router_processes: int = 1
+    has_names: bool = False
+    """Whether the nodes have host names, whose name servers are disturbed in every round."""
     has_reply_gate: bool = True
     """It is turned off only to show that the test then finds a loss."""
 
@@ -73,6 +78,21 @@ def draw_setup(seed: int, shape: str = "three") -> Setup:
         shape=shape,
         router_processes=3 if seed % 2 else 1,
     )
+
+
+def draw_trouble(seed: int, number: int, *, has_exchange: bool) -> str:
+    """Return what the name servers do during a round. A new address needs one that answers."""
+    if has_exchange:
+        return ("first-silent", "none")[(seed + number // 2) % 2]
+    return ("both-silent", "first-silent", "both-fail")[(seed + number // 2) % 3]
+
+
+def draw_round_with_names(seed: int, number: int) -> list[Fault]:
+    """Every second round exchanges two addresses. The others are those of `draw_round`."""
+    if number % 2:
+        return draw_round(seed, number)
+    target = random.Random(f"{seed}/{number}/names").choice(["pair", "replicas"])
+    return [Fault("kill-host", target, exchanges_addresses=True)]
 
 
 def draw_round(seed: int, number: int) -> list[Fault]:

@@ -19,12 +19,14 @@ from tests.integration.crash.schedule import Setup
 from tests.integration.crash.shapes import SHAPES
 from tests.integration.partial import clients
 from tests.integration.partial.testbed import SPARE, configured
+from tests.name_servers import NamedNamespaces
 from tests.power import Disk
 
 from primacy.clock import SystemClock
 from primacy.cluster.view import StoreView
 from primacy.errors import Unavailable
 from primacy.local.cluster import Cluster, run_blocking
+from primacy.local.network import Namespaces
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import Settings, merged
 from primacy.local.readiness import cluster_problems, read_view
@@ -223,7 +225,13 @@ def running(
     def store(network) -> str | None:
         return store_url(network, shape.names) if shape.has_etcd else None
 
-    with ExitStack() as disks, configured(root, engine, settings, shape.names, store) as processes:
+    network = NamedNamespaces if setup.has_names else Namespaces
+    if setup.has_names and setup.seed % 2:  # As in containers. The others bind their names.
+        settings = merged(settings, {"nodes": {n: {"listen": "0.0.0.0"} for n in shape.names}})
+    with (
+        ExitStack() as disks,
+        configured(root, engine, settings, shape.names, store, network) as processes,
+    ):
         reconfigure(processes.config_path, settings)
         bed = Testbed(processes, server, setup, report)
         disks.callback(bed.etcd.close)

@@ -117,6 +117,7 @@ def configured(
     settings: Settings,
     names: Sequence[str] = NODES,
     store_url: Callable[[Namespaces], str | None] = lambda _network: None,
+    network_type: type[Namespaces] = Namespaces,
 ) -> Iterator[LocalCluster]:
     """Create the network, the configuration and the certificates, but start no node.
 
@@ -127,7 +128,7 @@ def configured(
         verifier = verifier_of(clients.PASSWORD, salt=os.urandom(SALT_BYTES))
         bundles.write_file(root / "users", f"{clients.USER} {verifier}\n".encode())
     bundles.create_secret(root / bundles.TOKEN_FILE)
-    with closing(Namespaces((*names, SPARE), random.Random())) as network:
+    with closing(network_type((*names, SPARE), random.Random())) as network:
         options = ClusterOptions(
             engine=engine, nodes=len(names), tls=True, store=store_url(network), settings=settings
         )

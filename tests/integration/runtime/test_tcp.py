@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from tests.polling import eventually
 from tests.ports import free_addresses
+from tests.resolver import resolver as resolver
 
 from primacy.clock import SystemClock
 from primacy.errors import Rejected
@@ -64,17 +65,45 @@ async def test_a_peer_that_restarts_is_found_again_and_losses_are_counted() -> N
             await eventually(lambda: not a.is_connected(B))
 
 
+def test_release_without_the_recipient_can_read_a_hello_that_has_one() -> None:
+    class EarlierHello(msgspec.Struct, array_like=True, tag="hello"):
+        version: int
+        cluster: str
+        sender: str
+        newest: int = 0
+
+    sent = msgspec.msgpack.encode(Hello(1, "shop", A, 1, recipient=B))
+    assert msgspec.msgpack.decode(sent, type=EarlierHello) == EarlierHello(1, "shop", A, 1)
+
+
+async def test_sender_that_reaches_the_wrong_member_by_name_is_refused(resolver) -> None:
+    resolver.addresses["c.test"] = ["127.0.0.1"]
+    addresses = dict(zip((A, B), free_addresses(2), strict=True))
+    mistaken = {A: addresses[A], NodeId("c"): Address("c.test", addresses[B].port)}
+    async with transport_of(A, mistaken), transport_of(B, addresses) as b:
+        await eventually(lambda: b.counts.refused_connections)
+
+
 @pytest.mark.parametrize(
     "first",
     [
         encode_frame(msgspec.msgpack.encode(Hello(1, "other", A))),
         encode_frame(msgspec.msgpack.encode(Hello(1, "shop", NodeId("stranger")))),
         encode_frame(msgspec.msgpack.encode(Hello(2, "shop", A))),
+        encode_frame(msgspec.msgpack.encode(Hello(1, "shop", A, 1, recipient="c"))),
         encode_frame(b"no hello"),
         b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n",
         encode_frame(b"x" * 5000)[:4000],
     ],
-    ids=["other cluster", "unknown sender", "other version", "no hello", "http", "too long"],
+    ids=[
+        "other cluster",
+        "unknown sender",
+        "other version",
+        "other recipient",
+        "no hello",
+        "http",
+        "too long",
+    ],
 )
 async def test_unknown_peer_is_disconnected_and_counted(first: bytes) -> None:
     addresses = {A: free_addresses(1)[0], B: free_addresses(1)[0]}

@@ -10,6 +10,7 @@ from tests.integration.routing.conftest import WITHIN_S, World
 from tests.integration.sqlite.serving import Served
 from tests.polling import eventually
 from tests.ports import free_ports
+from tests.resolver import resolver as resolver
 
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import Address
@@ -85,13 +86,11 @@ def test_the_newest_common_version_is_chosen():
             versions.agree(*offer)
 
 
-def test_a_node_binds_its_listen_address_and_names_are_resolved_for_each_connection(tmp_path):
+def test_a_node_binds_its_listen_address_and_a_name_that_moves_is_followed_at_once(
+    tmp_path, resolver
+):
     tls, address = files(tmp_path), Address("a.example", free_ports(1)[0])
     hosts = ["127.0.0.2", "127.0.0.3"]
-
-    class Resolver(asyncio.SelectorEventLoop):
-        async def getaddrinfo(self, host, port, **options):
-            return await super().getaddrinfo(hosts.pop(0), port, **options)
 
     class Greeter(asyncio.Protocol):
         def connection_made(self, transport):
@@ -99,13 +98,14 @@ def test_a_node_binds_its_listen_address_and_names_are_resolved_for_each_connect
             transport.close()
 
     async def visit(host):
+        resolver.addresses[address.host] = [host]
         network, reader = Network(mode="require", tls=tls, listen_host=host), asyncio.StreamReader()
         async with await network.listen(address, Greeter, name="test"):
             await connect(address, asyncio.StreamReaderProtocol(reader), tls)
             return (await reader.read()).decode()
 
-    with asyncio.Runner(loop_factory=Resolver) as runner:
-        assert [runner.run(visit(host)) for host in hosts.copy()] == ["127.0.0.2", "127.0.0.3"]
+    with asyncio.Runner() as runner:
+        assert [runner.run(visit(host)) for host in hosts] == ["127.0.0.2", "127.0.0.3"]
 
 
 async def test_routers_recognise_each_other_by_the_secret_from_any_source_address():

@@ -90,6 +90,7 @@ CASES = [
     ("fault-domains", {"settings": {"nodes": {"b": {"host": "a.example"}}}}),
     ("address-rules", {"settings": with_rule("host all all 10.0.0.0/24 scram-sha-256")}),
     ("", {"settings": with_rule("host app app 0.0.0.0/0 scram-sha-256")}),
+    ("host-names", {"vitals": {"name_problems": ["the look-up of a.example is slow"]}}),
     ("clock-skew", {"vitals": {"clock_offset_s": -2}}),
     ("clock-skew", {"nodes": with_clocks(0, DAY_S, 0)}),
     ("", {"nodes": with_clocks(0, -10, 0)}),

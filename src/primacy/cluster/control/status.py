@@ -79,9 +79,12 @@ UNFINISHED = ("configuration", "jobs", "processes")
 """The checks that report a change which has not taken effect everywhere."""
 
 
+_SPELLED_OUT = ("database", "writers", "host-names")
+
+
 def is_note(finding: Finding) -> bool:
     """Whether a status spells out a risk, rather than leaving it to `primacy doctor`."""
-    is_urgent = finding.status == "critical" or finding.name in ("database", "writers")
+    is_urgent = finding.status == "critical" or finding.name in _SPELLED_OUT
     is_urgent |= finding.status == "warning" and finding.name in UNFINISHED
     return is_urgent and not finding.is_problem
 

@@ -5,6 +5,7 @@ the caller has marked it as repeatable.
 """
 
 import socket
+import urllib.parse
 import urllib.request
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
@@ -18,7 +19,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from primacy.coordination.lock_backend import Busy
 from primacy.coordination.url import StoreUrl
 from primacy.errors import MAY_STILL_APPLY, NOT_TRUSTED, OutcomeUnknown, Rejected, Unavailable
-from primacy.net.threads import resolve
+from primacy.net.threads import resolve, wait_for_first
 
 CONNECT_S = 2.0
 REPLY_S = 5.0
@@ -92,6 +93,8 @@ class Http:
         timeout = aiohttp.ClientTimeout(total=self._reply_s + wait_s, sock_connect=CONNECT_S)
         arguments |= {"headers": await self.headers(), "timeout": timeout, "allow_redirects": False}
         arguments["proxy"] = self.proxy
+        if not self.url.servers:  # The others were looked up when the store was opened.
+            await wait_for_first([urllib.parse.urlsplit(self.proxy or self.base).hostname or ""])
         problem, kind = "", Unavailable
         for _ in self._bases:
             base, may_have_arrived = self.base, True

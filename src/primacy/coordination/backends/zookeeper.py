@@ -11,6 +11,7 @@ every other contender watches the node before its own.
 import asyncio
 import logging
 import posixpath
+import random
 import re
 import threading
 import uuid
@@ -37,6 +38,7 @@ from primacy.coordination.lock_backend import (
 )
 from primacy.coordination.url import StoreUrl
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.net.names import refreshed
 
 REPLY_S = 10.0
 CLOSE_S = 5.0
@@ -128,8 +130,18 @@ class _Session:
             return timeouts_ms
 
         client._connection._connect = connect_and_record  # noqa: SLF001 - as above.
+        client._connection._expand_client_hosts = self._addresses  # noqa: SLF001 - as above.
         client.start_async()
         return client
+
+    def _addresses(self) -> list[tuple[str, str, int]]:
+        """Replaces kazoo's look-up of every host before each connection, which outlasts a lease."""
+        found = [
+            (each.host, address, each.port)
+            for each in self._url.hosts
+            for address in refreshed(each.host).addresses
+        ]
+        return random.Random().sample(found, len(found))
 
     @property
     def is_connected(self) -> bool:

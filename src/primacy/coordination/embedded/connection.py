@@ -26,9 +26,7 @@ from primacy.model import Address
 from primacy.net.batching import BatchWriter
 from primacy.net.network import connect
 from primacy.net.tcp import set_options
-from primacy.net.threads import on_first_address
 from primacy.net.tls import Tls, certificate_refusal
-from primacy.net.tunnels import routed
 from primacy.runtime.loops import LAST_LOOK_S
 from primacy.wire import FrameDecoder, encode_frame
 
@@ -255,12 +253,9 @@ async def connected(
     """Connect to a member. Raises `Unavailable` on failure or timeout."""
     connection = Connection(is_shared=is_shared, credentials=credentials)
     tls = credentials.tls if credentials else None
-    target = routed(address)
     try:
         async with asyncio.timeout(within_s * (2 if tls else 1)):  # TLS adds a round trip.
-            await on_first_address(
-                target.host, lambda ip: connect(Address(ip, target.port), connection, tls)
-            )
+            await connect(address, connection, tls)
     except (OSError, TimeoutError) as error:
         raise certificate_refusal(error, address) or Unavailable(
             f"no member of the store answers at {address} ({type(error).__name__}: {error})",

@@ -23,8 +23,9 @@ from primacy.daemon.services import PROGRAM, SERVICES, Service, watchdog_socket
 from primacy.daemon.watchdog import until_exit
 from primacy.errors import PrimacyError
 from primacy.model import Address, Revision
-from primacy.net.listening import listens_on, wait_for_client
+from primacy.net.listening import family_of, listens_on, wait_for_client
 from primacy.net.network import BACKLOG
+from primacy.net.threads import resolve
 from primacy.node.components import Components
 from primacy.node.service_port import REPLACED, borrow_listener, remove_sockets
 from primacy.runtime import kept_listeners
@@ -240,10 +241,9 @@ class _Supervisor:
         for name, node in config.nodes.items():
             if node.host == own_host and port in (node.api_port, *config.ports(name).values()):
                 raise OSError(errno.EADDRINUSE, f"node {name} uses port {port} for something else")
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        family, *_, where = min(found)  # Prefers IPv4.
+        ip = min(await resolve(host), key=family_of)  # Prefers IPv4.
         return socket.create_server(
-            where, family=family, backlog=BACKLOG, dualstack_ipv6=host == "::"
+            (ip, port), family=family_of(ip), backlog=BACKLOG, dualstack_ipv6=host == "::"
         )
 
     def _launch(self, listener: int | None) -> ProcessName:

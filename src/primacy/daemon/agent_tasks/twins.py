@@ -15,6 +15,7 @@ from primacy.engines.layout import Layout
 from primacy.engines.node_state import NodeStateFile
 from primacy.errors import PrimacyError
 from primacy.model import NodeId, Revision
+from primacy.net.names import known
 from primacy.node.components import Components
 from primacy.node.lifecycle import Halt, ProcessLifecycle
 from primacy.node.store.access import singles_of
@@ -45,7 +46,8 @@ async def refuse_if_answered(parts: Components) -> None:
     with suppress(PrimacyError, TimeoutError):
         async with asyncio.timeout(ANSWER_WITHIN_S), singles_of(config) as singles:
             answer = await singles[parts.node].status()
-    if answer is not None and answer.node == parts.node:
+    is_current = known(node.host).is_fresh  # A kept address may be that of another cluster now.
+    if answer is not None and answer.node == parts.node and is_current:
         raise _twin(parts, f"answers at {node.host}")
 
 

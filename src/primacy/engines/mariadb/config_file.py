@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from primacy.engines.mariadb.settings import EVENT_SCHEDULER, STRICT_MODE, MariaDbSettings
 from primacy.engines.mariadb.tls import tls_options
+from primacy.net.names import known
 
 NEVER_MS = 18446744073709551615
 """The longest semi-synchronous timeout there is: 584 million years."""
@@ -76,6 +77,7 @@ def common_options(settings: MariaDbSettings) -> list[Option]:
 def _identity(settings: MariaDbSettings) -> list[Option]:
     layout = settings.layout
     own = settings.peers[settings.node]
+    kept = known(settings.bind_host).addresses  # The servers differ in how they bind several.
     return [
         ("datadir", str(layout.data), ""),
         ("socket", str(layout.socket), "used by the agent"),
@@ -87,7 +89,7 @@ def _identity(settings: MariaDbSettings) -> list[Option]:
         ),
         ("tmpdir", str(layout.temporary), "private: a starting server empties it"),
         ("log_error", str(layout.server_log), ""),
-        ("bind_address", settings.bind_host, ""),
+        ("bind_address", kept[0] if len(kept) == 1 else settings.bind_host, ""),
         ("port", str(settings.port), "applications and replicas"),
         ("report_host", own.host, "shown by SHOW SLAVE HOSTS"),
         ("report_port", str(own.port), ""),

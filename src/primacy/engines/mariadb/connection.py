@@ -12,10 +12,10 @@ import select
 import socket
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, TypeVar, assert_never, cast
+from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 
 import pymysql
 import pymysql.cursors
@@ -30,6 +30,7 @@ from primacy.net.keepalive import (
     keepalive_within,
     set_keepalive,
 )
+from primacy.net.names import create_connection
 from primacy.net.tls import Tls
 
 T = TypeVar("T")
@@ -68,25 +69,22 @@ class Target:
 
 def open_socket(target: Target) -> socket.socket:
     """Connect within `connect_s`. PyMySQL's own code leaks the socket if it is refused."""
-    match target.where:
-        case Path():
-            opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            where: str | tuple[str, int] = str(target.where)
-        case Address(host=host, port=port):
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            opened = socket.socket(family, socket.SOCK_STREAM)
-            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            set_keepalive(opened, keepalive_within(PATIENT_SILENT_S, limits_sending=True))
-            where = (host, port)
-        case _:
-            assert_never(target.where)
-    opened.settimeout(target.connect_s)
+    where = target.where
     try:
-        opened.connect(where)
+        with ExitStack() as on_failure:
+            if isinstance(where, Path):
+                opened = on_failure.enter_context(socket.socket(socket.AF_UNIX))
+                opened.settimeout(target.connect_s)
+                opened.connect(str(where))
+            else:
+                opened = create_connection(where.host, where.port, target.connect_s)
+                on_failure.enter_context(opened)
+                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                set_keepalive(opened, keepalive_within(PATIENT_SILENT_S, limits_sending=True))
+            on_failure.pop_all()
     except OSError as error:
-        opened.close()
         raise Unavailable(
-            f"no server answers at {target.where}: {error.strerror or error}", hint="Try again."
+            f"no server answers at {where}: {error.strerror or error}", hint="Try again."
         ) from error
     return opened
 

@@ -35,7 +35,7 @@ from primacy.engines.mariadb.accounts import (
     password_versions,
     replication_account,
 )
-from primacy.engines.mariadb.connection import Connection, Query, Session, Target, rows
+from primacy.engines.mariadb.connection import Connection, Query, Session, Target, rows, value
 from primacy.engines.mariadb.errors import (
     ACCESS_DENIED,
     LOG_REFUSED,
@@ -54,6 +54,8 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tls import replication_tls
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import Address, Epoch, NodeId, Position
+from primacy.net.names import is_literal
+from primacy.net.threads import resolve
 from primacy.replication.gtid import GtidSet
 
 T = TypeVar("T")
@@ -322,8 +324,18 @@ class Follower:
                 tls=tls and msgspec.structs.replace(tls, server_name=address.host),
             ),
         )
+        host = self._settings.peer(primary).host
+        other_hosts = {each.host for each in self._settings.peers.values()} - {host}
+
+        def checked(connection: Connection) -> T:
+            """A kept address may be another node's by now, and no certificate may show that."""
+            found = host if is_literal(host) else value(connection, "SELECT @@global.report_host")
+            if found in other_hosts:
+                raise Unavailable(f"{found} answers at the address of {host}", hint="Try again.")
+            return query(connection)
+
         try:
-            return await session.run(query, within_s=timing.peer_s)
+            return await session.run(checked, within_s=timing.peer_s)
         finally:
             session.reset()
 
@@ -362,9 +374,18 @@ class Follower:
         address, relay = self._settings.peer(upstream), self._relay.address
         if relay is None:
             return address
-        try:
-            await self._relay.point_to(address)
+
+        async def try_address(ip: str) -> None:
+            await self._relay.point_to(address, ip)
             await self._log_in(upstream, relay)
+
+        try:
+            *preferred, last = await resolve(address.host)
+            for ip in preferred:
+                with suppress(PrimacyError):
+                    await try_address(ip)
+                    return relay
+            await try_address(last)
         except (PrimacyError, OSError) as error:
             await self.history_of(upstream)  # This raises if the relay is not to blame.
             reason = error.what if isinstance(error, PrimacyError) else str(error)

@@ -4,6 +4,10 @@ The relay is a local proxy between a replica's receiver and its upstream. The gu
 gives its port in the guard's status file. The agent writes the upstream's address, the *target*, to
 another file, which the relay reads. A server that uses the relay thus reports the relay's address
 as its upstream, and `destination` translates that back.
+
+The relay gets an IP address, so that it never waits for a name server. The host's name follows in a
+part of the file that only the agent reads. Once the name has moved, the relay has no known
+destination, and the agent attaches the replica again with all its checks.
 """
 
 from contextlib import suppress
@@ -16,6 +20,7 @@ from primacy.engines.mariadb.observe import Upstream
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.process import ServerProcess
 from primacy.model import Address
+from primacy.net.names import known
 from primacy.runtime.processes import ProcessName, is_stopped
 from primacy.runtime.threads import to_its_end
 
@@ -33,6 +38,7 @@ class RelayControl:
         self._guard: ProcessName | None = None
         self._running: RunningRelay | None = None
         self._target: Address | None = None
+        self._ip = ""
 
     @property
     def address(self) -> Address | None:
@@ -41,7 +47,7 @@ class RelayControl:
         if guarded is None:
             return None
         if guarded.guard.name != self._guard:
-            self._running, self._target = self._read(guarded.guard.name)
+            self._running, self._target, self._ip = self._read(guarded.guard.name)
             self._guard = guarded.guard.name
         return None if self._running is None else Address(HOST, self._running.port)
 
@@ -51,19 +57,28 @@ class RelayControl:
         running = self._running if self.address is not None else None
         return running is not None and is_stopped(running.process)
 
-    def _read(self, guard: ProcessName) -> tuple[RunningRelay | None, Address | None]:
+    def _read(self, guard: ProcessName) -> tuple[RunningRelay | None, Address | None, str]:
         running = target = None
+        ip = ""
         with suppress(OSError, ValueError, msgspec.DecodeError):
             raw = (self._folder / STATUS_NAME).read_bytes()
             status = msgspec.json.decode(raw, type=_GuardStatus)
             if status.guard == guard and status.relay is not None:
                 running = status.relay
-                host, port, _ = (self._folder / TARGET_NAME).read_text(encoding="utf-8").split()
-                target = Address(host, int(port))
-        return running, target
+                text = (self._folder / TARGET_NAME).read_text(encoding="utf-8")
+                ip, port, _, *name = text.split()
+                target = Address(name[0] if name else ip, int(port))
+        return running, target, ip
+
+    @property
+    def _current_target(self) -> Address | None:
+        """An earlier release has given the relay the name itself."""
+        if (target := self._target) is None:
+            return None
+        return target if self._ip in (target.host, *known(target.host).addresses) else None
 
     def leads_to(self, upstream: Address) -> bool:
-        return self.address is not None and self._target == upstream
+        return self.address is not None and self._current_target == upstream
 
     def serves(self, upstream: Upstream | None) -> bool:
         """Whether the receiver is pointed at the relay."""
@@ -71,17 +86,18 @@ class RelayControl:
 
     def destination(self, upstream: Upstream) -> Address | None:
         """Return the address of the server that the receiver really reads from."""
-        return self._target if self.serves(upstream) else upstream.address
+        return self._current_target if self.serves(upstream) else upstream.address
 
-    async def point_to(self, target: Address) -> None:
-        """Set the relay's target.
+    async def point_to(self, target: Address, ip: str) -> None:
+        """Set the relay's target, which it reaches at `ip`.
 
         The receiver must be stopped, or its next connection would go there unchecked.
         """
-        text = f"{target.host} {target.port} {self._connect_s}"
+        text = f"{ip} {target.port} {self._connect_s}".ljust(TARGET_BYTES)
+        name = "" if ip == target.host else target.host
         self._target = None
-        await to_its_end(self._overwrite, text.encode().ljust(TARGET_BYTES))
-        self._target = target
+        await to_its_end(self._overwrite, (text + name).encode().ljust(2 * TARGET_BYTES))
+        self._target, self._ip = target, ip
 
     def _overwrite(self, content: bytes) -> None:
         """The relay holds the file open, because its user cannot read the directory."""

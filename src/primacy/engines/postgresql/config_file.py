@@ -60,6 +60,8 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     """The role that initdb created, if an upgrade needs it and it is not the agent's superuser."""
     password_version: int = 0
     """That of the upstream when the standby attached. The files are written again if it changes."""
+    bound: tuple[str, ...] = ()
+    """The addresses of the node's name at the server's start, which it then need not look up."""
 
 
 def standby_name(node: str, epoch: Epoch) -> str:
@@ -87,7 +89,7 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
     sockets = str(layout.sockets)
     if len(os.fsencode(sockets)) > SOCKET_DIRECTORY_BYTES_MAX or '"' in sockets:
         sockets = os.path.relpath(sockets, layout.pgdata)
-    host = settings.network.listen_host or own.host
+    host = ",".join(role.bound) or settings.listen_host
     encoded = msgspec.json.encode(role).decode()
     values: dict[str, object] = {
         **DEFAULTS,

@@ -31,6 +31,8 @@ from primacy.engines.postgresql.settings import (
 from primacy.engines.postgresql.text import encoded
 from primacy.errors import Unavailable
 from primacy.model import NodeId
+from primacy.net.names import is_literal
+from primacy.net.threads import resolve
 
 IDLE_MAX = 3
 QUERY_S = 10.0
@@ -258,6 +260,9 @@ class AgentPool(Pool):
         )
 
 
+_NODE = "SELECT pg_catalog.current_setting('primacy.node', true)"
+
+
 class _PeerPool(AgentPool):
     """A pool for another node's server, which may have either version of the passwords."""
 
@@ -272,6 +277,8 @@ class _PeerPool(AgentPool):
         return nullcontext(self._settings.login(self._node) | {"password": password})
 
     async def _connect(self) -> Connection:
+        host = self._settings.peer(self._node).host
+        await resolve(host)  # Without an address, psycopg would start a look-up of its own.
         try:
             connection = await super()._connect()
         except psycopg.OperationalError as error:
@@ -279,6 +286,11 @@ class _PeerPool(AgentPool):
                 raise
             self._password_version = min({*PASSWORD_VERSIONS} - {self._password_version})
             connection = await super()._connect()
+        if not is_literal(host):
+            node, _ = await _interruptible(connection, _NODE, ())
+            if node not in (None, self._node):
+                connection.pgconn.finish()
+                raise ConnectionError(f"{node} answers at the address of {host}")
         self._settings.accepted_versions[self._node] = self._password_version
         return connection
 

@@ -28,6 +28,7 @@ from primacy.engines.postgresql.unlogged_survey import survey_unlogged
 from primacy.engines.postgresql.wraparound import check_id_ages
 from primacy.errors import PrimacyError
 from primacy.model import Finding
+from primacy.net.names import known
 from primacy.replication.records import SYSTEM_SETTING, UNLOGGED_CONTENTS, LocalObject
 
 UNUSED_SLOT_S = 60.0
@@ -58,7 +59,8 @@ class Maintenance:
         self._server = server
         self._sql = server.sql
         self._settings = server.settings
-        self._peers = dict(server.settings.peers)
+        self._peers = {n: (each, {each.host}) for n, each in server.settings.peers.items()}
+        """Each with the IP addresses of its host, which the server's files contain."""
         self.nodes_seen = set(self._peers)
         self._repairs = Repairs(server)
         self.failover_slots = FailoverSlots(server)
@@ -145,7 +147,7 @@ class Maintenance:
 
     async def _reconcile_files(self) -> None:
         server, settings = self._server, self._settings
-        peers = dict(settings.peers)
+        peers = {n: (each, {*known(each.host).addresses}) for n, each in settings.peers.items()}
         self.nodes_seen.update(peers)
         removed = await asyncio.to_thread(remove_overrides, settings, server.layout.pgdata)
         kept = sorted((await asyncio.to_thread(overrides, server.layout.pgdata)).items())

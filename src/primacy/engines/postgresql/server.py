@@ -47,6 +47,7 @@ from primacy.engines.postgresql.wal_tail import WalTail, holds_wal, keep_segment
 from primacy.engines.process import ServerProcess
 from primacy.engines.seals import NO_EPOCH, Seals
 from primacy.errors import Conflict, Rejected, Unavailable
+from primacy.net.names import known
 from primacy.runtime.activity import ProgressWatch
 from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.threads import to_its_end
@@ -258,7 +259,10 @@ class Server:
             or int(control[label]) > int(value)
         }
         retention_mb = await asyncio.to_thread(slots.retention_mb, self.settings)
-        self.role = msgspec.structs.replace(role, minimums=minimums, retention_mb=retention_mb)
+        bound = known(self.settings.listen_host).addresses
+        self.role = msgspec.structs.replace(
+            role, minimums=minimums, retention_mb=retention_mb, bound=bound
+        )
         if self.wal_end:
             await self._remove_later_timelines()
         notes = self.seals.notes

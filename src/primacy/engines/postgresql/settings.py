@@ -13,6 +13,7 @@ from primacy.engines.layout import Layout
 from primacy.engines.tls_files import ServerTlsFiles
 from primacy.errors import Rejected
 from primacy.model import Address, NodeId
+from primacy.net.names import libpq_addresses
 from primacy.net.network import Network
 from primacy.runtime.features import FeatureGate, Level
 
@@ -218,6 +219,10 @@ class PostgresSettings:
         tls = self.network.tls
         return None if tls is None else ServerTlsFiles(tls, self.layout.root, self.owner)
 
+    @property
+    def listen_host(self) -> str:
+        return self.network.listen_host or self.peer(self.node).host
+
     def data_directory(self) -> DataDirectory[Mark]:
         return DataDirectory(
             self.layout, cluster=self.cluster, node=self.node, engine="postgresql", marks=Mark
@@ -244,6 +249,7 @@ class PostgresSettings:
         found = {
             "host": address.host,
             "port": str(address.port),
+            **libpq_addresses(address.host, str(address.port)),
             "user": role,
             "password": self.password(role, self.password_version(node)),
             "dbname": "postgres",

@@ -17,6 +17,7 @@ from typing import Any
 
 from primacy.errors import Corrupt
 from primacy.gateway.postgresql.errors import SqlError
+from primacy.net import names
 from primacy.net.keepalive import LIBPQ_NAMES, Keepalive, set_keepalive
 from primacy.routing.pgwire import messages, sasl
 from primacy.routing.pgwire.backend import Backend, ServerError, md5_response, refusal
@@ -83,6 +84,7 @@ def connect(options: Options, parameters: Mapping[bytes, bytes]) -> Server:
     """Try each host in turn. Raises `SqlError` if one refuses the login."""
     hosts = str(options.get("host", "")).split(",")
     ports = str(options.get("port", "")).split(",")
+    names.wait_for_first(hosts)
     reason = ""
     for host, port in zip(hosts, ports * len(hosts), strict=False):
         try:
@@ -125,7 +127,7 @@ def _log_in(
 
 
 def _open(address: tuple[str, int], host: str, options: Options) -> socket.socket:
-    connected = socket.create_connection(address, float(options["connect_timeout"]) or None)
+    connected = names.create_connection(*address, float(options["connect_timeout"]) or None)
     try:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         set_keepalive(connected, Keepalive(*(int(options[name]) for name in LIBPQ_NAMES)))

@@ -32,6 +32,7 @@ from primacy.health.doctor.backups import check_backups
 from primacy.health.doctor.configuration import check_configuration
 from primacy.health.doctor.copies import check_copies
 from primacy.health.doctor.jobs import check_jobs
+from primacy.health.doctor.names import check_names
 from primacy.health.doctor.notifications import check_notifications
 from primacy.health.doctor.processes import check_processes
 from primacy.health.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, unknown, warning
@@ -378,6 +379,7 @@ def _left_behind(evidence: Evidence) -> Iterator[Finding]:
 
 CHECKS = (
     Check("availability", lambda _: [ok("all nodes are healthy")], is_about_data=False),
+    Check("host-names", check_names, "configuration", is_about_data=False),
     Check("durability", _durability),
     Check("database", _from_engines("no database reports damage or a risk")),
     Check("writers", _from_engines("no writer is known to bypass synchronous replication")),

@@ -26,8 +26,10 @@ from primacy.health.doctor.restarts import Restarts
 from primacy.health.doctor.results import HOUR_S
 from primacy.health.doctor.usage import UsageMeter, own_version
 from primacy.model import NodeId, Revision
+from primacy.net import names
 from primacy.node.components import Components, router_socket
 from primacy.node.start_watch import StartWatch
+from primacy.node.store.access import hosts_of
 from primacy.node.task_failures import TaskFailures, noted_failures
 from primacy.operations.config_sync import untrusted_code
 from primacy.operations.evidence import read_evidence
@@ -128,6 +130,8 @@ class Monitor:
             if vitals and vitals.certificates != await asyncio.to_thread(expiry_times, tls):
                 return
             config, node = self._parts.config, self._parts.node
+            if vitals and vitals.name_problems != names.problems(hosts_of(config)):
+                return
             if (
                 vitals
                 and vitals.shares_key
@@ -181,6 +185,7 @@ class Monitor:
             start_problems=self.start_watch.problems,
             restarts=self._restarts.findings(clock.now_s()),
             saturated_router=await self._saturated_router(),
+            name_problems=names.problems(hosts_of(config)),
         )
         self._snapshots.vitals = vitals
         await store.txn(Txn(then=(Put(VITALS_PREFIX + node, encoded(vitals)),)))

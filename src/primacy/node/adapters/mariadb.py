@@ -11,7 +11,6 @@ import ipaddress
 import os
 import pwd
 import shutil
-import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, fields, replace
@@ -48,6 +47,7 @@ from primacy.engines.programs import server_owner
 from primacy.engines.seed import Outbound, Report, copy_tree
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.net.names import addresses_of
 from primacy.node.adapter import HEALTH_SHARE, EngineContext, upgraded_node
 from primacy.node.adapters.cache_sizes import buffer_pool_mb
 from primacy.node.programs import output_of, start_problem
@@ -310,10 +310,10 @@ def _networks_of(host: str) -> list[str]:
     either.
     """
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        found = addresses_of(host)
     except OSError:
         return []
-    addresses = {ipaddress.ip_address(str(entry[4][0])) for entry in found}
+    addresses = set(map(ipaddress.ip_address, found))
     return [f"{each}/{each.max_prefixlen}" for each in sorted(addresses, key=str)]
 
 

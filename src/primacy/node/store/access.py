@@ -16,10 +16,12 @@ from primacy.config.loader import LOGINS_NAME
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.guarantees import DeclaredStore
-from primacy.coordination.url import EMBEDDED
+from primacy.coordination.url import EMBEDDED, parse_url
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.net.threads import wait_for_first
 from primacy.net.tls import Tls
+from primacy.net.tunnels import routed
 from primacy.node.policy import compares_migrations
 from primacy.node.store.external import AgentView, external_store, external_url
 from primacy.replication.records import DurabilityPolicy
@@ -84,6 +86,13 @@ def store_url(config: Config) -> str:
     return f"{url}?{'&'.join(f'{key}={quote(path)}' for key, path in files.items() if path)}"
 
 
+def hosts_of(config: Config) -> list[str]:
+    """The hosts through which this process reaches the nodes and an external store."""
+    store = parse_url(config.store.url).servers if config.store.url else []
+    addresses = [*(node.store for node in config.nodes.values()), *store]
+    return [routed(each).host for each in addresses]
+
+
 def _credentials(config: Config) -> Tls | None:
     tls = config.admin_tls()
     if tls and (config.directory / LOGINS_NAME).exists() and not Path(tls.cert_file).exists():
@@ -102,6 +111,7 @@ async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
         async with external_store(config) as store:
             yield audited(store, SystemClock())
         return
+    await wait_for_first(hosts_of(config), needs_majority=True)
     addresses = NodeMap(config, lambda each: each.store)
     async with StoreClient(
         addresses, SystemClock(), random.Random(), tls=_credentials(config)
@@ -116,6 +126,7 @@ async def singles_of(config: Config) -> AsyncIterator[Mapping[NodeId, Store]]:
         async with external_store(config) as store:
             yield {name: AgentView(store, name) for name in config.members}
         return
+    await wait_for_first(hosts_of(config), needs_majority=True)
     async with AsyncExitStack() as stack:
         singles: dict[NodeId, Store] = {}
         for name in config.members:

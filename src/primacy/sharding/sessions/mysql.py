@@ -27,6 +27,7 @@ from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Conflict, Error, InterfaceError, ProgrammingError, Unavailable
 from primacy.engines.mariadb.server_text import accept_any_text
 from primacy.model import Address
+from primacy.net import names
 from primacy.net.keepalive import Keepalive, set_keepalive
 from primacy.sharding.sessions.base import (
     CONNECT_TIMEOUT_S,
@@ -109,8 +110,13 @@ class MySqlSession(ServerSession):
                 | (CLIENT.FOUND_ROWS if self.counts_matched_rows else 0),
                 connect_timeout=CONNECT_TIMEOUT_S,
                 read_timeout=CONNECT_TIMEOUT_S,
+                defer_connect=True,
                 **self._options,
             )
+            names.wait_for_first(each for each, _ in self._hosts)
+            opened = names.create_connection(host, port, CONNECT_TIMEOUT_S)
+            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.connect(opened)
         except (pymysql.Error, OSError) as error:
             message = str(error.args[-1] if _code(error) else error)
             if isinstance(error, FileNotFoundError) or "CERTIFICATE_VERIFY_FAILED" in message:

@@ -25,6 +25,7 @@ from psycopg.pq import TransactionStatus
 from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError
 from primacy.errors import Rejected
 from primacy.model import Address
+from primacy.net import names
 from primacy.net.keepalive import sending_in_bulk
 from primacy.sharding.sessions import postgresql_fence as fence_sql
 from primacy.sharding.sessions.base import (
@@ -108,7 +109,7 @@ class PostgresSession(ServerSession):
 
     def _connect(self) -> None:
         try:
-            self._connection = psycopg.connect(autocommit=True, **self._options)
+            self._connection = psycopg.connect(autocommit=True, **self._resolved_options())
         except psycopg.OperationalError as error:
             if _LOGIN_REFUSED.search(str(error)):
                 raise InterfaceError(str(error), hint="Check the URL and its login.") from error
@@ -116,6 +117,14 @@ class PostgresSession(ServerSession):
         self._connection.add_notice_handler(self._on_notice)
         self._cursor = self._connection.cursor()
         self._was_unreplicated = False
+
+    def _resolved_options(self) -> dict[str, Any]:
+        hosts, ports = self._options.get("host", ""), self._options.get("port", "")
+        has_socket = any(each[:1] in "/@" for each in hosts.split(","))
+        if has_socket or "hostaddr" in self._options:
+            return self._options
+        names.wait_for_first(hosts.split(","))
+        return self._options | names.libpq_addresses(hosts, ports)
 
     def _descriptor(self) -> int:
         with suppress(psycopg.Error):
@@ -129,7 +138,7 @@ class PostgresSession(ServerSession):
         return None
 
     def _can_log_in(self) -> bool:
-        options: dict[str, Any] = self._options | {"connect_timeout": CONNECT_TIMEOUT_S}
+        options: dict[str, Any] = self._resolved_options() | {"connect_timeout": CONNECT_TIMEOUT_S}
         with suppress(psycopg.Error), psycopg.connect(**options):
             return True
         return False

@@ -16,6 +16,7 @@ from typing import ClassVar
 
 from primacy.model import Address
 from primacy.net.keepalive import SILENT_S
+from primacy.net.names import create_connection
 from primacy.sharding.sessions.base import CONNECT_TIMEOUT_S, ShardSession
 from primacy.sharding.sessions.errors import Disconnected
 from primacy.sharding.sessions.request_watch import RequestWatch
@@ -56,7 +57,7 @@ class ServerSession(ShardSession):
         if not self._is_connected or (peer := self._peer()) is None:
             return False
         try:
-            with socket.create_connection((peer.host, peer.port), CONNECT_TIMEOUT_S) as probe:
+            with create_connection(peer.host, peer.port, CONNECT_TIMEOUT_S) as probe:
                 probe.sendall(self._probe)
                 probe.recv(1024)
         except OSError as error:

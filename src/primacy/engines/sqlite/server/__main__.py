@@ -16,6 +16,7 @@ from primacy.engines.sqlite.privileges import drop_privileges
 from primacy.engines.sqlite.server.process import SqliteServer
 from primacy.engines.sqlite.server.spec import Spec, read_spec
 from primacy.errors import Corrupt, PrimacyError, Rejected
+from primacy.net import names
 from primacy.runtime import loops
 from primacy.telemetry import Event, log_time
 
@@ -34,6 +35,8 @@ def main(arguments: list[str]) -> int:
     try:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         spec = read_spec(Path(arguments[0]))
+        if spec.allowed_path:
+            names.use_file(Path(spec.allowed_path).parent)  # Both are in the state directory.
         if spec.account is not None:
             drop_privileges(spec.account, Path(spec.page_path))
         reason = loops.run(serve(spec))
