@@ -3,17 +3,19 @@
 Each replica runs such a statement itself, so the objects are then compared between the nodes. A
 name too many does no harm, since an object that no server has is equal on all of them.
 
-`ALTER TABLE t ADD INDEX (a)` changes only the definition of `t`. `ALTER TABLE t MODIFY a int`
-computes new values, so `may_change_rows` asks for its rows to be compared too. `code` is always a
-statement's tokens without comments.
+`ALTER TABLE t ADD INDEX (a)` changes only the definition of `t`. `ALTER TABLE t MODIFY a int` may
+compute new values, so `may_change_rows` asks for its rows to be compared too. A rename computes
+none, but passes on a comparison that is still due. `code` is always a statement's tokens without
+comments.
 """
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 from primacy.sqlwire.lexer import Token
-from primacy.sqlwire.volatile_defaults import leading_name, split_at_commas
+from primacy.sqlwire.volatile_defaults import TableName, leading_name, split_at_commas
 
 NAME_CHARS_MAX = 64
 SHOWN_CHARS_MAX = 110
@@ -27,11 +29,20 @@ _KINDS = {
     "EVENT": "event",
     **dict.fromkeys(("TEMPORARY", "USER", "ROLE", "SERVER", "TABLESPACE"), ""),
 }
-_KEEP_ROWS = re.compile("DROP|ALTER|RENAME|COMMENT|ALGORITHM|LOCK|AUTO_INCREMENT|ENABLE|DISABLE")
+_KEEP_ROWS = re.compile(
+    r"DROP|ALTER|RENAME|COMMENT|ALGORITHM|LOCK|AUTO_INCREMENT|ENABLE|DISABLE"
+    r"|DEFAULT|CHARSET|CHARACTER|COLLATE|STATS_\w+"
+)
 """The first words of the clauses of `ALTER TABLE` that compute no value."""
+_PARTITION_COMMAND = re.compile(r"(?!REPAIR )\w+ PARTITION(ING)?|PARTITION BY|CONVERT TABLE")
+"""The first two words of those that only move or remove rows. They end the statement."""
 _INDEXES = frozenset({"INDEX", "KEY", "UNIQUE", "FULLTEXT", "SPATIAL", "FOREIGN", "CHECK"})
 _COMPUTING = frozenset({"AUTO_INCREMENT", "SERIAL", "AS", "PRIMARY", "VERSIONING"})
-_CONSTANTS = frozenset({"NULL", "TRUE", "FALSE"})
+_CONSTANT = re.compile(
+    r"NULL|TRUE|FALSE|[-+]|[BNX]|0[BX]\w+|_\w+|CHARSET|CHARACTER|COLLATE"
+    r"|CURRENT_TIMESTAMP|NOW|LOCALTIME(STAMP)?"
+)
+"""What can follow DEFAULT, besides a string or a number, and give every node the same value."""
 
 
 class Named(NamedTuple):
@@ -43,6 +54,12 @@ class Named(NamedTuple):
     name: str
     """Empty for a schema."""
     may_change_rows: bool = False
+    needs_rewrite: bool = False
+    """Its rows have changed only if the server has written the whole table anew."""
+    rows_from: TableName | None = None
+    """The table whose rows it has taken over."""
+    is_dropped: bool = False
+    """It is a table that no node has afterwards."""
 
 
 def named_objects(code: Sequence[Token], schema: str) -> list[Named]:
@@ -105,9 +122,11 @@ def _named(head: list[str], rest: Sequence[Token], schema: str) -> Iterator[Name
     elif verb == "RENAME":
         for pair in split_at_commas(rest):
             yield named(pair)
-            yield from (named(code, rows=True) for code in _following(pair, "TO"))
+            former = leading_name(pair).within(schema)
+            yield from (named(code)._replace(rows_from=former) for code in _following(pair, "TO"))
     elif verb == "DROP" and kind == "table":
-        yield from map(named, split_at_commas(rest))
+        is_table = noun in ("TABLE", "TABLES")
+        yield from (named(code)._replace(is_dropped=is_table) for code in split_at_commas(rest))
     elif noun == "TABLE" and verb == "ALTER":
         yield from _altered(rest, schema, is_ignoring="IGNORE" in head)
     elif noun == "TABLE":
@@ -133,11 +152,7 @@ def _following(code: Sequence[Token], word: str) -> Iterator[Sequence[Token]]:
 
 
 def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterator[Named]:
-    """Yield the table of an ALTER TABLE, and any other that it names.
-
-    A table that gets a new name is compared in full, since that may have been due under the old
-    one.
-    """
+    """Yield the table of an ALTER TABLE, and any other with which it trades rows or names."""
     table = leading_name(rest)
     start = 2 if rest and rest[0].keyword == "IF" else 0
     actions = rest[start + (3 if table.schema else 1) :]
@@ -152,15 +167,20 @@ def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterat
     fills = any(each[0].keyword == "ADD" for each in clauses) and not all(
         map(_is_constant, defaults)
     )
-    computes = is_ignoring or fills or not all(map(_keeps_rows, clauses))
-    yield Named("table", *table.within(schema), computes)
-    yield from (Named("table", *each.within(schema), may_change_rows=True) for each in others)
+    converts = is_ignoring or not all(map(_keeps_rows, takewhile(_is_about_columns, clauses)))
+    table = table.within(schema)
+    yield Named("table", *table, fills or converts, needs_rewrite=converts and not fills)
+    for other in (each.within(schema) for each in others):
+        yield Named("table", *other, rows_from=table)
+        yield Named("table", *table, rows_from=other)
+
+
+def _is_about_columns(clause: Sequence[Token]) -> bool:
+    return not _PARTITION_COMMAND.fullmatch(" ".join(each.keyword for each in clause[:2]))
 
 
 def _keeps_rows(clause: Sequence[Token]) -> bool:
     words = [each.keyword for each in clause]
-    if "PARTITION" in words:
-        return False
     if words[0] != "ADD":
         return bool(_KEEP_ROWS.fullmatch(words[0]))
     if not _INDEXES.isdisjoint(words[1:2]) or words[1:2] == ["CONSTRAINT"]:
@@ -169,7 +189,9 @@ def _keeps_rows(clause: Sequence[Token]) -> bool:
 
 
 def _is_constant(code: Sequence[Token]) -> bool:
-    return all(each.kind in ("string", "number") or each.keyword in _CONSTANTS for each in code)
+    return all(
+        each.kind in ("string", "number") or _CONSTANT.fullmatch(each.text.upper()) for each in code
+    )
 
 
 def _is_valid(named: Named) -> bool:

@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 from primacy.sqlwire.lexer import Dialect, Token, tokens
 
+EMPTY_MARK = b"/* primacy: this table is empty */"
+"""A router logs an ALTER TABLE with only this comment before it lets such a default pass."""
+
 _VOLATILE_FUNCTIONS = frozenset(
     """UUID UUID_SHORT UUID_V4 UUID_V7 SYS_GUID RAND RANDOM_BYTES ENCRYPT SYSDATE VERSION
     USER SESSION_USER SYSTEM_USER NEXTVAL LASTVAL SETVAL DEFAULT""".split()  # noqa: SIM905 - easier to read than a list.

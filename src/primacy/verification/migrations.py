@@ -6,25 +6,35 @@ if the key is unchanged, so a comparison never settles a change that was recorde
 These servers replicate a schema change as a statement, which can have another result on a replica.
 An agent that finds one therefore records what it has touched as `Due`, and the primary later
 compares that on all nodes.
+
+The store also holds the lease, so the backlog is bounded as it is recorded. Dropping a table
+removes its keys, since no node has it afterwards. Many single definitions are merged into one key.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from hashlib import sha256
 
 import msgspec
 from msgspec.structs import replace
 
 from primacy.clock import Clock
-from primacy.coordination.api import TXN_PARTS_MAX, Put, Store, Txn
-from primacy.coordination.records import read_prefix
+from primacy.coordination.api import TXN_PARTS_MAX, Delete, Op, Put, Store, Txn
+from primacy.coordination.pagination import read_all
 from primacy.engines.mariadb.binlog.statements import SchemaChange
 from primacy.model import NodeId
-from primacy.replication.records import encoded
+from primacy.replication.records import decoded, encoded
+from primacy.telemetry import Event, Sink
 from primacy.verification.model import OBJECTS, Key, Range, TableName, key_of
 from primacy.verification.mysql.definitions import LOCAL_SCHEMAS
 from primacy.verification.records import DUE_PREFIX, MIGRATION_KEY, Migration
 
 CHANGES_AT_ONCE = TXN_PARTS_MAX // 2
+DEFINITIONS_MAX = 500
+"""If more single definitions are due, all definitions are compared instead."""
+WAITING_MAX = 5000
+"""The rows of further tables are left to the next comparison of all data."""
+REWRITE_BYTES_S = 256 << 20
+"""A server converts a table's values no faster than this."""
 
 
 class Due(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -41,6 +51,10 @@ class Due(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The nodes that were equal up to the key `after`."""
     after: Key | None = None
     units: int = 0
+    found_at_s: float = 0.0
+    """When the earliest of the changes that it stands for was found."""
+    size_bytes_max: int | None = None
+    """The statement was too quick to have converted the values of a larger table."""
 
     @property
     def is_one_definition(self) -> bool:
@@ -65,31 +79,99 @@ def due_key(target: Range) -> str:
 
 
 async def record_changes(
-    store: Store, clock: Clock, node: NodeId, changes: Sequence[SchemaChange], *, compares: bool
+    store: Store,
+    clock: Clock,
+    events: Sink,
+    node: NodeId,
+    changes: Sequence[SchemaChange],
+    *,
+    compares: bool,
 ) -> None:
     """Note the time of the changes, and with `compares` what is due because of them."""
-    dues = {due_key(due.target): due for each in changes for due in _dues(each, node)}
-    if not dues:
+    changes = [it for it in changes if it.named is None or it.named.schema not in LOCAL_SCHEMAS]
+    if not changes:
         return
-    if any(due.origin is None for due in dues.values()):
-        for name, recorded in (await read_prefix(store, DUE_PREFIX, Due)).items():
-            if (due := dues.get(DUE_PREFIX + name)) and due.origin is None:
-                dues[DUE_PREFIX + name] = replace(due, origin=recorded.origin)
-    puts = [Put(key, encoded(due)) for key, due in dues.items() if compares]
-    for start in range(0, max(len(puts), 1), CHANGES_AT_ONCE):
-        migration = Put(MIGRATION_KEY, encoded(Migration(clock.wall_s(), is_due=compares)))
-        await store.txn(Txn(then=(*puts[start : start + CHANGES_AT_ONCE], migration)))
+    now_s = clock.wall_s()
+    stored = (await read_all(store, DUE_PREFIX)).items if compares else ()
+    before = {each.key: decoded(Due, each.value) for each in stored}
+    dues = dict(before)
+    for change in changes if compares else ():
+        _add(dues, change, node, now_s)
+    if given_up := _limit(dues):
+        reason = f"{given_up} comparisons after schema changes were given up; run `primacy verify`"
+        events(Event("comparison-failed", {"reason": reason}))
+    # Nothing is deleted before what replaces it has been stored.
+    writes: list[Op] = [Put(k, encoded(due)) for k, due in dues.items() if due is not before.get(k)]
+    writes += map(Delete, before.keys() - dues.keys())
+    since_s = min((each.found_at_s for each in dues.values()), default=now_s)
+    migration = Put(MIGRATION_KEY, encoded(Migration(now_s, compares, due_since_s=since_s)))
+    for start in range(0, max(len(writes), 1), CHANGES_AT_ONCE):
+        await store.txn(Txn(then=(*writes[start : start + CHANGES_AT_ONCE], migration)))
 
 
-def _dues(change: SchemaChange, node: NodeId) -> Iterator[Due]:
-    """The changed definition and perhaps its rows, or all definitions if no object is named."""
-    targets = []
-    if (named := change.named) is None:
-        targets.append(Range(OBJECTS))
-    elif named.schema not in LOCAL_SCHEMAS:
-        key = key_of((named.kind, named.schema, named.name))
-        targets.append(Range(OBJECTS, key, key))
-        if named.may_change_rows:
-            targets.append(Range(TableName("", named.schema, named.name)))
+def _add(dues: dict[str, Due], change: SchemaChange, node: NodeId, now_s: float) -> None:
+    """Enter the changed definition and perhaps its rows, or all definitions if none is named."""
     origin = node if change.is_own else None
-    return (Due(target=each, cause=change.cause, origin=origin) for each in targets)
+    due = Due(target=Range(OBJECTS), cause=change.cause, origin=origin, found_at_s=now_s)
+    if (named := change.named) is None:
+        _merge(dues, due)
+        return
+    name = key_of((named.kind, named.schema, named.name))
+    definition, rows = Range(OBJECTS, name, name), Range(TableName("", named.schema, named.name))
+    if named.is_dropped:
+        for key in map(due_key, (definition, rows)):
+            # A former primary may read its log late, when the name belongs to a new table.
+            if key in dues and dues[key].origin == origin:
+                del dues[key]
+        return
+    _merge(dues, replace(due, target=definition))
+    if named.may_change_rows:
+        size_bytes = change.took_s * REWRITE_BYTES_S if named.needs_rewrite else None
+        _merge(dues, replace(due, target=rows, size_bytes_max=size_bytes))
+    if named.rows_from and (former := dues.get(due_key(Range(TableName("", *named.rows_from))))):
+        _merge(
+            dues,
+            replace(
+                due,
+                target=rows,
+                cause=former.cause,
+                origin=former.origin,
+                found_at_s=former.found_at_s,
+            ),
+        )
+
+
+def _merge(dues: dict[str, Due], due: Due) -> None:
+    """Start the target's comparison over, for this change and any earlier one."""
+    key = due_key(due.target)
+    earlier = dues.get(key, due)
+    sizes = (due.size_bytes_max, earlier.size_bytes_max)
+    dues[key] = replace(
+        due,
+        origin=due.origin or earlier.origin,
+        found_at_s=min(due.found_at_s, earlier.found_at_s),
+        size_bytes_max=None if None in sizes else max(each or 0 for each in sizes),
+    )
+
+
+def _limit(dues: dict[str, Due]) -> int:
+    """Keep the backlog within its bounds, and return how many comparisons had to be given up."""
+    definitions = [key for key, due in dues.items() if due.is_one_definition]
+    if len(definitions) > DEFINITIONS_MAX:
+        merged = [dues.pop(key) for key in definitions]
+        oldest = min(merged, key=lambda each: each.found_at_s)
+        _merge(
+            dues,
+            Due(
+                target=Range(OBJECTS),
+                cause="a series of schema changes",
+                origin=oldest.origin,
+                found_at_s=oldest.found_at_s,
+            ),
+        )
+    newest = sorted(
+        dues, key=lambda key: (dues[key].target.table != OBJECTS, dues[key].found_at_s)
+    )[WAITING_MAX:]
+    for key in newest:
+        del dues[key]
+    return len(newest)

@@ -43,7 +43,8 @@ class TableName(msgspec.Struct, frozen=True, order=True, array_like=True):
     name: str
 
     def __str__(self) -> str:
-        return ".".join(filter(None, (self.database, self.schema, self.name))) or "the definitions"
+        parts = filter(None, (self.database, self.schema, self.name))
+        return "the definitions" if self in ALL_DEFINITIONS else ".".join(parts)
 
 
 DEFINITIONS = TableName("", "", "")
@@ -53,7 +54,11 @@ OBJECTS = TableName("", "", "the definitions")
 """On MySQL and MariaDB, the same rows with a hash that ignores harmless spellings. A range whose
 ends are equal has just that object. Only a node that says `knows_objects` may be asked for it."""
 
-ALL_DEFINITIONS = (DEFINITIONS, OBJECTS)
+EXACT_OBJECTS = TableName("", "", "the definitions with their literals")
+"""`OBJECTS` with the bytes of the defaults and members that a server cannot describe. It is used in
+their place from feature level 9, and is never stored."""
+
+ALL_DEFINITIONS = (DEFINITIONS, OBJECTS, EXACT_OBJECTS)
 
 
 class Table(msgspec.Struct, frozen=True):

@@ -99,6 +99,8 @@ class Migration(msgspec.Struct, frozen=True):
     """Whether some of the changed objects have yet to be compared on some replica."""
     obstacle: str = ""
     """Why the rest has to wait, once everything else has been compared."""
+    due_since_s: float = 0.0
+    """While `is_due`, every change that was found before this time has been compared."""
 
     @property
     def words(self) -> str:

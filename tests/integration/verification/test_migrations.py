@@ -5,7 +5,7 @@ import getpass
 import json
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pymysql
 import pytest
@@ -76,14 +76,17 @@ def on_node(cluster, node, *statements):
             rows(connection, each)
 
 
-def saved_key(cluster):
-    """Return how far the comparison of some table has come."""
-
-    async def dues():
+def dues(cluster):
+    async def read():
         async with store_of(cluster.config) as store:
             return await read_prefix(store, DUE_PREFIX, Due)
 
-    return next((each.after for each in asyncio.run(dues()).values() if each.after), None)
+    return list(asyncio.run(read()).values())
+
+
+def saved_key(cluster):
+    """Return how far the comparison of some table has come."""
+    return next((each.after for each in dues(cluster) if each.after), None)
 
 
 @pytest.mark.release
@@ -123,6 +126,28 @@ def test_a_large_table_is_compared_at_the_limited_rate_and_small_ones_go_first()
         assert saved_key(cluster)
         cluster.switchover(force=True)
         until(lambda: "app.large" in str(status(cluster)["problems"]), within_s=180)
+
+
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_changes_that_convert_no_value_leave_a_large_table_unread(server):
+    """At 1 MB a second, a comparison of its rows would outlast the wait for it."""
+    with mysql_cluster(server, witness="c", sections={"verify": {"mb_s": 1}}) as cluster:
+        settled(
+            cluster,
+            "CREATE TABLE large (id int PRIMARY KEY, name varchar(9), body longtext)"
+            " PARTITION BY RANGE (id) (PARTITION p0 VALUES LESS THAN (1000))",
+            *(f"INSERT large VALUES ({n}, '', REPEAT('x', 8 << 20))" for n in range(70)),
+            "ANALYZE TABLE large",
+        )
+        problems = settled(
+            cluster,
+            "ALTER TABLE large ADD PARTITION (PARTITION p1 VALUES LESS THAN (2000))",
+            "ALTER TABLE large DROP PARTITION p1",
+            "ALTER TABLE large MODIFY name varchar(20)",
+            "ALTER TABLE large ADD n int DEFAULT -1, ADD at datetime DEFAULT CURRENT_TIMESTAMP",
+            "RENAME TABLE large TO renamed",
+        )
+        assert (problems, dues(cluster)) == ("", [])
 
 
 def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness():
@@ -261,6 +286,54 @@ def test_a_table_like_a_temporary_one_is_reported(clean):
     assert "the definition of table app.codes differs" in problems
 
 
+@pytest.mark.parametrize(
+    ("column", "engines"),
+    [
+        ("enum('a', '📁')", ("mariadb", "mysql")),
+        ("set('a', '📁') NOT NULL", ("mariadb", "mysql")),
+        ("varchar(8) DEFAULT '📁'", ("mariadb",)),
+        ("varbinary(2) NOT NULL DEFAULT 0xFFFE", ("mariadb",)),
+        ("binary(2) DEFAULT 0x0001", ()),
+        ("enum('?', 'it''s') DEFAULT '?'", ()),
+        ("text DEFAULT (CONCAT('?', UUID()))", ()),
+    ],
+)
+def test_a_copied_literal_that_the_replicas_have_lost_is_reported(clean, column, engines):
+    made = f"CREATE TABLE source (id int, c {column}) CHARSET utf8mb4"
+    problems = settled(clean, made, "CREATE TABLE copy SELECT * FROM source")
+    if clean.config.cluster.engine not in engines:
+        assert problems == ""
+        return
+    assert "the definition of table app.copy differs" in problems
+    assert "app.source" not in problems
+    assert "once you have dropped what differs" in str(status(clean)["findings"])
+    assert command(clean, "verify").returncode != 0
+    as_root(clean, "DROP TABLE app.copy")
+    succeed(clean, "verify")
+    assert not status(clean)["problems"]
+
+
+def test_work_tables_leave_no_keys_and_do_not_hold_up_a_switchover(clean):
+    stop, counts = threading.Event(), []
+
+    def work():
+        with root_of(clean, database="app") as connection, suppress(pymysql.OperationalError):
+            while not stop.wait(0.05):
+                rows(connection, f"CREATE TABLE work_{len(counts)} SELECT 1 AS n")
+                rows(connection, f"DROP TABLE work_{len(counts)}")
+                counts.append(len(dues(clean)))
+
+    worker = threading.Thread(target=work)
+    worker.start()
+    try:
+        until(lambda: len(counts) > 100, "many tables have come and gone")
+        assert "is due" not in succeed(clean, "switchover").splitlines()[-1]
+    finally:
+        stop.set()
+        worker.join()
+    assert max(counts) <= 4
+
+
 @pytest.mark.only_on("mariadb")
 def test_a_table_that_only_the_replicas_have_renamed_is_reported(clean):
     problems = settled(
@@ -317,6 +390,6 @@ def test_a_new_primary_finds_the_last_schema_changes_of_the_former_one(clean):
     assert not scanner.unrecorded
     clean.switchover(successor)
     scanner.scan(now_s=INHERITED_S + 2)
-    found = {named.name: change.is_own for named, change in scanner.unrecorded.items()}
+    found = {each.named.name: each.is_own for each in scanner.unrecorded}
     found = {name: is_own for name, is_own in found.items() if name in ("early", "late")}
     assert found == {"late": False}

@@ -100,7 +100,8 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
             f"clients have seen the data of {origin}, {how}: {mark.detail}",
             f"{first}{_how_to_keep(snapshot, side, others)}. To discard it, run `primacy reinit"
             f" {origin} --yes`{copies}. If you have backups, then run `primacy backup create`. If"
-            " the copies are equal after all, `primacy verify` clears this.",
+            " the copies are equal after all, or once you have dropped what differs, `primacy"
+            " verify` clears this.",
             is_problem=True,
             code=FindingCode.UNREPLICATED_CHANGE,
             item=origin,

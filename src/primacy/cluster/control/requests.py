@@ -139,14 +139,17 @@ async def switchover(
 
 
 async def _wait_for_comparison(context: ControlContext, within_s: float, report: Report) -> str:
-    """Return a description of the comparison if it is still due."""
+    """Return a description of the comparison if it is still due for an earlier schema change."""
     clock = context.clock
     deadline_s = clock.now_s() + within_s
     await clock.sleep(min(NOTICED_WITHIN_S, within_s))
-    is_reported = False
+    is_reported, last_change_s = False, None
     while True:
         migration, _ = await read(context.store, MIGRATION_KEY, Migration)
         if migration is None or not migration.is_due:
+            return ""
+        last_change_s = last_change_s or migration.changed_at_s
+        if migration.due_since_s > last_change_s:
             return ""
         if migration.obstacle or not clock.now_s() < deadline_s:
             return migration.words

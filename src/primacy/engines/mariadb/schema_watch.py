@@ -6,7 +6,7 @@ objects of every schema change are recorded for a comparison, and so is the cras
 
 A *volatile default* is one such as `UUID()`. If a column with one is added to a table that has
 rows, each node computes other values. `LogScanner` collects such tables in `unreported`, and the
-objects to compare in `unrecorded`, where the key None stands for all definitions and accounts.
+changes after which to compare in `unrecorded`, in the order of the log.
 `watch_schema_changes` passes both on. An event is *own* if this server wrote it as the primary.
 
 Each agent reads its own binary log twice a second. For each object that a schema change of its own
@@ -23,6 +23,7 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from typing import IO
 
@@ -49,8 +50,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
 from primacy.errors import PrimacyError
 from primacy.sqlwire.lexer import tokens
-from primacy.sqlwire.schema_changes import Named
-from primacy.sqlwire.volatile_defaults import TableName, leading_name
+from primacy.sqlwire.volatile_defaults import EMPTY_MARK, TableName, leading_name
 from primacy.telemetry import Event, Sink
 
 EVERY_S = 0.5
@@ -97,9 +97,14 @@ class LogScanner:
         self._is_catching_up = cursor is None
         self.cursor = cursor or Cursor()
         self.unreported: set[TableName] = set()
-        self._new_tables: set[TableName] = set()
-        """Tables that have had no rows since their creation, as in a series of migrations."""
-        self.unrecorded: dict[Named | None, SchemaChange] = {}
+        self._new_tables: dict[str, TableName] = {}
+        """Tables that have had no rows since their creation or since a router found them empty.
+
+        The keys are in lower case, as row events may be with `lower_case_table_names`.
+        """
+        self._creations: list[SchemaChange] = []
+        """Those of the current transaction. Rows that follow are from CREATE TABLE ... SELECT."""
+        self.unrecorded: list[SchemaChange] = []
         self.inherited: deque[tuple[float, LoggedStatement]] = deque(maxlen=INHERITED_MAX)
         """Recent statements of another primary, each with the time at which it was read."""
         self.logged_changes = 0
@@ -132,7 +137,8 @@ class LogScanner:
         is_primary, is_closed = self.cursor.is_primary, self.cursor.is_closed
         # A primary that begins a new file without having closed the last one has crashed.
         if path.name != self.cursor.file and is_primary and not is_closed:
-            self.unrecorded[None], is_primary = _CRASH, False
+            self.unrecorded.append(_CRASH)
+            is_primary = False
         header = self.cursor.last_header if path.name == self.cursor.file else b""
         for header in _headers(file, start):
             _, kind, server_id, size, _, _ = HEADER.unpack(header)
@@ -144,6 +150,8 @@ class LogScanner:
             is_read = size <= EVENT_BYTES_MAX and not self._is_catching_up
             if not (is_own and is_read) or kind in _HIDE_ROWS:
                 self._new_tables.clear()
+            if kind == events.TABLE_MAP and self._creations:
+                self._on_created_rows()
             if is_read and (kind in QUERIES or (kind == events.TABLE_MAP and self._new_tables)):
                 self._on_event(kind, file.read(size - HEADER.size - checksum_bytes), is_own=is_own)
             if end - start >= ROUND_BYTES_MAX:
@@ -153,15 +161,22 @@ class LogScanner:
 
     def _on_transaction(self, *, is_own: bool) -> None:
         """Drop old inherited statements. At this node's first own write, record the rest."""
+        self._creations = []
         while self.inherited and (is_own or self._now_s - self.inherited[0][0] > INHERITED_S):
             _, statement = self.inherited.popleft()
-            for change in statement.schema_changes() if is_own else ():
-                self.unrecorded[change.named] = change._replace(is_own=False)
+            changes = statement.schema_changes() if is_own else ()
+            self.unrecorded += (each._replace(is_own=False) for each in changes)
+
+    def _on_created_rows(self) -> None:
+        for change in self._creations:
+            named = change.named and change.named._replace(may_change_rows=True)
+            self.unrecorded.append(change._replace(named=named))
+        self._creations = []
 
     def _on_event(self, kind: int, body: bytes, *, is_own: bool) -> None:
         if kind == events.TABLE_MAP:
             schema, table, _ = body[8:].decode(errors="replace").split("\0", 2)
-            self._new_tables.discard(TableName(schema[1:], table[1:]))
+            self._new_tables.pop(f"{schema[1:]}.{table[1:]}".lower(), None)
         elif events.query_text(body) not in (b"BEGIN", b"COMMIT"):
             statement = logged_statement(kind, body, self._engine)
             if is_own:
@@ -170,16 +185,20 @@ class LogScanner:
                 self.inherited.append((self._now_s, statement))
 
     def _on_statement(self, statement: LoggedStatement) -> None:
-        self.unreported.update(set(statement.volatile_tables()) - self._new_tables)
+        self.unreported.update(filterfalse(self._is_new, statement.volatile_tables()))
         self._follow_new_tables(statement)
         if _MAY_CHANGE_SCHEMA.search(statement.text):
             self.logged_changes += is_counted(statement.head())
-            for change in statement.schema_changes():
+            changes = statement.schema_changes()
+            self._creations = changes if statement.text.startswith(b"CREATE") else []
+            for change in changes:
                 named = change.named
-                if named and TableName(named.schema, named.name) in self._new_tables:
+                if named and self._is_new(TableName(named.schema, named.name)):
                     named = named._replace(may_change_rows=False)
-                self.unrecorded.pop(named, None)  # The order decides which statement is named.
-                self.unrecorded[named] = change._replace(named=named)
+                self.unrecorded.append(change._replace(named=named))
+
+    def _is_new(self, table: TableName) -> bool:
+        return self._new_tables.get(str(table).lower()) == table
 
     def _follow_new_tables(self, statement: LoggedStatement) -> None:
         """Note a newly created table, or forget all of them if the statement might add rows."""
@@ -191,9 +210,10 @@ class LogScanner:
         words = [each.keyword for each in code[:3]]
         is_new = words[:2] == ["CREATE", "TABLE"] and "IF" not in words
         table = leading_name(code[2:]).within(statement.schema)
-        # With lower_case_table_names, row events would name another table in a different case.
-        if is_new and str(table).islower() and len(self._new_tables) < NEW_TABLES_MAX:
-            self._new_tables.add(table)
+        if statement.text.endswith(EMPTY_MARK) or (
+            is_new and len(self._new_tables) < NEW_TABLES_MAX
+        ):
+            self._new_tables[str(table).lower()] = table
 
 
 def _identity(path: Path) -> bytes:
@@ -239,12 +259,13 @@ async def watch_schema_changes(
     save_at_s, failure, failed = clock.now_s(), "", FailedChanges(settings)
     while True:
         try:
-            await asyncio.to_thread(scanner.scan, clock.now_s())
-            is_primary, logged = scanner.cursor.is_primary, scanner.logged_changes
-            if await failed.have_grown(clock.now_s(), logged, is_primary=is_primary):
-                scanner.unrecorded.setdefault(None, _FAILURE)
+            if not scanner.unrecorded:  # While the store is away, the rest waits in the log.
+                await asyncio.to_thread(scanner.scan, clock.now_s())
+                is_primary, logged = scanner.cursor.is_primary, scanner.logged_changes
+                if await failed.have_grown(clock.now_s(), logged, is_primary=is_primary):
+                    scanner.unrecorded.insert(0, _FAILURE)
             if scanner.unrecorded:
-                await record(list(scanner.unrecorded.values()))
+                await record(scanner.unrecorded)
                 scanner.unrecorded.clear()
                 save_at_s = clock.now_s()
             for table in sorted(scanner.unreported):

@@ -114,7 +114,14 @@ class MariaDbAdapter:
         if context.store is not None:
             report = partial(record_unreplicated, context.store, context.clock, node)
             compares = compares_migrations(config)
-            record = partial(record_changes, context.store, context.clock, node, compares=compares)
+            record = partial(
+                record_changes,
+                context.store,
+                context.clock,
+                context.events,
+                node,
+                compares=compares,
+            )
             watches.append(
                 watch_schema_changes(settings, context.clock, context.events, report, record)
             )

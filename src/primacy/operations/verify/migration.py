@@ -11,10 +11,13 @@ progress, and how far they have come. `OBJECTS` is a pseudo-table whose rows are
 3. Confirm each difference, and report it as a write that did not replicate.
 4. Save each record's progress, or delete it once all nodes have been compared.
 
+If the schema changes meanwhile, the round reads the records again, so that small objects need not
+wait for a large table. It does so only after it has spent as much time on what was waiting already
+as on what it last took in. A large table thus keeps half of the time, however many come and go.
+
 A round takes turns with a comparison's job, batch by batch. It leaves out a replica that is down,
 stays 30 s behind, is known to be wrong or runs another release, and the records remain for it. A
-difference in a definition counts only if no statement has named the object a second later. If more
-than 10,000 records wait, they are given up with the event `comparison-failed`.
+difference in a definition counts only if no statement has named the object a second later.
 """
 
 from collections import Counter, deque
@@ -25,7 +28,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from primacy.cluster.suspects import read_suspects, record_unreplicated
-from primacy.coordination.api import Compare, Delete, Op, Put, Store, Txn, unchanged
+from primacy.coordination.api import Compare, Delete, Put, Store, Txn, unchanged
 from primacy.coordination.pagination import read_all
 from primacy.coordination.records import read
 from primacy.errors import Unavailable
@@ -34,7 +37,7 @@ from primacy.node.components import Components
 from primacy.operations.verify.copies import reader_for
 from primacy.operations.verify.exchange import StoreReplicas
 from primacy.operations.verify.roster import compared_nodes, obstacles, read_statuses
-from primacy.operations.verify.runner import COMPARING, TURN
+from primacy.operations.verify.runner import COMPARING, TURN, busy_pause_s, objects_table
 from primacy.operations.verify.scanner import Batch, add_range
 from primacy.replication.records import PrimaryRecord, decoded, encoded
 from primacy.telemetry import Event
@@ -47,12 +50,10 @@ from primacy.verification.orders import Copy, Order
 from primacy.verification.records import DUE_PREFIX, MIGRATION_KEY, ROUND_KEY, Migration
 
 ROUND_MIN_S = 2.0
-"""After this long, a round gives way to further schema changes."""
+"""After this long, a round takes further schema changes in."""
 CONFIRM_AFTER_S = 1.0
 """Long enough for the agent to record a schema change that ran during a comparison."""
 OBSTACLES_SHOWN = 3
-WAITING_MAX = 10_000
-"""If more comparisons wait for a replica, they are left to the next one of all data."""
 
 
 @dataclass(slots=True)
@@ -61,13 +62,18 @@ class _Entry:
     mod: Revision
     due: Due
     table: Table
-    """As the primary spells it, which need not be how the statement did."""
+    """As the primary spells it, which need not be how the statement or the record did."""
     has_ended: bool = False
     error: str = ""
 
+    @property
+    def rest(self) -> Range:
+        """What has yet to be read."""
+        due = self.due
+        return Range(self.table.name, due.target.after or due.after, due.target.until)
+
     def has_part(self, part: Range) -> bool:
-        is_one = self.due.is_one_definition
-        return part == self.due.target if is_one else part.table == self.table.name
+        return part == self.rest if self.due.is_one_definition else part.table == self.table.name
 
     def has_difference(self, difference: Difference) -> bool:
         if (key := self.due.target.until) is not None:
@@ -93,54 +99,55 @@ class MigrationRound:
         self._own_copy = Copy(reader_for(parts.config, parts.node))
         self._ready_replicas: dict[NodeId, Incarnation | None] = {}
         self._obstacles: list[str] = []
+        self._migration: Migration | None = None
         self._revision = Revision(0)
         self._queue: deque[_Entry] = deque()
 
     async def run(self) -> None:
-        migration, self._revision = await read(self._store, MIGRATION_KEY, Migration)
         try:
-            is_complete = await self._compare_all()
+            while not await self._compare_all():
+                pass
         except Unavailable as error:
             self._obstacles.insert(0, error.what)
-            is_complete = True
-        if migration is not None and is_complete:
-            await self._conclude(migration)
+        if self._migration is not None:
+            await self._conclude(self._migration)
         await self._store.txn(Txn((self._fence,), (Delete(ROUND_KEY),)))
 
     async def _compare_all(self) -> bool:
-        """Return False if the round has given way to further schema changes."""
+        """Return False if further schema changes are to be taken in first."""
+        waiting_keys = {each.key for each in self._queue}
+        self._migration, self._revision = await read(self._store, MIGRATION_KEY, Migration)
+        self._obstacles, started_s, waiting_s = [], self._clock.now_s(), 0.0
         async with TURN:
             self._ready_replicas = await self._participants(self._config.data_nodes)
             self._queue = deque(await self._entries())
-        until_s = self._clock.now_s() + ROUND_MIN_S
         while entries := await self._next_entries():
             began_s = self._clock.now_s()
             async with TURN:
                 size_bytes = await self._compare(entries)
-            if self._clock.now_s() >= until_s and await self._has_changed(MIGRATION_KEY):
+            if not self._queue:
+                break
+            took_s = self._clock.now_s() - began_s
+            pause_s = max(size_bytes / (self._config.verify.mb_s * (1 << 20)) - took_s, 0)
+            due = self._queue[0].due
+            is_large = due.after is not None and due.target.table != OBJECTS
+            await self._clock.sleep(max(pause_s, busy_pause_s(took_s) if is_large else 0))
+            is_any_waiting = any(each.key in waiting_keys for each in self._queue)
+            if entries[0].key in waiting_keys or not is_any_waiting:
+                waiting_s += self._clock.now_s() - began_s
+            needed_s = max(ROUND_MIN_S, (self._clock.now_s() - started_s) / 2)
+            if waiting_s >= needed_s and await self._has_changed(MIGRATION_KEY):
                 return False
-            allowed_s = size_bytes / (self._config.verify.mb_s * (1 << 20)) if self._queue else 0
-            await self._clock.sleep(max(began_s + allowed_s - self._clock.now_s(), 0))
         return True
 
     async def _conclude(self, migration: Migration) -> None:
         """Record whether comparisons remain due and why, unless the schema has changed again."""
-        due_count = len((await read_all(self._store, DUE_PREFIX)).items)
-        changes: list[Op] = []
-        if due_count > WAITING_MAX:
-            changes.append(Delete(DUE_PREFIX, is_prefix=True))
-            reason = (
-                f"{due_count} comparisons after schema changes were given up; run `primacy verify`"
-            )
-            self._events(Event("comparison-failed", {"reason": reason}))
+        is_due = bool((await self._store.range(DUE_PREFIX, is_prefix=True)).items)
         reasons = list(dict.fromkeys(self._obstacles))[:OBSTACLES_SHOWN]
-        is_due = 0 < due_count <= WAITING_MAX
         obstacle = ("; ".join(reasons) or "it was interrupted") if is_due else ""
-        changes.append(
-            Put(MIGRATION_KEY, encoded(replace(migration, is_due=is_due, obstacle=obstacle)))
-        )
+        change = Put(MIGRATION_KEY, encoded(replace(migration, is_due=is_due, obstacle=obstacle)))
         fences = (self._fence, unchanged(MIGRATION_KEY, self._revision))
-        if (await self._store.txn(Txn(fences, tuple(changes)))).is_success and not due_count:
+        if (await self._store.txn(Txn(fences, (change,)))).is_success and not is_due:
             self._events(Event("migration-compared", {}))
 
     async def _participants(self, among: Collection[NodeId]) -> dict[NodeId, Incarnation | None]:
@@ -173,12 +180,15 @@ class MigrationRound:
             listing = COMPARING.run(self._own_copy.reader.tables)
             _ = COMPARING.run(self._own_copy.release)
             listed = await listing
-        tables = {each.name: each for each in (Table(OBJECTS), *listed)}
+        tables = {each.name: each for each in listed}
+        tables[OBJECTS] = Table(await objects_table(self._store))
         entries = []
         for item, due in zip(items, dues, strict=True):
             name = due.target.table
             lowered = TableName("", name.schema.lower(), name.name.lower())
             table = tables.get(name) or tables.get(lowered) or Table(name, obstacle="it is gone")
+            if due.size_bytes_max is not None and table.size_bytes > due.size_bytes_max:
+                table = replace(table, obstacle="its values were not converted")
             entries.append(_Entry(item.key, item.mod, due, table))
         return sorted(
             entries, key=lambda each: (not each.due.is_one_definition, each.table.size_bytes)
@@ -199,9 +209,15 @@ class MigrationRound:
                 entry.due = due
                 entries.append(entry)
             self._queue.popleft()
+        await self._let_renames_be_recorded(needless)
         for start in range(0, len(needless), CHANGES_AT_ONCE):
             await self._save(needless[start : start + CHANGES_AT_ONCE])
         return entries
+
+    async def _let_renames_be_recorded(self, ended: Sequence[_Entry]) -> None:
+        """A table that is gone may have a new name, to which the agent copies its record."""
+        if any(each.due.target.table != OBJECTS for each in ended):
+            await self._clock.sleep(CONFIRM_AFTER_S)
 
     def _is_done(self, due: Due) -> bool:
         nodes = compared_nodes(self._config)
@@ -231,6 +247,7 @@ class MigrationRound:
             return batch.size_bytes
         for entry in read_entries:
             await self._advance(entry, batch, findings)
+        await self._let_renames_be_recorded([each for each in read_entries if each.has_ended])
         await self._save(read_entries)
         self._queue.extendleft(each for each in read_entries if each.due.comparing)
         return batch.size_bytes
@@ -239,9 +256,8 @@ class MigrationRound:
         """Fill the batch, blocking, and return the entries that it has a part of."""
         for count, entry in enumerate(entries):
             due, hashed, unchecked = entry.due, len(batch.hashed), len(batch.unchecked)
-            rest = due.target if due.is_one_definition else Range(entry.table.name, due.after)
-            batch.cursor, batch.units = rest, due.units
-            entry.has_ended = add_range(self._own_copy.reader, batch, rest, self._clock)
+            batch.cursor, batch.units = entry.rest, due.units
+            entry.has_ended = add_range(self._own_copy.reader, batch, entry.rest, self._clock)
             entry.error = "".join(each.reason for each in batch.unchecked[unchecked:])
             if not entry.has_ended:
                 has_begun = len(batch.hashed) > hashed
@@ -255,7 +271,7 @@ class MigrationRound:
         can seem to differ. A replica may also have been replaced meanwhile.
         """
         changed = []
-        if entries[0].table.name == OBJECTS:
+        if entries[0].due.target.table == OBJECTS:
             await self._clock.sleep(CONFIRM_AFTER_S)
             for entry in entries:
                 watched = (
@@ -319,7 +335,7 @@ class MigrationRound:
         equal = set(sides.get(origin, ()))
         if self._node in equal:
             equal |= due.compared
-        if entry.table.name == OBJECTS:
+        if due.target.table == OBJECTS:
             what = f"the definition of {difference.rows[0].key} differs"
         else:
             what = f"the rows of {entry.table.name} differ"
@@ -332,7 +348,7 @@ class MigrationRound:
             await self._store.txn(Txn((self._fence,), (Delete(rows),)))
 
     async def _save(self, entries: Sequence[_Entry]) -> None:
-        """An entry that a later schema change has overwritten is left to the next round."""
+        """An entry that a later schema change has overwritten waits until it is read again."""
         compares = (self._fence, *(unchanged(each.key, each.mod) for each in entries))
         changes = tuple(
             Delete(each.key)

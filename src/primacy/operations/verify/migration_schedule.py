@@ -20,7 +20,7 @@ from primacy.verification.records import MIGRATION_KEY, ROUND_KEY, Migration
 POLL_S = 0.5
 QUIET_S = 2.0
 """Schema changes have stopped if there has been none for this long."""
-OVERDUE_S = 60.0
+OVERDUE_S = 10.0
 """If they never stop, a round is started this often."""
 OBSTACLE_POLL_S = 2.0
 RETRY_MIN_S = 5.0

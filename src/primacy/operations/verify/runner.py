@@ -19,6 +19,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from primacy.cluster.features import cluster_level
 from primacy.cluster.suspects import mark_suspect
 from primacy.coordination.api import Compare, Store
 from primacy.coordination.jobs import JobRun
@@ -31,9 +32,10 @@ from primacy.operations.verify.roster import compared_nodes, has_new_copy, obsta
 from primacy.operations.verify.scanner import Batch, next_batch
 from primacy.operations.verify.verdicts import judge_differences
 from primacy.replication.records import PrimaryRecord
+from primacy.runtime.features import Level
 from primacy.runtime.worker import Worker
 from primacy.verification.comparison import Comparison, Findings, NodeFailed
-from primacy.verification.model import DEFINITIONS, OBJECTS, Range, Table, TableName
+from primacy.verification.model import DEFINITIONS, EXACT_OBJECTS, OBJECTS, Range, Table, TableName
 from primacy.verification.orders import Answer, Copy, Order
 from primacy.verification.progress import Progress
 from primacy.verification.records import Unchecked
@@ -64,6 +66,17 @@ def saved_progress(run: JobRun, now_s: float) -> Progress:
     return msgspec.convert(run.job.data.get("progress", {"started_at_s": now_s}), Progress)
 
 
+async def objects_table(store: Store) -> TableName:
+    """On MySQL and MariaDB, the best hash of the definitions that the feature level allows."""
+    return EXACT_OBJECTS if await cluster_level(store) >= Level.V9 else OBJECTS
+
+
+def busy_pause_s(took_s: float) -> float:
+    """Return how long to pause after a batch because this host is busy, or 0 if it is not."""
+    is_busy = os.getloadavg()[0] > BUSY_LOAD * (os.cpu_count() or 1)
+    return min(took_s / BUSY_SHARE, PAUSE_MAX_S) if is_busy else 0.0
+
+
 def _renamed(cursor: Range, old: TableName, new: TableName) -> Range:
     return replace(cursor, table=new) if cursor.table == old else cursor
 
@@ -84,6 +97,7 @@ class Runner:
         self._own_copy = Copy(reader_for(parts.config, parts.node))
         self._thread = COMPARING
         self._has_objects = parts.config.engine.capabilities.replicas_share_mistakes
+        self._objects = OBJECTS
         self._progress = saved_progress(run, parts.clock.wall_s())
         self._counts: Counter[tuple[NodeId, TableName]] = Counter()
         self._versions: dict[NodeId, str] = {}
@@ -96,6 +110,7 @@ class Runner:
         try:
             await self._run.progress("listing the tables", None)
             tables = await self._tables()
+            self._objects = await objects_table(self._store)
             own = await self._thread.run(partial(self._own_copy.carry_out, Order(kind="version")))
             self._versions[self._primary.node] = own.text
             while not self._progress.is_scanned:
@@ -134,7 +149,7 @@ class Runner:
         began_s = self._clock.now_s()
         cursor = progress.cursor or Range(DEFINITIONS)
         if tables[0].name != own_tables[0].name:
-            cursor = _renamed(cursor, DEFINITIONS, OBJECTS)
+            cursor = _renamed(cursor, DEFINITIONS, self._objects)
         scan = partial(
             next_batch, self._own_copy.reader, tables, cursor, progress.units, self._clock
         )
@@ -168,7 +183,7 @@ class Runner:
         if self._config.cluster.engine == "mariadb" and any(each.opens_views for each in answers):
             return Table(DEFINITIONS, obstacle=EARLIER_RELEASE)
         if self._has_objects and all(each.knows_objects for each in answers):
-            return replace(first, name=OBJECTS)
+            return replace(first, name=self._objects)
         return first
 
     def _add(self, batch: Batch, findings: Findings) -> None:
@@ -177,7 +192,7 @@ class Runner:
             progress.first_epoch = self._primary.epoch
         progress.cursor = batch.cursor
         if batch.cursor is not None and self._has_objects:  # An earlier release may continue.
-            progress.cursor = _renamed(batch.cursor, OBJECTS, DEFINITIONS)
+            progress.cursor = _renamed(batch.cursor, self._objects, DEFINITIONS)
         progress.units = batch.units
         progress.is_scanned = batch.cursor is None
         progress.table_count += batch.table_count
@@ -294,8 +309,7 @@ class Runner:
     async def _pause_s(self, batch: Batch, took_s: float) -> float:
         params = self._run.job.params
         pause_s = batch.size_bytes / (params["mb_s"] * (1 << 20)) - took_s if params["mb_s"] else 0
-        is_busy = os.getloadavg()[0] > BUSY_LOAD * (os.cpu_count() or 1)
-        nodes = compared_nodes(self._config)
-        if params["is_background"] and is_busy and not await has_new_copy(self._store, nodes):
-            pause_s = max(pause_s, min(took_s / BUSY_SHARE, PAUSE_MAX_S))
+        busy_s, nodes = busy_pause_s(took_s), compared_nodes(self._config)
+        if params["is_background"] and busy_s and not await has_new_copy(self._store, nodes):
+            pause_s = max(pause_s, busy_s)
         return max(pause_s, 0.0)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from primacy.clock import Clock
 from primacy.errors import Corrupt, PrimacyError, Unavailable
 from primacy.verification.comparison import ATTEMPTS, HASHED_AT_ONCE
-from primacy.verification.model import OBJECTS, Digest, Range, Reader, Table, TableGone
+from primacy.verification.model import ALL_DEFINITIONS, Digest, Range, Reader, Table, TableGone
 from primacy.verification.orders import Outcome, failed
 from primacy.verification.ranges import empty_tables, scan
 from primacy.verification.records import Unchecked
@@ -67,7 +67,7 @@ def next_batch(
             batch.unchecked.append(entry)
         elif not add_range(reader, batch, batch.cursor, clock, empty.get(batch.cursor)):
             return batch
-        elif table.name.name and table.name != OBJECTS and not table.is_system:
+        elif table.name.name and table.name not in ALL_DEFINITIONS and not table.is_system:
             batch.table_count += 1
     batch.cursor = None
     return batch

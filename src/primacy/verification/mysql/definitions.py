@@ -18,8 +18,18 @@ from itertools import groupby
 from typing import Any
 
 from primacy.errors import Corrupt, Unavailable
-from primacy.verification.model import OBJECTS, Key, Range, TableGone, TableName, key_of, values_of
-from primacy.verification.mysql.session import Session, qualified
+from primacy.sqlwire.column_literals import probe_of
+from primacy.verification.model import (
+    DEFINITIONS,
+    EXACT_OBJECTS,
+    Key,
+    Range,
+    TableGone,
+    TableName,
+    key_of,
+    values_of,
+)
+from primacy.verification.mysql.session import Session, qualified, quoted
 
 Name = tuple[str, str, str]
 """The kind of an object, its schema or host, and its name."""
@@ -131,6 +141,11 @@ _MYSQL_CHECKS = (
 _EXPRESSIONS = ("COLUMN_DEFAULT", "GENERATION_EXPRESSION", "CHECK_CLAUSE", "EXPRESSION")
 _CONVERSIONS = re.compile(r"convert(?=\()| using \w+(?=\))|\b_[a-z0-9]+(?=\\?')|[()]")
 """A server adds these to an expression, depending on the session in which it was parsed."""
+_INEXACT_DEFAULT = {
+    True: re.compile(r"'(?=.*\?)([^']|'')*'", re.S),
+    False: re.compile(r"0x.*|.*\?.*", re.S),
+}
+"""By whether the server is MariaDB. MySQL's text of a binary default ends at a zero byte."""
 _SEQUENCE = "minimum_value, maximum_value, start_value, increment, cache_size, cycle_option"
 _GRANT_TABLES = ("user", "db", "tables_priv", "columns_priv", "procs_priv", "proxies_priv")
 _LOCAL_GRANT_COLUMNS = ("TIMESTAMP", "GRANTOR", "PASSWORD_LAST_CHANGED", "ACCOUNT_LOCKED")
@@ -170,8 +185,10 @@ def hashes(session: Session, within: Range) -> list[tuple[str, str]]:
         step = DESCRIBED_AT_ONCE if kind == "table" else 1
         for start in range(0, len(names), step):
             some = names[start : start + step]
-            described = _described(session, kind, outer, some, is_exact=within.table != OBJECTS)
+            described = _described(session, kind, outer, some, is_exact=within.table == DEFINITIONS)
             for name, parts in zip(some, described, strict=True):
+                if kind == "table" and within.table == EXACT_OBJECTS:
+                    _complete(session, TableName("", outer, name), parts)
                 text = ascii([sorted(map(ascii, rows)) for rows in parts])
                 hashed.append((shown((kind, outer, name)), sha256(text.encode()).hexdigest()[:16]))
     return hashed
@@ -254,6 +271,45 @@ def _respelled(session: Session, source: Source, row: list[object]) -> list[obje
         if isinstance(value := values.get(column), str | bytes):
             values[column] = _CONVERSIONS.sub("", _text(value))
     return list(values.values())
+
+
+def _complete(session: Session, table: TableName, parts: Parts) -> None:
+    """Add what `information_schema` does not show of a table's columns.
+
+    On MySQL, that includes a default which is an expression, if the table was created as a copy.
+    Such defaults are therefore always taken from the text of the table.
+    """
+    columns = parts[1] if parts[0] and parts[0][0][0] != "VIEW" else []
+    parts.append(_literals(session, table, columns))
+    generated = (each for each in columns if "DEFAULT_GENERATED" in _text(each[6]))
+    if computed := [each for each in generated if not str(each[2]).startswith("CURRENT_TIME")]:
+        with suppress(TableGone), session.holding(table):
+            text = _text(session.rows(f"SHOW CREATE TABLE {qualified(table)}")[0][1])
+            for column in computed:
+                name = re.escape(quoted(_text(column[0])))
+                if default := re.search(rf"(?m)^  {name} .*? DEFAULT (\(.*\))", text):
+                    column[2] = _CONVERSIONS.sub("", default[1])
+
+
+def _literals(session: Session, table: TableName, columns: Sequence[Sequence[Any]]) -> Rows:
+    """Read the bytes of the defaults and members whose description may have lost some.
+
+    A default that is an expression is never evaluated, since it could draw from a sequence.
+    """
+    literals: Rows = []
+    for name, _, default, _, declared, collation, extra, *_ in columns:
+        is_literal = default is not None and "DEFAULT_GENERATED" not in _text(extra)
+        is_string = (
+            collation is not None or "binary" in _text(declared) or "blob" in _text(declared)
+        )
+        has_default = (
+            is_literal and is_string and _INEXACT_DEFAULT[session.is_mariadb].fullmatch(default)
+        )
+        if has_default or "?" in _text(declared):
+            names = quoted(table.schema), quoted(table.name), quoted(_text(name))
+            probe = probe_of(*names, _text(declared), has_default=bool(has_default))
+            literals.append([name, session.probed(table, probe)])
+    return literals
 
 
 def _sequence(session: Session, sequence: TableName) -> list[object]:

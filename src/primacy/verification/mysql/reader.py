@@ -18,6 +18,7 @@ from primacy.errors import Corrupt, Unavailable
 from primacy.verification.model import (
     ALL_DEFINITIONS,
     DEFINITIONS,
+    EXACT_OBJECTS,
     LISTED_ROWS_MAX,
     OBJECTS,
     Certainty,
@@ -36,7 +37,7 @@ from primacy.verification.mysql.layout import INTEGERS, Layout, held_layout
 from primacy.verification.mysql.session import TABLES_AT_ONCE, Connect, Session, qualified
 from primacy.verification.waiting import attempts
 
-DEFINITION_BYTES = {DEFINITIONS: 32 << 10, OBJECTS: 4 << 10}
+DEFINITION_BYTES = {DEFINITIONS: 32 << 10, OBJECTS: 4 << 10, EXACT_OBJECTS: 4 << 10}
 """What one definition counts as. It is a part of the digest, so all releases must agree on it."""
 IDLE_WITHIN_S = 5.0
 """How long to wait for a moment in which MySQL is not committing."""

@@ -10,7 +10,7 @@ take a table's place. The last two use a second connection, the *freezer*.
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import cached_property
 from typing import Any
 
@@ -19,6 +19,7 @@ import pymysql.cursors
 
 from primacy.engines.mariadb.base_tables import frozen_name, held_table, lock_names
 from primacy.errors import Corrupt, Unavailable
+from primacy.sqlwire.column_literals import Probe
 from primacy.verification.model import TableGone, TableName
 
 Connect = Callable[[], "pymysql.connections.Connection[Any]"]
@@ -122,6 +123,15 @@ class Session:
         freezer = self._freezer = self._freezer or Session(self._connect)
         with freezer._connected() as connection, frozen_name(connection, qualified(table)):  # noqa: SLF001 - of this class.
             yield
+
+    def probed(self, table: TableName, probe: Probe) -> list[tuple[Any, ...]]:
+        """Use another connection, since a snapshot is read-only. A missing table gives no rows."""
+        with closing(Session(self._connect)) as prober, suppress(TableGone):
+            prober.rows("SET SESSION sql_log_bin = 0, autocommit = 0")
+            prober.rows("START TRANSACTION")
+            with prober.holding(table):
+                return [prober.rows(each) for each in (probe.create, probe.fill, probe.read)][-1]
+        return []
 
     def close(self) -> None:
         if self._freezer is not None:

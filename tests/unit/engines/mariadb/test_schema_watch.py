@@ -5,7 +5,8 @@ import struct
 import pytest
 
 from primacy.engines.mariadb.binlog import events
-from primacy.engines.mariadb.schema_watch import LogScanner
+from primacy.engines.mariadb.schema_watch import Cursor, LogScanner
+from primacy.sqlwire.volatile_defaults import EMPTY_MARK
 
 OWN, OTHER = 1, 2
 
@@ -26,7 +27,27 @@ def write(data, number, *parts):
 
 def found(scanner):
     scanner.scan()
-    return [named.name if named else "all" for named in scanner.unrecorded]
+    return [each.named.name if each.named else "all" for each in scanner.unrecorded]
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_the_rows_of_a_new_table_are_due_if_it_was_created_with_them(tmp_path, is_copy):
+    rows = event(events.TABLE_MAP, bytes(8) + b"\1d\0\1t\0")
+    between = b"" if is_copy else transaction("BEGIN")
+    write(tmp_path, 1, transaction("CREATE TABLE t (n int)"), between, rows)
+    scanner = LogScanner(tmp_path, "mariadb", Cursor())
+    scanner.scan()
+    assert any(each.named.may_change_rows for each in scanner.unrecorded) == is_copy
+
+
+@pytest.mark.parametrize("has_row", [True, False])
+def test_a_row_after_the_routers_mark_makes_a_volatile_default_count(tmp_path, has_row):
+    mark = transaction(f"ALTER TABLE `T` {EMPTY_MARK.decode()}")
+    row = event(events.TABLE_MAP, bytes(8) + b"\1d\0\1t\0") if has_row else b""
+    write(tmp_path, 1, mark, row, transaction("ALTER TABLE T ADD u text DEFAULT UUID()"))
+    scanner = LogScanner(tmp_path, "mariadb", Cursor())
+    scanner.scan()
+    assert bool(scanner.unreported) == has_row
 
 
 def test_a_log_that_is_reset_within_a_second_is_read_from_its_beginning(tmp_path):

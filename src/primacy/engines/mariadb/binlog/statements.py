@@ -49,6 +49,8 @@ class SchemaChange(NamedTuple):
     cause: str
     is_own: bool = True
     """Whether it happened on this node."""
+    took_s: int = 0
+    """The statement ran for less than this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,15 +84,18 @@ class LoggedStatement:
             readings.insert(0, text.decode(_CODECS.get(codec, codec), errors="replace"))
             is_readable = True
         is_readable = (is_readable or "\ufffd" not in readings[-1]) and text == self.text
+        (whole_s,) = struct.unpack_from("<4xI", self.prefix)
         changes = []
-        for sql in dict.fromkeys(readings):
+        for sql in reversed(
+            dict.fromkeys(readings)
+        ):  # Of two with the same name, the later counts.
             code = [each for each in tokens(sql, self.syntax) if not each.is_blank]
             names: list[Named | None] = [*named_objects(code, self.schema)]
             if not is_readable and is_schema_change(code):
                 names.append(None)
             cause = f'"{shown_statement(code)}"' if names else ""
-            changes += [SchemaChange(each, cause) for each in names]
-        return changes[::-1]  # The later of two with the same name is kept.
+            changes += [SchemaChange(each, cause, took_s=whole_s + 1) for each in names]
+        return changes
 
     def volatile_tables(self) -> list[TableName]:
         """Return the tables in which each server that runs the statement gets different values."""
