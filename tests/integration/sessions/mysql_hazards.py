@@ -14,7 +14,24 @@ class Case(NamedTuple):
 
 
 KEYLESS = ["CREATE TABLE t (n int, name text)", "INSERT INTO t VALUES (NULL, 'a'), (NULL, 'b')"]
-SWAP = ["RENAME TABLE t TO old, new TO t", "DROP TABLE old"]
+TIED = [KEYLESS[0], "INSERT INTO t VALUES (NULL, 'a'), (NULL, 'A')"]
+"""No sort can tell these rows apart."""
+GIVE_KEY = [
+    "CREATE TABLE new LIKE t",
+    "ALTER TABLE new ADD place serial INVISIBLE",
+    "INSERT INTO new SELECT * FROM t",
+    "ALTER TABLE new MODIFY place bigint unsigned NOT NULL DEFAULT 0 INVISIBLE",
+    "RENAME TABLE t TO old, new TO t",
+]
+REMOVE_KEY = ["ALTER TABLE t DROP place", "DROP TABLE old"]
+ADD_KEY = "ALTER TABLE t ADD id int AUTO_INCREMENT PRIMARY KEY"
+FILL_KEY = "ALTER TABLE t CHANGE n n serial"
+DROP_DUPLICATES = "ALTER IGNORE TABLE t ADD UNIQUE (n)"
+ADD_TOKEN = "ALTER TABLE t ADD token char(36) DEFAULT (UUID())"
+COPY = "CREATE TABLE t SELECT * FROM source"
+COPY_IN_STEPS = ["CREATE TABLE t LIKE source", "INSERT INTO t SELECT * FROM source"]
+NEW_ROW = "INSERT INTO t (id) VALUES (2)"
+DEFAULTS = "SELECT id, HEX(c), HEX(DEFAULT(c)) FROM t ORDER BY 1"
 BANDS = ["CREATE TABLE t (id int PRIMARY KEY, name text)", "INSERT INTO t VALUES (1, 'The Who')"]
 INDEX = "CREATE FULLTEXT INDEX words ON t (name)"
 STOP_WORDS = "SET innodb_ft_enable_stopword = {}"
@@ -30,36 +47,100 @@ XA_WRITE = ["XA START 'x'", "UPDATE t SET n = LENGTH(name)", "XA END 'x'"]
 READ_COMMITTED = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
 ROWS = "SELECT * FROM t ORDER BY 1, 2"
 
+
+def source(column):
+    made = f"CREATE TABLE source (id int PRIMARY KEY, c {column}) CHARSET utf8mb4"
+    return [made, "INSERT INTO source (id) VALUES (1)"]
+
+
 CASES = {
     "added-numbers": Case(
-        KEYLESS,
-        "ALTER TABLE t ADD id int AUTO_INCREMENT PRIMARY KEY",
-        "t has no primary key",
-        [
-            "CREATE TABLE new (n int, name text, id int AUTO_INCREMENT PRIMARY KEY)",
-            "INSERT INTO new (n, name) SELECT * FROM t",
-            *SWAP,
-        ],
-        ROWS,
+        TIED, ADD_KEY, "t has no primary key", [*GIVE_KEY, ADD_KEY, *REMOVE_KEY], ROWS
     ),
     "filled-numbers": Case(
-        KEYLESS,
-        "ALTER TABLE t CHANGE n n serial",
-        "swap the two",
-        ["CREATE TABLE new (n serial, name text)", "INSERT INTO new SELECT * FROM t", *SWAP],
-        ROWS,
+        TIED, FILL_KEY, "Give it a unique key", [*GIVE_KEY, FILL_KEY, *REMOVE_KEY], ROWS
+    ),
+    "numbers-among-other-statements": Case(
+        KEYLESS, f"{ADD_KEY}; DO 0", "Give it a unique key", [*GIVE_KEY, f"{ADD_KEY}; DO 0"], ROWS
     ),
     "dropped-duplicates": Case(
         [*KEYLESS, "UPDATE t SET n = 1"],
-        "ALTER IGNORE TABLE t ADD UNIQUE (n)",
-        "swap the two",
+        DROP_DUPLICATES,
+        "Give it a unique key",
+        [*GIVE_KEY, DROP_DUPLICATES, *REMOVE_KEY],
+        ROWS,
+        "mariadb",
+    ),
+    "volatile-default": Case(
+        BANDS,
+        ADD_TOKEN,
+        "while the rows are in another table",
         [
-            "CREATE TABLE new (n int UNIQUE, name text)",
-            "INSERT IGNORE INTO new SELECT * FROM t",
-            *SWAP,
+            "CREATE TABLE aside SELECT * FROM t",
+            "TRUNCATE t",
+            ADD_TOKEN,
+            "INSERT INTO t (id, name) SELECT * FROM aside",
         ],
         ROWS,
         "mariadb",
+    ),
+    "copied-emoji": Case(
+        source("varchar(8) NOT NULL DEFAULT '?📁'"),
+        COPY,
+        "CREATE TABLE ... LIKE",
+        [*COPY_IN_STEPS, NEW_ROW],
+        DEFAULTS,
+        "mariadb",
+    ),
+    "copied-text": Case(
+        source("text DEFAULT '📁'"), COPY, "each emoji", [*COPY_IN_STEPS, NEW_ROW], ROWS, "mariadb"
+    ),
+    "copied-bytes": Case(
+        source("varbinary(2) DEFAULT 0xFFFE"),
+        "CREATE TABLE t SELECT s.id, s.C FROM (SELECT 1) one JOIN hazards.source s",
+        "remove them from the source",
+        [
+            "ALTER TABLE source ALTER c DROP DEFAULT",
+            COPY,
+            *(f"ALTER TABLE {each} ALTER c SET DEFAULT 0xFFFE" for each in ("source", "t")),
+        ],
+        DEFAULTS,
+        "mariadb",
+    ),
+    "copied-members": Case(
+        source("enum('a', '📁', '📂') COLLATE utf8mb4_bin DEFAULT '📂'"),
+        COPY,
+        "each emoji",
+        COPY_IN_STEPS,
+        DEFAULTS,
+    ),
+    "members-of-a-view": Case(
+        [*source("set('?', '📁')"), "CREATE VIEW v AS SELECT * FROM source"],
+        "CREATE TABLE t AS (SELECT c FROM v)",
+        "each emoji",
+        COPY_IN_STEPS,
+        DEFAULTS,
+    ),
+    "declared-members": Case(
+        [],
+        "CREATE TABLE t (c enum('📁', '📂') COLLATE utf8mb4_bin) SELECT 1 AS id",
+        "Create it first",
+        ["CREATE TABLE t (c enum('📁', '📂') COLLATE utf8mb4_bin, id int)", "INSERT t SELECT 2, 1"],
+        DEFAULTS,
+    ),
+    "copied-in-latin1": Case(
+        [*source("varchar(9) DEFAULT 'geöffnet'"), "SET NAMES latin1"],
+        COPY,
+        "this session uses latin1",
+        ["SET NAMES utf8mb4", COPY, NEW_ROW],
+        DEFAULTS,
+    ),
+    "comment-in-latin1": Case(
+        [*source("int COMMENT 'цена'"), "SET NAMES latin1"],
+        COPY,
+        "--default-character-set=utf8mb4",
+        ["SET NAMES utf8mb4", COPY],
+        "SHOW FULL COLUMNS FROM t",
     ),
     "renamed-temporary": Case(
         [*BANDS, "CREATE TEMPORARY TABLE t (id int)"],
@@ -209,6 +290,13 @@ HARMLESS = [
     "ALTER TABLE rekeyed ADD id int AUTO_INCREMENT PRIMARY KEY",
     "CREATE TEMPORARY TABLE scratch SELECT name FROM named",
     "ALTER TABLE scratch ADD id int AUTO_INCREMENT PRIMARY KEY",
+    "/*M! ALTER TABLE scratch ADD token char(36) DEFAULT (UUID()) */ /*!80000 DO 0 */",
+    *source("enum('y', '?', 'it''s') DEFAULT '?', s set('?', 'ö'), b varchar(9) DEFAULT 'why?'"),
+    "ALTER TABLE source ADD x text DEFAULT ('why?'), ADD icon enum('📁') COMMENT '📁'",
+    "CREATE TABLE asked SELECT c, s, b, x, COUNT(*) FROM source WHERE icon IS NULL GROUP BY id",
+    "SET NAMES latin1",
+    "CREATE TABLE plain SELECT id, c FROM source WHERE b <> 'ö'",
+    "SET NAMES utf8mb4",
     "CREATE TEMPORARY TABLE second LIKE scratch",
     "CREATE TABLE copy LIKE few",
     "RENAME TABLE copy TO renamed",

@@ -1,14 +1,24 @@
 """Changes that the replicas of MariaDB and MySQL would not reproduce."""
 
+import itertools
 import json
 import socket
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pymysql
 import pytest
 from tests.integration.postgresql.conftest import command
-from tests.integration.sessions.mysql_hazards import CASES, HARMLESS, KEYLESS, READ_COMMITTED
+from tests.integration.sessions.mysql_hazards import (
+    ADD_KEY,
+    CASES,
+    HARMLESS,
+    KEYLESS,
+    READ_COMMITTED,
+    TIED,
+)
 from tests.integration.sessions.mysql_support import (
     APP,
     as_root,
@@ -155,14 +165,14 @@ def test_statements_that_only_resemble_a_hazard_are_accepted(single):
 
 
 def test_a_hazard_is_judged_when_it_runs_however_it_is_sent(single):
-    numbering = CASES["added-numbers"].refused
+    numbering = ADD_KEY
     with in_empty_database(single, autocommit=False) as client:
         wire = Wire(client)
         rows(client, READ_COMMITTED)
         rows(client, KEYLESS[0])
         wire.prepare("p", numbering)
         rows(client, f"PREPARE later FROM '{numbering}'")
-        rows(client, KEYLESS[1])
+        rows(client, TIED[1])
         with pytest.raises(pymysql.MySQLError, match="1091"):  # It commits the rows.
             rows(client, "ALTER TABLE t DROP PRIMARY KEY")
         assert error_of(wire.execute("p")) is not None
@@ -185,8 +195,57 @@ def test_a_question_that_cannot_get_its_lock_fails_the_statement(single):
             rows(client, statement)
         rows(holder, "LOCK TABLES hazards.t WRITE")
         with pytest.raises(pymysql.MySQLError, match="1205"):
-            rows(client, CASES["added-numbers"].refused)
+            rows(client, ADD_KEY)
         assert rows(client, "SELECT 1") == ((1,),)
+
+
+def test_rows_are_sorted_before_they_are_numbered_however_the_statement_is_sent(single):
+    with in_empty_database(single, autocommit=False) as client:
+        wire = Wire(client)
+        rows(client, "CREATE TABLE t (name text, n int, spot point, body json)")
+        rows(client, "INSERT INTO t (name, n) VALUES ('b', 1), ('a', 2), ('a', 1), ('a', 2)")
+        wire.prepare("p", ADD_KEY)
+        for run in (
+            lambda: wire.execute("p"),
+            lambda: rows(client, ADD_KEY),
+            lambda: [rows(client, it) for it in ("LOCK TABLES t WRITE", ADD_KEY, "UNLOCK TABLES")],
+        ):
+            rows(client, "ALTER TABLE t ORDER BY n DESC")
+            run()
+            numbered = rows(client, "SELECT name, n FROM t ORDER BY id")
+            assert numbered == (("a", 1), ("a", 2), ("a", 2), ("b", 1))
+            rows(client, "ALTER TABLE t DROP id")
+        with pytest.raises(pymysql.MySQLError, match="1060"):
+            rows(client, "ALTER TABLE t ADD n serial")
+        as_root(single, "SET lock_wait_timeout = 5", "TRUNCATE hazards.t")  # No lock was kept.
+
+
+def test_an_account_that_may_not_lock_the_table_is_refused_and_keeps_its_session(single):
+    with in_empty_database(single) as client:
+        for statement in KEYLESS:
+            rows(client, statement)
+    as_root(single, f"REVOKE LOCK TABLES ON hazards.* FROM {APP}")
+    with opened(single, single.url, database="hazards") as client:
+        with pytest.raises(pymysql.MySQLError, match=r"1674.*Give it a unique key"):
+            rows(client, ADD_KEY)
+        assert rows(client, "SELECT * FROM t") == ((None, "a"), (None, "b"))
+
+
+@pytest.mark.only_on("mariadb")
+def test_a_volatile_default_on_an_empty_table_passes_and_is_not_reported(single):
+    data = single.config.state_dir(single.primary) / "data"
+    with in_empty_database(single) as client:
+        for statement in ("CREATE TABLE T (n int)", "INSERT INTO T VALUES (1)", "DELETE FROM T"):
+            rows(client, statement)
+        with pytest.raises(pymysql.MySQLError, match="each node would compute"):
+            rows(client, f"INSERT INTO T VALUES (1); {ADD_UUID.format('T')}")
+        scanner = LogScanner(data, "mariadb", None)
+        scanner.scan()
+        rows(client, ADD_UUID.format("T"))
+        rows(client, "INSERT INTO T (n) VALUES (1)")
+        scanner.scan()
+        assert not scanner.unreported
+        rows(client, f"CREATE TABLE u (n int); {ADD_UUID.format('u')}")
 
 
 def fail_in_bulk_insert(client):
@@ -237,10 +296,42 @@ def test_the_advice_for_each_hazard_gives_all_nodes_the_same_data(server):
             for statement in HARMLESS:
                 rows(client, statement)
             fail_in_bulk_insert(client)
+        succeed(cluster, "verify")
         question = "SELECT * FROM t, few, named, numbered, rekeyed ORDER BY 1, 2, 3, 5, 7, 9"
         seen = answer_on_all_nodes(cluster, question)
         cluster.switchover()
         assert answer_on_all_nodes(cluster, question) == seen
+
+
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_a_table_in_use_gets_the_same_numbers_on_all_nodes(server):
+    def write(number):
+        """The replicas store these rows in another order, because the transactions overlap."""
+        with opened(cluster, cluster.url, database="hazards") as writer:
+            for count in itertools.takewhile(lambda _: not is_over.is_set(), itertools.count()):
+                rows(writer, "BEGIN")
+                for name in "xy":
+                    rows(writer, "INSERT INTO t (n, name) VALUES (%s, %s)", count, name * number)
+                rows(writer, "COMMIT")
+
+    is_over = threading.Event()
+    with mysql_cluster(server) as cluster, in_empty_database(cluster) as client:
+        rows(client, KEYLESS[0])
+        with ThreadPoolExecutor() as pool:
+            writers = [pool.submit(write, number) for number in range(1, 5)]
+            try:
+                until(lambda: rows(client, "SELECT COUNT(*) FROM t")[0][0] > 400, "it has rows")
+                rows(client, ADD_KEY)
+            finally:
+                is_over.set()
+            for each in writers:
+                each.result()
+        answer_on_all_nodes(cluster, "SELECT * FROM t ORDER BY id")
+        cluster.switchover()
+        assert len(rows(client, "SELECT id FROM t")) > 400  # The session has moved.
+        assert not problems(cluster)
 
 
 @pytest.mark.soak

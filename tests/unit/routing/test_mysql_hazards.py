@@ -21,7 +21,10 @@ HAZARDS = {
     "RENAME TABLES IF EXISTS t TO u": "TEMPORARY t",
     "CREATE SPATIAL INDEX i ON t (spot)": "NEEDS_KEY t",
     "CREATE TABLE t (n decimal(9, 0), at datetime(6) AS (NOW(6)), KEY (n))": "NEEDS_KEY t",
-    "CREATE TABLE t AS (SELECT shop.f(n) FROM u)": "WRITING_FUNCTION None",
+    "CREATE TABLE t AS (SELECT shop.f(1))": "WRITING_FUNCTION None",
+    "ALTER IGNORE TABLE t ADD UNIQUE (n)": "DUPLICATES t",
+    "CREATE TABLE t (b binary(2) DEFAULT x'FFFE') SELECT 1": "LITERALS None",
+    "CREATE TABLE t SELECT 1 AS größe": "CHARACTER_SET None",
     "ALTER TABLE t ADD PARTITION (PARTITION p DATA DIRECTORY = 'x')": "DIRECTORY None",
     "ALTER TABLE t IMPORT PARTITION p TABLESPACE": "TABLESPACE None",
     "REVOKE ADMIN OPTION FOR r FROM a, CURRENT_ROLE": "OWN_ROLE None",
@@ -33,7 +36,7 @@ HARMLESS = [
     "CREATE TABLE t (n int); INSERT INTO t VALUES (1), (2); ALTER TABLE t ADD id SERIAL",
     "CREATE TABLE t (id int KEY, spot point NOT NULL, SPATIAL KEY (spot), r double AS (RAND()))",
     "CREATE TABLE t (n int, twice int AS (n * 2), r double DEFAULT RAND())",
-    "CREATE TABLE t AS (SELECT RAND(), CAST(n AS CHAR(9)) FROM u WHERE n IN (1, 2))",
+    "CREATE TABLE t AS (SELECT RAND(), CAST(1 AS CHAR(9)) WHERE 'ü' IN (1, 2))",
     "CREATE TEMPORARY TABLE t SELECT f(1)",
     "CREATE TABLE t (select_id int, name varchar(9))",
     "SHOW CREATE TABLE t; SELECT 'ALTER TABLE t DISCARD TABLESPACE'",
@@ -41,6 +44,7 @@ HARMLESS = [
     "GRANT CREATE, ALTER ON a.* TO CURRENT_USER",
     "REVOKE ALL PRIVILEGES, GRANT OPTION FROM CURRENT_USER",
     "SET old_mode = ''; CREATE TABLE t (n text) CHARSET utf8mb4",
+    "CREATE TABLE t SELECT FOUND_ROWS(), n FROM u",
 ]
 CHECKS = {
     "SET unique_checks=0": "SET unique_checks=1",
@@ -76,6 +80,22 @@ def test_a_statement_that_only_resembles_a_hazard_needs_no_question(text):
     assert open_hazards(text) == []
 
 
+@pytest.mark.parametrize(
+    ("query", "sources", "selected"),
+    [
+        ("SELECT a, COUNT(*) FROM u WHERE b IN (c, d) ORDER BY e, f", "u", "a"),
+        ("AS (SELECT x.* FROM o.u x, (v JOIN w ON a = b))", "o.u v w", "*"),
+        ("SELECT a FROM (SELECT B FROM u WHERE c) d, v UNION SELECT e FROM w", "u v w", "a b e"),
+        ("TABLE u", "u", "*"),
+    ],
+)
+def test_a_copy_names_its_sources_and_the_columns_that_it_may_take(query, sources, selected):
+    hazards = sql_text.read(f"CREATE TABLE t {query}".encode(), READER).steps[0].hazards
+    copies = [each for each in hazards if each.kind is Kind.LITERALS]
+    assert " ".join(str(each.table) for each in copies) == sources
+    assert copies[0].names & set(b"* a b c d e f".split()) == set(selected.encode().split())
+
+
 def test_mysql_is_spared_the_hazards_of_mariadb():
     text = "RENAME TABLE t TO u; GRANT r TO CURRENT_USER; CREATE SPATIAL INDEX i ON t (spot)"
     assert open_hazards(text, reader_for("mysql")) == []
@@ -90,7 +110,7 @@ def test_mysql_is_spared_the_hazards_of_mariadb():
         ("ALTER ALGORITHM = MERGE DEFINER = 'a'@'b' VIEW v AS SELECT week(day) FROM t", ["mysql"]),
         ("CREATE OR REPLACE VIEW v AS SELECT 1 / n FROM t", []),
         ("CREATE TABLE t (id int PRIMARY KEY, n float DEFAULT (1 / id), KEY (n))", []),
-        ("CREATE TABLE t SELECT WEEK(day) FROM u", []),
+        ("CREATE TABLE t SELECT WEEK(NOW())", []),
     ],
 )
 def test_only_mysql_stores_a_sessions_setting_in_a_new_definition(statement, engines):
@@ -117,6 +137,7 @@ def test_no_text_breaks_the_search_or_hides_a_later_statement():
     )
     words = [each for each in words if "'" not in each and each.count("`") != 1]
     starts = ["CREATE TABLE", "ALTER TABLE", "CREATE TEMPORARY TABLE", "SET STATEMENT", "USE", ""]
+    starts.append("CREATE TABLE t SELECT * FROM")
     for _ in range(2000):
         noise = " ".join([rng.choice(starts), *rng.choices(words, k=rng.randrange(8))])
         request = sql_text.read(f"{noise}; ALTER TABLE z DISCARD TABLESPACE".encode(), READER)

@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import pairwise
 from typing import NamedTuple
 
 from primacy.routing.moving.mysql import catalog
@@ -34,7 +35,9 @@ VERBS = frozenset(b"create alter rename optimize truncate grant revoke".split())
 
 class Kind(Enum):
     ROW_ORDER = auto()
-    """The result depends on the order of the rows, which only a key makes equal on all nodes."""
+    """The rows are numbered in their order, which without a key need not be equal on all nodes."""
+    DUPLICATES = auto()
+    """The first of several rows is kept, which depends on that order too."""
     TEMPORARY = auto()
     """The statement is logged wrongly if the table is temporary."""
     SETTINGS = auto()
@@ -43,6 +46,10 @@ class Kind(Enum):
     """The table gets an index or a column by which a replica cannot find a row."""
     WRITING_FUNCTION = auto()
     """A failed CREATE TABLE ... SELECT keeps what a function wrote, and does not log it."""
+    CHARACTER_SET = auto()
+    """A copied definition is logged in UTF-8, but read in the session's character set."""
+    LITERALS = auto()
+    """The log has `?` for an emoji or a byte that is not UTF-8 in a copied default or member."""
     DIRECTORY = auto()
     TABLESPACE = auto()
     OWN_ROLE = auto()
@@ -61,7 +68,8 @@ class Hazard:
     is_certain: bool = False
     """The request itself creates the state."""
     names: frozenset[bytes] = frozenset()
-    """The names through which it can reach stored code, as in `Effects.names`."""
+    """The names through which it can reach stored code, as in `Effects.names`. For a table that is
+    copied, the names in the select lists, including `*`."""
     words: str = ""
     """For SETTINGS, the statement as `spelled` gives it."""
     assignments: tuple[Assignment, ...] = ()
@@ -134,6 +142,9 @@ _TABLESPACE = re.compile(r"ALTER (?=.* TABLESPACE $).* (DISCARD|IMPORT) (PARTITI
 _KEY = re.compile(r" (PRIMARY|UNIQUE|SERIAL|AUTO_INCREMENT(?! = | 0 )) |(NULL|INT|\)) KEY ")
 _SPATIAL = re.compile(r"(^|[(,] |ADD |CREATE |REPLACE )SPATIAL ")
 _OF_SESSION = re.compile(r" (CONNECTION_ID \(|(NOW|CURTIME|\w+_TIME(STAMP)?) \( 0 )")
+_QUERY = re.compile(r"\b(SELECT|TABLE|WITH \S+ AS|VALUES \() ")
+_BEFORE_SOURCE = ("FROM", "JOIN", "STRAIGHT_JOIN", "TABLE", ",", "(")
+_HEXADECIMAL = re.compile(r"(?i)(?:0x|x')((?:[0-9a-f]{2})+)'?")
 _BEFORE_PARENTHESIS = frozenset(
     b"select from join on using where having as in exists any all and or not by over when then else"
     b" union values char decimal".split()
@@ -266,8 +277,46 @@ class _Walk:
             source = self._names(rest[like[0].count(" ") :])[0]
             yield self._of_temporary(source)
         yield self._of_settings(source, words)
-        if query := re.search(r"\b(SELECT|WITH \S+ AS|VALUES \() ", rest_words):
-            yield from _of_query(rest[rest_words.count(" ", 0, query.start()) :], self.database)
+        if query := _QUERY.search(rest_words):
+            start = rest_words.count(" ", 0, query.start())
+            yield from _of_query(rest[start:], self.database)
+            yield from _of_copied_columns(rest[start:], self.database)
+            yield from _of_own_columns(rest[:start], self.syntax.engine)
+
+
+def _of_copied_columns(code: Sequence[Token], database: str) -> Iterator[Hazard]:
+    """A name that is taken for a table's by mistake only costs a question."""
+    selected, sources = set[bytes](), dict[TableName, None]()
+    clauses = [""]  # The keyword of the current clause, for each open parenthesis.
+    for at, token in enumerate(code):
+        if token.text == "(":
+            clauses.append(clauses[-1])
+        elif token.text == ")" and len(clauses) > 1:
+            clauses.pop()
+        elif token.keyword in ("SELECT", "FROM", "TABLE", "WHERE", "GROUP", "ORDER"):
+            clauses[-1] = token.keyword
+        elif clauses[-1] == "SELECT" and (token.text != "*" or code[at - 1].text != "("):
+            selected.add(folded(leading_name([token]).name.encode("latin-1")))
+        elif clauses[-1] in ("FROM", "TABLE") and code[at - 1].text.upper() in _BEFORE_SOURCE:
+            sources[leading_name(code[at : at + 3]).within(database)] = None
+            selected |= {b"*"} if clauses[-1] == "TABLE" else set()
+    if any(not each.text.isascii() and each.kind != "string" for each in code):
+        yield Hazard(Kind.CHARACTER_SET)
+    for kind in (Kind.CHARACTER_SET, Kind.LITERALS):
+        yield from (Hazard(kind, each, names=frozenset(selected)) for each in sources)
+
+
+def _of_own_columns(code: Sequence[Token], engine: str) -> Iterator[Hazard]:
+    """Take what precedes the query. A comment loses the same characters on all nodes."""
+    if not all(each.text.isascii() for each in code):
+        yield Hazard(Kind.CHARACTER_SET)
+    is_kept = ("COMMENT", "DEFAULT") if engine == "mysql" else ("COMMENT",)
+    for before, token in pairwise(code):
+        text = before.text + token.text if before.keyword == "X" else token.text
+        digits = _HEXADECIMAL.fullmatch(text) if engine == "mariadb" else None
+        value = bytes.fromhex(digits[1]) if digits else text.encode("latin-1")
+        if before.keyword not in is_kept and max(value.decode(errors="replace")) >= "\ufffd":
+            yield Hazard(Kind.LITERALS, is_certain=True)
 
 
 def _of_query(code: Sequence[Token], database: str) -> Iterator[Hazard]:
@@ -281,8 +330,8 @@ def _of_query(code: Sequence[Token], database: str) -> Iterator[Hazard]:
 
 
 def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
-    if re.match(r"ALTER (ONLINE )?IGNORE .* (UNIQUE|PRIMARY) ", words):  # The first row is kept.
-        yield Hazard(Kind.ROW_ORDER, table)
+    if re.match(r"ALTER (ONLINE )?IGNORE .* (UNIQUE|PRIMARY) ", words):
+        yield Hazard(Kind.DUPLICATES, table)
     for clause in split_at_commas(rest):
         clause_words = spelled(clause)
         if not (action := _COLUMN_CHANGE.search(clause_words)):

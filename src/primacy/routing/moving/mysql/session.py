@@ -33,8 +33,9 @@ from primacy.routing.moving.mysql.packets import Command
 from primacy.routing.moving.mysql.previous import Expected, left_behind
 from primacy.routing.moving.mysql.reading import Reading, check_reach
 from primacy.routing.moving.mysql.refusals import unreplicated
-from primacy.routing.moving.mysql.refusals.hazard_checks import HazardChecks
+from primacy.routing.moving.mysql.refusals.hazard_checks import INTERRUPTED, HazardChecks, Sorting
 from primacy.routing.moving.mysql.refusals.hazard_watch import HazardWatch
+from primacy.routing.moving.mysql.sql_text import Request
 from primacy.routing.moving.mysql.statements import context_of
 from primacy.routing.moving.mysql.stored_code import Inventory, Reach
 from primacy.routing.moving.reasons import Ended, Unmovable
@@ -56,6 +57,10 @@ LOCK_NAMES_MAX = 100
 _PREVENTED = b"\xff\x8a\x06#HY000"
 """Error 1674, with which MySQL refuses a statement that is unsafe for replication."""
 _UNCERTAIN = frozenset((Trait.DYNAMIC, Trait.LOCKS, Trait.CREATES_TEMPORARY))
+
+
+def _is_error(answer: bytes) -> bool:
+    return answer[:1] == bytes([packets.ERROR])
 
 
 class MySqlMode(ConnectionMode):
@@ -124,10 +129,10 @@ class MySqlMovableSession(Connection):
         waits = {Expected.POSSIBLY: FOLLOW_UP_S, Expected.ANNOUNCED: self._context.policy.drain_s}
         return waits.get(expected, 0.0) - idle_s
 
-    async def _recent_inventory(self) -> Inventory:
+    async def _recent_inventory(self, age_s: float = RECENT_S) -> Inventory:
         if self._destination is None:
             raise ConnectionRefusedError("it has no server")
-        return await self._inventory(self._destination, age_s=RECENT_S)
+        return await self._inventory(self._destination, age_s=age_s)
 
     async def _may_leave_early(self) -> bool:
         """Allow it only if a reading cannot find an obstacle, which would end the session."""
@@ -392,10 +397,14 @@ class MySqlMovableSession(Connection):
                 refusal = unreplicated.UNLOGGED_WRITE
             elif not await self._record_unlogged(review):
                 refusal = unreplicated.NOT_RECORDED
-        elif refuses and unreplicated.has_volatile_default(review.request):
-            refusal = unreplicated.VOLATILE_DEFAULT
+        inventory = partial(self._recent_inventory, age_s=0.0)
+        checks = HazardChecks(
+            self._channel, self._commands, guard.watch or HazardWatch(), inventory
+        )
         try:
-            refusal = refusal or await self._hazard_in(review)
+            refusal = refusal or await self._hazard_in(review.request, checks)
+            if not refusal and checks.sorting is not None:
+                return await self._run_sorted(checks.sorting)
         except ServerError as error:
             return await self._refuse_request(review, str(error), error.payload)
         guard.is_reviewed = not refusal
@@ -403,12 +412,50 @@ class MySqlMovableSession(Connection):
             await self._refuse_request(review, refusal, _PREVENTED + refusal.encode())
         return None
 
-    async def _hazard_in(self, review: unreplicated.Review) -> str:
-        watch, found = self._guard.watch, self._destination
-        if watch is None or found is None or not watch.needs_review(review.request):
-            return ""
-        checks = HazardChecks(self._channel, self._commands, watch, partial(self._inventory, found))
-        return await checks.refusal(review.request)
+    async def _hazard_in(self, request: Request, checks: HazardChecks) -> str:
+        """An agent below feature level 9 would report a volatile default in an empty table."""
+        watch = self._guard.watch
+        if (
+            watch is not None
+            and watch.needs_review(request)
+            and (refusal := await checks.refusal(request))
+        ):
+            return refusal
+        if self._context.policy.refuses_unreplicated and unreplicated.has_volatile_default(request):
+            may_be_empty = self._context.view().feature_level >= Level.V9
+            if not (may_be_empty and await checks.fills_no_rows(request)):
+                return unreplicated.VOLATILE_DEFAULT
+        return ""
+
+    async def _run_sorted(self, sorting: Sorting) -> None:
+        """Sort the table's rows and run the held request, under one lock that keeps writers out.
+
+        A session that holds table locks has this one too, or else the sort fails.
+        """
+        held = await self._drop_request()
+        needs_lock = (b"lock_tables", b"") not in self._commands.facts.held
+        lock = packets.command(Command.QUERY, b"LOCK TABLES %b WRITE" % sorting.table)
+        answer = await self._exchange(lock) if needs_lock else b""
+        is_locked = needs_lock and not _is_error(answer)
+        if not _is_error(answer):
+            answer = await self._exchange(packets.command(Command.QUERY, sorting.statement))
+        if not _is_error(answer):
+            answer = await self._exchange(held)
+        elif packets.decode_error(answer)[0] not in INTERRUPTED:
+            answer = _PREVENTED + sorting.refusal.encode()
+        self._client.write(packets.packet(1, answer))
+        if is_locked:
+            await self._exchange(packets.command(Command.QUERY, b"UNLOCK TABLES"))
+
+    async def _exchange(self, request: bytes) -> bytes:
+        """Run a request whose answer is one packet, and track it as if the client had sent it."""
+        self._guard.is_reviewed = True
+        self._from_client(request)
+        answer = await self._channel.read()
+        self._tracker.from_server(packets.packet(1, answer))
+        if self._tracker.obstacle is not None:
+            raise self._tracker.obstacle
+        return answer
 
     async def _refuse_request(
         self, review: unreplicated.Review, message: str, error: bytes
@@ -450,13 +497,15 @@ class MySqlMovableSession(Connection):
         self._commands.facts.has_unlogged_writes = has_unlogged_writes
         self._saved.position += 1
 
-    async def _drop_request(self, why: str = "it uses a statement that is no longer valid") -> None:
-        """Discard the held request. One that spans several packets ends the session instead."""
+    async def _drop_request(
+        self, why: str = "it uses a statement that is no longer valid"
+    ) -> bytes:
+        """Remove and return the held request. One of several packets ends the session instead."""
         head = self._tracker.take_head()
         head += await self._client.read(max(0, packets.HEADER_BYTES - len(head)))
         if (length := packets.number(head, 0, 3)) == packets.PAYLOAD_BYTES_MAX:
             raise Unmovable(Ended.STATEMENT, why)
-        await self._client.skip(packets.HEADER_BYTES + length - len(head))
+        return head + await self._client.read(packets.HEADER_BYTES + length - len(head))
 
     async def _prepare_again(self, errand: commands.PrepareAgain) -> None:
         """The client gets any error, as it does when a server prepares a statement again."""

@@ -39,7 +39,7 @@ from primacy.routing.moving.mysql.hazards import (
     hazards_in,
 )
 from primacy.sqlwire import lexer
-from primacy.sqlwire.volatile_defaults import tables_with_volatile_defaults
+from primacy.sqlwire.volatile_defaults import TableName, tables_with_volatile_defaults
 
 REMEMBERED_BYTES_MAX = 16 * 1024
 """The longest code whose result is cached."""
@@ -90,8 +90,8 @@ class Step:
     """The literal connection ID of KILL."""
     skips_log: bool = False
     """SET STATEMENT may turn `sql_log_bin` off for it."""
-    has_volatile_default: bool = False
-    """Its request adds a column whose default gives each server different values."""
+    volatile_tables: tuple[TableName, ...] = ()
+    """Its request adds a column to these, whose default gives each server different values."""
     replaces_table: bool = False
     """Its request has a CREATE OR REPLACE TABLE that takes its rows from a query."""
     hazards: tuple[Hazard, ...] = ()
@@ -150,8 +150,10 @@ def read(text: bytes, reader: Reader) -> Request:
         return request
     request = _bulk(code, reader) or _request(code, normalised, reader)
     is_alter = b"alter" in request.effects.names
-    if is_alter and tables_with_volatile_defaults(normalised.decode("latin-1"), reader.syntax):
-        steps = tuple(replace(step, has_volatile_default=True) for step in request.steps)
+    if is_alter and (
+        tables := tables_with_volatile_defaults(normalised.decode("latin-1"), reader.syntax)
+    ):
+        steps = tuple(replace(step, volatile_tables=tuple(tables)) for step in request.steps)
         request = replace(request, steps=steps, may_bypass_log=True)
     is_replacing = b"create" in request.effects.names and b"replace" in request.effects.names
     if is_replacing and _replaces_table_from_query(normalised.decode("latin-1"), reader.syntax):
@@ -228,7 +230,7 @@ def of_steps(steps: list[Step]) -> Request:
     asks = frozenset(value for step in steps for value in step.asks)
     is_ordinary = all(step.kind in _ORDINARY for step in steps) and not effects.leaves_state
     has_unsafe_step = any(
-        it.skips_log or it.has_volatile_default or it.replaces_table or it.may_skip_unique_checks
+        it.skips_log or it.volatile_tables or it.replaces_table or it.may_skip_unique_checks
         for it in steps
     )
     has_hazards = any(step.hazards or step.kind == b"xa" for step in steps)

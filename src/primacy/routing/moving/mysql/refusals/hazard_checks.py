@@ -4,14 +4,18 @@ The questions go to the session's own server connection, so they see its tempora
 its rights. If the server cannot answer, as for a table that does not exist, the request passes.
 
 The router holds the request meanwhile. A question is `SHOW COLUMNS`, `SHOW CREATE TABLE`, a
-`SELECT` of at most one row, or a variable's session and global values. Queries and writes are never
-held for this.
+`SELECT` of at most one row, a variable's value, or a probe of a column's literals. Queries and
+writes are never held for this.
+
+Without a key, a primary stores rows in the order of their inserts, and a replica in that of their
+commits. A statement that numbers them may pass after a `Sorting`, which gives all nodes one order.
+That is certain only if rows that the sort takes for equal are identical, so this is asked first.
 """
 
 import re
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Protocol, assert_never
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import NamedTuple, Protocol, assert_never
 
 from primacy.routing.moving.mysql import packets, state
 from primacy.routing.moving.mysql.assignments import Assignment
@@ -29,16 +33,27 @@ from primacy.routing.moving.mysql.hazards import (
 from primacy.routing.moving.mysql.refusals.hazard_watch import HazardWatch
 from primacy.routing.moving.mysql.sql_text import Request
 from primacy.routing.moving.mysql.stored_code import Inventory
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.column_literals import probe_of
+from primacy.sqlwire.volatile_defaults import EMPTY_MARK, TableName
 
 INTERRUPTED = (1205, 1213, 1317, *TIMED_OUT)
 """After a lock timeout, a deadlock or a KILL, the client gets the error instead of an answer."""
 
 _ALLOW = ' To allow it, set router.unreplicated_writes = "refuse" or "allow".'
+_UNORDERED = (
+    "{table} has no primary key, so each node has its rows in another order and would get another"
+    " result. Give it a unique key on NOT NULL columns first, which may be invisible, and repeat"
+    " this statement."
+)
 _REASONS = {
-    Kind.ROW_ORDER: "{table} has no primary key, so each node has its rows in another order and"
-    " would get another result. Create a new table with the change, fill it with INSERT ... SELECT,"
-    " and swap the two with RENAME TABLE.",
+    Kind.ROW_ORDER: _UNORDERED,
+    Kind.DUPLICATES: _UNORDERED,
+    Kind.CHARACTER_SET: "the replicas would misread the names, defaults and comments of the new"
+    " table that are not ASCII, because this session uses {name}. Connect with the character set"
+    " utf8mb4, as with --default-character-set=utf8mb4, and repeat this statement.",
+    Kind.LITERALS: "the replicas would get ? for each emoji, and each byte that is not UTF-8, in"
+    " the defaults and members of the new table. Create it first, as with CREATE TABLE ... LIKE,"
+    " and fill it with INSERT ... SELECT. Or remove them from the source until this has run.",
     Kind.TEMPORARY: "{table} is a temporary table, which the replicas do not have. Instead of LIKE,"
     " write its definition out. Instead of RENAME TABLE, use ALTER TABLE ... RENAME TO.",
     Kind.SETTINGS: "the replicas would run this statement without the session's value of {name}."
@@ -60,6 +75,22 @@ _KEYLESS_XA = (
     " Roll it back and give the table a primary key, or use XA COMMIT ... ONE PHASE."
 )
 _SWITCHES = {b"on": b"1", b"true": b"1", b"off": b"0", b"false": b"0", b"null": b""}
+_DESCRIPTION = b"CONCAT_WS('', `Field`, `Type`, `Default`, `Comment`)"
+_IS_NOT_ASCII = b"HEX(%b) <> HEX(CONVERT(%b USING ascii))" % (_DESCRIPTION, _DESCRIPTION)
+_UNSORTABLE = re.compile(rb"json|vector|geom|(multi)?(point|linestring|polygon)")
+_LARGE = re.compile(rb"\w*(text|blob)")
+_STRING = re.compile(rb"\w*(text|blob|char|binary)")
+_SORTED_CHARS = 100
+"""A sort compares at least this much of a string, which `max_sort_length` limits."""
+
+
+class Sorting(NamedTuple):
+    """What has to run before the request, with no write to the table until the request is over."""
+
+    table: bytes
+    statement: bytes
+    refusal: str
+    """The answer if that fails."""
 
 
 class SessionKnowledge(Protocol):
@@ -83,16 +114,43 @@ class HazardChecks:
         self._server, self._commands, self._watch = server, commands, watch
         self._read_inventory = read_inventory
         self._facts = commands.facts
+        self.sorting: Sorting | None = None
+        """The condition on which `refusal` has let the request pass, if any."""
 
     async def refusal(self, request: Request) -> str:
         """Return why the request is refused, or nothing."""
+        async with self._asking():
+            reason = await self._of_hazards(request) or await self._of_xa(request)
+        return reason and f"primacy: {reason}{_ALLOW}"
+
+    async def fills_no_rows(self, request: Request) -> bool:
+        """Whether the tables that get a volatile default are temporary, new or empty.
+
+        An agent learns that a table was empty from a statement in the log that changes nothing.
+        That waits for open transactions, so the question is repeated after it. A row that is
+        inserted later appears in the log, where the agent sees it.
+        """
+        may_add_rows = request.effects.names & {b"select", b"values", b"rename", b"partition"}
+        if may_add_rows or any(it.kind not in (b"create", b"alter") for it in request.steps):
+            return False
+        tables = {_quoted(each) for step in request.steps for each in step.volatile_tables}
+        async with self._asking():
+            for table in sorted(tables):
+                first_row = b"SELECT 1 FROM %b LIMIT 1" % table
+                if (await self._definition(table)).startswith(b"CREATE TABLE"):
+                    for text in (first_row, b"ALTER TABLE %b %b" % (table, EMPTY_MARK), first_row):
+                        if await self._rows(text) != []:
+                            return False
+        return True
+
+    @asynccontextmanager
+    async def _asking(self) -> AsyncIterator[None]:
         would_begin = await self._would_begin_transaction()
         try:
-            reason = await self._of_hazards(request) or await self._of_xa(request)
+            yield
         finally:
             if would_begin:  # Otherwise the questions would keep their locks.
                 await self._rows(b"ROLLBACK AND NO CHAIN NO RELEASE")
-        return reason and f"primacy: {reason}{_ALLOW}"
 
     async def _would_begin_transaction(self) -> bool:
         """After an error, the router only assumes that a transaction is open. A ping tells."""
@@ -105,14 +163,47 @@ class HazardChecks:
         for hazard in self._watch.open_hazards(request):
             if cause := hazard.is_certain or await self._cause(hazard):
                 table, engine = _shown(hazard.table), self._facts.origin.engine
-                return _REASONS[hazard.kind].format(table=table, name=cause, engine=engine)
+                reason = _REASONS[hazard.kind].format(table=table, name=cause, engine=engine)
+                # A lock on one table would keep the request's other statements from theirs.
+                is_alone = len(request.steps) == 1 and request.steps[0].kind == b"alter"
+                name = _quoted(hazard.table)
+                is_sortable = hazard.kind is Kind.ROW_ORDER and is_alone
+                if not (is_sortable and (order := await self._total_order(name))):
+                    return reason
+                sort = b"ALTER TABLE %b ORDER BY %b" % (name, order)
+                self.sorting = Sorting(name, sort, f"primacy: {reason}{_ALLOW}")
         return ""
+
+    async def _total_order(self, table: bytes) -> bytes:
+        """Return the columns by which all nodes would sort the rows alike, or nothing.
+
+        Large columns are used only if the others do not suffice, since they can fill MySQL's sort
+        buffer.
+        """
+        for setting in (b"max_sort_length", b"sort_buffer_size"):
+            if await self._differs(setting, None):
+                return b""
+        stored = b"SHOW COLUMNS FROM %b WHERE `Extra` NOT LIKE 'VIRTUAL%%'" % table
+        types = {quoted(it[0] or b""): it[1] or b"" for it in await self._rows(stored) or ()}
+        row = b"CONCAT(%b)" % b", ".join(
+            b"IFNULL(SHA2(CAST(%b AS BINARY), 224), 'N')" % each for each in types
+        )
+        sortable = [each for each in types if not _UNSORTABLE.match(types[each])]
+        for columns in ([each for each in sortable if not _LARGE.match(types[each])], sortable):
+            groups = b", ".join(
+                b"LEFT(%b, %d)" % (each, _SORTED_CHARS) if _STRING.match(types[each]) else each
+                for each in columns
+            )
+            ties = b"SELECT 1 FROM %b GROUP BY %b HAVING MIN(%b) <> MAX(%b) LIMIT 1"
+            if columns and await self._rows(ties % (table, groups, row, row)) == []:
+                return b", ".join(columns)
+        return b""
 
     async def _cause(self, hazard: Hazard) -> str | bool:
         """Return whether the hazard is real, or the name of what makes it so."""
         table = _quoted(hazard.table)
         match hazard.kind:
-            case Kind.ROW_ORDER:
+            case Kind.ROW_ORDER | Kind.DUPLICATES:
                 return await self._lacks_key(table) and await self._has_order(table, hazard.column)
             case Kind.NEEDS_KEY:
                 return await self._lacks_key(table)
@@ -122,6 +213,10 @@ class HazardChecks:
                 return await self._differing_setting(hazard)
             case Kind.WRITING_FUNCTION:
                 return await self._writing_code(hazard)
+            case Kind.CHARACTER_SET:
+                return await self._misreading_character_set(hazard)
+            case Kind.LITERALS:
+                return await self._loses_literals(hazard)
             case Kind.DIRECTORY | Kind.TABLESPACE | Kind.OWN_ROLE | Kind.DROPPED_KEY:
                 return hazard.is_certain
             case _:
@@ -174,6 +269,47 @@ class HazardChecks:
         name = quoted(column.encode("latin-1"))
         unnumbered = b"SELECT 1 FROM %b WHERE %b IS NULL OR %b = 0 LIMIT 1" % (table, name, name)
         return not column or await self._rows(unnumbered) != []
+
+    async def _copied_columns(self, hazard: Hazard, condition: bytes) -> list[list[bytes]]:
+        """Return the name, type and default of the selected columns that meet a condition."""
+        question = b"SHOW FULL COLUMNS FROM %b WHERE %b" % (_quoted(hazard.table), condition)
+        columns = ([it[at] or b"" for at in (0, 1, 5)] for it in await self._rows(question) or ())
+        return [each for each in columns if hazard.names & {b"*", folded(each[0])}]
+
+    async def _misreading_character_set(self, hazard: Hazard) -> str:
+        """A hazard without a table stands for the statement's own text."""
+        answer = await self._rows(state.select([b"@@character_set_client"]))
+        name = ((answer and answer[0][0]) or b"utf8").decode()
+        if name.startswith("utf8"):
+            return ""
+        return name if not hazard.table or await self._copied_columns(hazard, _IS_NOT_ASCII) else ""
+
+    async def _loses_literals(self, hazard: Hazard) -> bool:
+        """Whether a description has more question marks than the values that it describes.
+
+        MySQL logs such a default in hexadecimal. An account that may not create the temporary table
+        of a probe cannot show that the question marks are real.
+        """
+        is_mariadb = self._facts.origin.engine == "mariadb"
+        described = b"CONCAT_WS('', `Type`, `Default`)" if is_mariadb else b"`Type`"
+        schema, table = (TableName("", each).quoted for each in hazard.table or ("", ""))
+        for name, declared, default in await self._copied_columns(
+            hazard, b"LOCATE('?', %b)" % described
+        ):
+            column, has_default = quoted(name).decode("latin-1"), b"?" in default
+            probe = probe_of(
+                schema, table, column, declared.decode("latin-1"), has_default=has_default
+            )
+            create, *others = (each.encode("latin-1") for each in probe)
+            if await self._rows(create) is None:
+                return True
+            self._facts.explained[b"create_temporary_table"] += 1
+            _, values, _ = [await self._rows(each) for each in others]
+            if sum((it[0] or b"").count(b"?") for it in values or ()) < (declared + default).count(
+                b"?"
+            ):
+                return True
+        return False
 
     async def _differing_setting(self, hazard: Hazard) -> str:
         assigned = {each.name: each for each in hazard.assignments}

@@ -7,7 +7,7 @@ table that has a key is asked about only once.
 
 from collections.abc import Iterator
 
-from primacy.routing.moving.mysql.effects import ITEMS_MAX, Name
+from primacy.routing.moving.mysql.effects import ITEMS_MAX, Name, Value
 from primacy.routing.moving.mysql.hazards import UNLOGGED_SETTINGS, Hazard, Kind
 from primacy.routing.moving.mysql.sql_text import Request, Step
 from primacy.sqlwire.volatile_defaults import TableName
@@ -33,9 +33,13 @@ class HazardWatch:
     def open_hazards(self, request: Request) -> Iterator[Hazard]:
         """Yield the request's hazards that the session's history does not rule out."""
         for hazard in _hazards_of(request):
-            is_ordered = hazard.kind is Kind.ROW_ORDER and hazard.table in self._ordered
+            needs_order = hazard.kind in (Kind.ROW_ORDER, Kind.DUPLICATES)
+            is_ordered = needs_order and hazard.table in self._ordered
             is_usual = hazard.kind is Kind.SETTINGS and not self.settings_for(hazard)
-            if not (is_ordered or is_usual or hazard.kind is Kind.DROPPED_KEY):
+            # A question would change the value that such a copy is to store.
+            is_copy = hazard.kind in (Kind.CHARACTER_SET, Kind.LITERALS) and not hazard.is_certain
+            is_unaskable = is_copy and request.asks & {Value.ROW_COUNT, Value.FOUND_ROWS}
+            if not (is_ordered or is_usual or is_unaskable or hazard.kind is Kind.DROPPED_KEY):
                 yield hazard
 
     def settings_for(self, hazard: Hazard) -> list[bytes]:

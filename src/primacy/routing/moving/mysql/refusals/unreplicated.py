@@ -26,8 +26,8 @@ UNLOGGED_WRITE = (
 )
 VOLATILE_DEFAULT = (
     "primacy: each node would compute different values for the added column. Add it without this"
-    " default, set the default in a second ALTER TABLE, and fill the existing rows with UPDATE."
-    + _ALLOW
+    " default, set the default in a second ALTER TABLE, and fill the existing rows with UPDATE. Or"
+    " run this statement while the rows are in another table, and then insert them again." + _ALLOW
 )
 REPLACEMENT = (
     "primacy: a failover during CREATE OR REPLACE TABLE ... SELECT can destroy the old table."
@@ -104,7 +104,7 @@ class ReplicationGuard:
 
 
 def has_volatile_default(request: Request) -> bool:
-    return any(step.has_volatile_default for step in request.steps)
+    return any(step.volatile_tables for step in request.steps)
 
 
 def replaces_table(request: Request) -> bool:
