@@ -33,6 +33,7 @@ from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.recovery.catalog_watch import CatalogWatch
 from primacy.engines.mariadb.recovery.checks import CrashChecks
 from primacy.engines.mariadb.recovery.definition_files import keep_synced
+from primacy.engines.mariadb.recovery.split_partitions import incomplete_tables, reunite_partitions
 from primacy.engines.mariadb.recovery.unfinished_table import Creation, UnfinishedTable
 from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery
 from primacy.engines.mariadb.rewinder import Rewinder
@@ -150,7 +151,10 @@ class MariaDbEngine(BinlogEngine):
 
     async def start(self, *, as_primary: bool) -> None:
         await super().start(as_primary=as_primary)
-        self.damage.report(await self.damage.check_definitions())
+        unreadable = ""
+        if stems := await to_its_end(incomplete_tables, self._settings.layout.data):
+            unreadable = await self._unfinished.run(partial(reunite_partitions, stems))
+        self.damage.report(unreadable or await self.damage.check_definitions())
         await self._finish_links()
         await self._checks.run()
 

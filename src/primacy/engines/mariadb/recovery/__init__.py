@@ -15,7 +15,8 @@ again if its log needs another correction. A new copy may need `orphaned_transac
 
 Once it answers (`MariaDbEngine.start`):
 
-5. `definition_files` looks for lost definitions. This needs no record, as it runs at every start.
+5. `split_partitions` finishes the renaming of partitions, and `definition_files` looks for lost
+   definitions. They need no record, as they run at every start.
 6. `checks` runs its list: the limit of the truncation, the last transaction that a replica has
    applied and the next one, a partial `DROP`, a primary's catalog (`catalog_watch`, by the rules in
    `unlogged_changes`), and `xa_recovery`.
