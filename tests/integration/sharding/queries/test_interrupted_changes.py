@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 from msgspec.structs import replace
+from tests.integration.sessions.mysql_support import as_root
 from tests.integration.sharding.clusters import engines, patient_settings
 from tests.integration.sharding.queries.connecting import command, connect
 from tests.polling import until
@@ -188,6 +189,44 @@ def test_late_resume_of_a_truncate_destroys_nothing(group, db, has_run):
     assert values(db, other) == {1: 20}
     db.execute(sql)
     assert (values(db, table), command(group, "schema")) == ({}, CLEAN)
+
+
+@POSTGRESQL
+@pytest.mark.parametrize(("step", "is_committed"), [("_decide", False), ("_finish", True)])
+def test_grant_reaches_all_shards_or_none(group, db, step, is_committed):
+    table = new_table(group, db)
+
+    def die(*_, **__):
+        raise Died
+
+    interrupt(group, f"GRANT SELECT ON {table} TO PUBLIC", Committer, step, die)
+    until(lambda: command(group, "schema") == CLEAN, "an agent publishes the outcome")
+    question = f"SELECT has_table_privilege('public', '{table}', 'SELECT')"
+    for shard in group.members:
+        until(lambda at=shard: run_on(group, at, question) == [(is_committed,)], "it has ended")
+
+
+@JOURNALLED
+@pytest.mark.parametrize("has_run", [False, True])
+def test_interrupted_grant_is_finished_and_revocation_is_reported(group, db, has_run):
+    table = new_table(group, db)
+    for member in group.members.values():
+        account = "'app'@'127.%' WITH GRANT OPTION"
+        as_root(member, "CREATE USER IF NOT EXISTS clerk", f"GRANT ALL ON app.* TO {account}")
+
+    def holders():
+        grants = {n: as_root(each, "SHOW GRANTS FOR clerk") for n, each in group.members.items()}
+        return [name for name in grants if f"`{table}`" in str(grants[name])]
+
+    die_on_second_shard(group, sql := f"GRANT SELECT ON {table} TO clerk", has_run=has_run)
+    assert command(group, "schema")["pending"] == sql
+    assert command(group, "schema", "--resume") == CLEAN
+    assert holders() == ["s1", "s2"]
+    die_on_second_shard(group, sql := f"REVOKE SELECT ON {table} FROM clerk", has_run=False)
+    with pytest.raises(Error, match="does not show whether it has run on s2"):
+        command(group, "schema", "--resume")
+    run_on(group, "s2", sql)
+    assert (command(group, "schema", "--abandon"), holders()) == (CLEAN, [])
 
 
 @JOURNALLED

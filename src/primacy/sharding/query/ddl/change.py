@@ -36,7 +36,7 @@ from primacy.sharding.query.ddl.concurrent_index import is_concurrent_build, und
 from primacy.sharding.query.ddl.journal import TRANSACTION, Journal, Pending, Progress, read_pending
 from primacy.sharding.query.ddl.placement import announce, declaration
 from primacy.sharding.query.ddl.remedies import remedy, unfinished
-from primacy.sharding.query.ddl.repetition import empties, moves_rows
+from primacy.sharding.query.ddl.repetition import empties, is_idempotent, moves_rows
 from primacy.sharding.query.ddl.validation import check_result, renamed_tables
 from primacy.sharding.query.drift import find_drift, fingerprint
 from primacy.sharding.query.refusal import refused
@@ -159,7 +159,8 @@ class SchemaChanger:
     ) -> bool:
         """Only a statement that is sent after a write may delete or convert its rows."""
         is_late = again is None and moves_rows(pending.sql, self._engine)
-        return not is_late and "unknown" not in progress.values()
+        is_known = "unknown" not in progress.values() or is_idempotent(pending.sql, self._engine)
+        return is_known and not is_late
 
     def _is_asked_for(self, pending: Pending, again: str | None) -> bool:
         """Whether this user has asked for the recorded change, by resuming or by repeating it.

@@ -2,14 +2,14 @@
 
 - `Broadcast` is an ordinary write on all shards, for PostgreSQL's TRUNCATE and LOCK.
 - `Maintenance` is for statements such as VACUUM, GRANT and CREATE USER. They leave the tables'
-  definitions alone, and are not finished by anyone else if the client dies.
+  definitions alone. Only GRANT and REVOKE are recorded, as schema changes are.
 - `SchemaChange` is for DDL. In an explicit PostgreSQL transaction, it becomes part of that
   (`transaction.py`). Otherwise it runs by itself, and is recorded in the store so that it can be
   resumed (`change.py`).
 """
 
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from primacy.driver.exceptions import Error
@@ -53,7 +53,7 @@ class Broadcast(Plan):
 
 
 class Maintenance(Broadcast):
-    """Leaves the schema as it is, and is not recorded because it may contain a password."""
+    """Leaves the tables as they are. What may contain a password is not recorded."""
 
     action = "run on each shard in turn"
 
@@ -66,6 +66,12 @@ class Maintenance(Broadcast):
         if transaction:
             with transaction.failing_on_error():
                 return super().execute(run)
+        if self._can_be_recorded(run.context):
+            with suppress(NotSchemaOwner), schema_lock(run.shards, run.context.engine) as changer:
+                run.context.is_outdated = True
+                if changer.resume(again=self.text) != self.text:
+                    changer.apply(self.text)
+                return Result()
         description = None
         rows = list[Row]()
         # In transactions, all shards accept it or none, and no shard is added meanwhile.
@@ -84,6 +90,13 @@ class Maintenance(Broadcast):
                 description = result.description
                 rows += result.rows
         return Result(description, rows)
+
+    def _can_be_recorded(self, context: Context) -> bool:
+        """Nothing can be recorded while rows are being moved, but privileges may still change."""
+        is_plain = "\0" not in self.text and "identified" not in self.text.lower()
+        is_short = len(self.text.encode()) <= DDL_BYTES_MAX
+        is_grant = first_word(self.text, context.engine) in ("GRANT", "REVOKE")
+        return is_grant and is_plain and is_short and not context.map.job
 
 
 @dataclass

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from primacy.driver.exceptions import StatementRefused
 from primacy.sharding.query.ddl.journal import Pending, Progress
-from primacy.sharding.query.ddl.repetition import empties, moves_rows
+from primacy.sharding.query.ddl.repetition import empties, is_idempotent, moves_rows
 
 _COMMAND = "`primacy shard schema --{}`"
 _ABANDON = f"With {_COMMAND.format('abandon')}, the shards stay as they are."
@@ -22,7 +22,7 @@ def remedy(pending: Pending, progress: Mapping[str, Progress], engine: str) -> s
     if pending.is_transaction:
         return f"It commits on all shards or on none. {_COMMAND.format('resume')} publishes that."
     unknown = ", ".join(name for name, each in progress.items() if each == "unknown")
-    if unknown and not empties(pending.sql, engine):
+    if unknown and not (empties(pending.sql, engine) or is_idempotent(pending.sql, engine)):
         return (
             f"The schema does not show whether it has run on {unknown}, so it is not repeated."
             " Look at the table there, run the statement at the own URL of each shard that lacks"

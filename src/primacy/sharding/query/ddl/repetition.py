@@ -7,7 +7,7 @@ the rows of that hour. An *action* is one of the comma-separated parts of an `AL
 
 from primacy.sharding.query.ddl import forms
 from primacy.sharding.query.sql.lexer import find, identifier, qualified_name, split_list, top_level
-from primacy.sqlwire.lexer import Token
+from primacy.sqlwire.lexer import Token, first_word
 
 _VISIBLE_ACTIONS = {"ADD", "DROP", "MODIFY", "CHANGE", "ALTER", "RENAME", "CONVERT"}
 _MODIFIERS = {"ALGORITHM", "LOCK"}
@@ -58,6 +58,11 @@ def empties(sql: str, engine: str) -> bool:
     if actions:
         return find(actions[0], "TRUNCATE PARTITION") == 0
     return bool(tokens) and find(tokens, "TRUNCATE", _REPLACES_TABLE) == 0
+
+
+def is_idempotent(sql: str, engine: str) -> bool:
+    """Whether it can simply be repeated. MariaDB and MySQL refuse to revoke a privilege twice."""
+    return first_word(sql, engine) == "GRANT"
 
 
 def _reuses_column(actions: list[list[Token]], engine: str) -> bool:

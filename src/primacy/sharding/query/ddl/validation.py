@@ -87,7 +87,11 @@ def check_result(
 
 def renamed_tables(shard_map: ShardMap, catalog: Catalog, sql: str) -> list[Table]:
     """The declarations that a rename needs. On PostgreSQL they are found from its result."""
-    if catalog.engine == "postgresql" or first_word(sql, catalog.engine) == "DO":
+    if catalog.engine == "postgresql" or first_word(sql, catalog.engine) in (
+        "DO",
+        "GRANT",
+        "REVOKE",
+    ):
         return []
     return after_renames(shard_map, catalog, forms.renames(sql, catalog.engine))
 
