@@ -5,6 +5,9 @@ A closed firewall should show before anything is installed. Each step runs on al
 1. Open temporary listeners on the ports of the *idle* nodes, which do not run yet.
 2. Connect to the other hosts' listeners. A host with an idle node also tries the running nodes.
 3. Close the listeners, by asking to listen on no address.
+
+The `Goal` is the deployment that the administrator has asked for, and `Facts` is what one host has
+reported about itself. An `Obstacle` is a problem with its remedy.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,6 +40,7 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
     async def probe(
         host: str, operation: Callable[..., object], addresses: Sequence[Address]
     ) -> dict[Address, str]:
+        # The operation runs on the host, and returns a text for each address: "" if all is well.
         pairs = [(each.host, each.port) for each in addresses]
         errors = await hosts[host].call(operation, addresses=pairs)
         return dict(zip(addresses, errors, strict=True))
@@ -72,7 +76,10 @@ def _idle_nodes(goal: Goal, host: str, facts: Facts) -> list[str]:
 
 
 def listeners(goal: Goal, nodes: Sequence[str]) -> dict[Address, Address | None]:
-    """Map where these nodes will listen to where the others must reach them, if they must."""
+    """Map each address on which these nodes will listen to the one that others use.
+
+    The value is None for a port that the other hosts need not reach, such as one for clients.
+    """
     config = goal.config
     addresses: dict[Address, Address | None] = {}
     for name in nodes:
@@ -119,6 +126,7 @@ def _route_obstacles(
 
 
 def _grouped(errors: Mapping[Address, str]) -> dict[tuple[str, str], str]:
+    """Map each pair of a host and an error to its ports, such as "5432, 7400"."""
     ports: dict[tuple[str, str], list[int]] = {}
     for address, error in errors.items():
         if error:

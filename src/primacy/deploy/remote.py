@@ -60,6 +60,7 @@ UNIT_DIR = Path("/etc/systemd/system")
 LOCK = Path("/run/primacy-deploy.lock")
 APPARMOR_PROFILES = Path("/sys/kernel/security/apparmor/profiles")
 NOBODY = 65534
+"""The ID of the user and group `nobody`, for use while the database's user does not exist."""
 COMPLETE = "complete"
 """A file in an installation, which lists its packages and is written last."""
 
@@ -88,6 +89,7 @@ except ImportError:
     NEWEST_LEVEL = 1
 print(metadata.version("primacy"), NEWEST_LEVEL)
 """
+"""Prints the release and its feature level. The unused imports fail in a broken installation."""
 
 
 _listeners: list[socket.socket] = []
@@ -125,7 +127,9 @@ def survey(
 
 
 def config_path(*, default: str) -> str:
+    """Return the configuration file that an agent's unit names, or else `default`."""
     commands = map(_start_command, sorted(UNIT_DIR.glob("primacy-*.service")))
+    # Only an agent's command has this option; a guard's does not.
     agents = (words for words in commands if "--launcher" in words)
     return next((words[words.index("--config") + 1] for words in agents), default)
 
@@ -184,11 +188,12 @@ def _keeps_restarting(service: str) -> bool:
     again.
     """
     before = _shown("MainPID", service)
-    threading.Event().wait(CRASHES_WITHIN_S)
+    threading.Event().wait(CRASHES_WITHIN_S)  # This only sleeps.
     return _shown("MainPID", service) != before
 
 
 def _start_command(unit: Path) -> list[str]:
+    """Return the words of a unit's `ExecStart`, without systemd's escapes, or an empty list."""
     for line in text_of(unit).splitlines():
         if line.startswith("ExecStart=") and " -m primacy." in line:
             return shlex.split(
@@ -202,6 +207,7 @@ def _units(service: str) -> tuple[str, str]:
 
 
 def _previous_file(service: str) -> Path:
+    """Return the file that names the interpreter which a node ran before its last upgrade."""
     return RELEASES / f"{service}.previous"
 
 
@@ -376,7 +382,10 @@ def install(
 
 
 def _is_complete(release: Path) -> bool:
-    """An upgrade of the host's Python can break an installation that was complete."""
+    """Whether a release was fully installed and still works.
+
+    An upgrade of the host's Python can break an installation that was complete.
+    """
     return (release / COMPLETE).exists() and _installation(f"{release}/bin/python") is not None
 
 
@@ -387,7 +396,7 @@ def _texts(pattern: str) -> Iterator[str]:
 
 
 def _remove_unused_releases() -> None:
-    """Keep the installations that a unit, a process, the link or a rollback refers to."""
+    """Remove the installations that no unit, process, link or rollback refers to."""
     places = (f"{UNIT_DIR}/primacy-*", f"{RELEASES}/*.previous", "/proc/[0-9]*/cmdline")
     mentions = [os.path.realpath(LINK), *(text for each in places for text in _texts(each))]
     for each in RELEASES.iterdir():

@@ -35,6 +35,7 @@ OTHERS_WITHIN_S = 4.0
 REOPEN_AFTER_S = 5.0
 END_WITHIN_S = 5.0
 READY = b"primacy-tunnel"
+"""The remote shell is asked to echo this, which shows that the login has succeeded."""
 OPTIONS = ("-oClearAllForwardings=no", "-oExitOnForwardFailure=no")
 """`ssh` cannot clear only the user's forwardings, whose ports another session may be using."""
 
@@ -116,6 +117,7 @@ def _free_ports(count: int) -> list[int]:
 
 
 def _wait_for(tunnels: Sequence["_Tunnel"]) -> None:
+    """Wait for the logins, and set `is_ready` on each tunnel whose login succeeds."""
     clock = SystemClock()
     deadline_s = clock.now_s() + LOGIN_WITHIN_S
     waiting = list(tunnels)
@@ -159,6 +161,7 @@ class _Tunnel:
         self._start()
 
     def fileno(self) -> int:
+        """Return the descriptor of the output of `ssh`, so that `select` accepts a tunnel."""
         assert self._process.stdout is not None
         return self._process.stdout.fileno()
 
@@ -182,6 +185,7 @@ class _Tunnel:
             _ssh("-F", os.devnull, "-S", path, "-Ocancel", *self._forwardings, "--", self.host)
 
     def _enter(self, entrance: Address) -> Address:
+        """Return `entrance`, after restarting an `ssh` that has ended or lacks a port."""
         is_due = SystemClock().now_s() - self._started_s > REOPEN_AFTER_S
         if is_due and (self._process.poll() is not None or self.lacks_port()):
             self._start()

@@ -39,7 +39,10 @@ GRACE_S = 0.1
 SLOW_S = 1.0
 """A look-up that takes longer is reported. It is the least that a silent name server costs."""
 FIRST_S = 30.0
-"""By default, the resolver gives each of up to three name servers two attempts of five seconds."""
+"""How long a name without addresses waits for its look-up.
+
+By default, the resolver gives each of up to three name servers two attempts of five seconds.
+"""
 OTHERS_S = 1.0
 """How long the remaining first look-ups get, once enough names have addresses."""
 NAMES_MAX = 1024
@@ -66,6 +69,7 @@ class Name:
         self.is_new = not self.is_literal
         """No look-up has ended yet."""
         self.answer_count = 0
+        """The number of look-ups that have succeeded."""
         self._has_connected = False
         self._error: OSError | None = None
         self._began_s = self._due_s = self._took_s = 0.0
@@ -100,7 +104,10 @@ class Name:
         return self.addresses
 
     def note_attempt(self, *, has_connected: bool) -> None:
-        """Addresses that stop working are no longer fresh, because the host may have moved."""
+        """Record whether a connection to the kept addresses has succeeded.
+
+        If they stop working, a look-up is due at once, because the host may have moved.
+        """
         if self._has_connected and not has_connected:
             self._due_s = 0.0
         self._has_connected = has_connected
@@ -162,7 +169,7 @@ class _Cache:
                         self.entry(host).addresses = addresses
 
     def forget_threads(self) -> None:
-        """A forked process has none of its parent's other threads."""
+        """Reset the lock and the look-ups after a fork, which copies no other thread."""
         self.lock = threading.Lock()
         for name in self.names.values():
             name.lookup = None
@@ -267,6 +274,7 @@ def libpq_addresses(hosts: str, ports: str) -> dict[str, str]:
         return {}
     rows = [
         (host, address, port)
+        # A single port applies to all hosts.
         for host, port in zip(names, numbers * len(names), strict=False)
         for address in refreshed(host).addresses
     ]

@@ -187,6 +187,8 @@ def peer_address(transport: asyncio.BaseTransport) -> str:
 
 
 class _Port(msgspec.Struct):
+    """The settings of one listener, and the state that its handshakes share."""
+
     tls: Tls
     requires_tls: bool
     admit: Admit
@@ -195,7 +197,9 @@ class _Port(msgspec.Struct):
     tls_required: bytes
     keeps_nodes: bool
     pending: dict["_Handshake", asyncio.TimerHandle] = {}
+    """The unfinished handshakes, oldest first, each with the timer that ends it."""
     quiet_until_s: float = 0.0
+    """Until this time, no further refusal is logged."""
 
 
 class _Handshake(asyncio.Protocol):

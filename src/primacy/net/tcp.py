@@ -368,4 +368,5 @@ def set_options(transport: asyncio.Transport) -> None:
     """
     sock = transport.get_extra_info("socket")
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    # Probe after one idle second, then once a second, three times in all.
     set_keepalive(sock, Keepalive(1, 1, 3, SILENT_PEER_MS))

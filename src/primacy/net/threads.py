@@ -51,7 +51,7 @@ async def refresh(hosts: Iterable[str]) -> list[names.Name]:
 
 
 async def wait_for_first(hosts: Iterable[str], *, needs_majority: bool = False) -> None:
-    """See `names.wait_for_first`."""
+    """Wait for the first look-ups of new names, as `names.wait_for_first` describes."""
     hosts = list(hosts)
     if any(each.is_new and not each.addresses for each in map(names.known, hosts)):
         await in_new_thread(names.wait_for_first, hosts, needs_majority=needs_majority)
@@ -96,6 +96,7 @@ async def open_transport(
     loop, name = asyncio.get_running_loop(), names.known(host)
 
     def close_if_moved(transport: asyncio.Transport, address: str, answer_count: int) -> None:
+        """Close the connection if the name has moved. Repeat until a look-up succeeds."""
         if address not in names.known(host).addresses:
             transport.abort()
         elif name.answer_count == answer_count and not transport.is_closing():

@@ -2,6 +2,12 @@
 
 A linearizable read confirms the view four times per lease. After one lease without confirmation,
 read-write connections are closed. Every session sees a new view before it reads another byte.
+
+The *view* is the router's copy of the cluster's records. Its `open_epoch` is the primary's epoch
+once that can enable writes, and None otherwise. To *review* the sessions is to let each decide
+again whether it may go on. A router may consist of several processes, its *siblings*, each with a
+`Router` and with a *slot* of shared memory. To *drain* a node is to move the sessions off its
+database before that stops.
 """
 
 import asyncio
@@ -140,6 +146,7 @@ class Router:
         self._was_rw_open = False
         self._load = Load()
         self._rw: tuple[object, ...] = ()
+        """The last result of `state_of_rw`: the state that established sessions depend on."""
         self._context = self._session_context()
         self._reachability = Reachability(self._context)
         self.listening = asyncio.Event()
@@ -275,6 +282,7 @@ class Router:
         return self._reachability.outage()
 
     def _next_turn(self) -> int:
+        """Count the read-only sessions, so that they take the replicas in turn."""
         self._turn += 1
         return self._turn
 
@@ -297,6 +305,7 @@ class Router:
             now_s = self._clock.boottime_s()
             if state_of_rw(self._view, policy, now_s=now_s) != self._rw:
                 self._set_view(self._view)
+            # The revision of the request to drain. It equals `reported` if there is no new one.
             request = draining_nodes(self._view, policy, now_s=now_s).get(node, reported)
             if self._has_drained(request, is_empty=request != reported and listeners.is_drained()):
                 with suppress(PrimacyError):
@@ -385,7 +394,11 @@ class Router:
             self._watching = None
 
     def _bound_lag(self, revision: Revision) -> None:
-        """While clients wait for a primary, a watch must reach each read before the next one."""
+        """Restart the watch if it lags while clients wait for a primary.
+
+        `revision` is that of the latest linearizable read. The watch lags if it has not reached the
+        revision of the read before.
+        """
         earlier, self._read_revision = self._read_revision, revision
         is_behind = self._view.revision < earlier and self._view.open_epoch is None
         if is_behind and self._watching is not None and not self._watching.expired():
@@ -410,7 +423,10 @@ class Router:
             is_overdue = not read.done()
 
     async def _read_primary(self, *, within_s: float) -> None:
-        """Sessions are reviewed even if the read fails, so that they notice a stale view."""
+        """Confirm the view with one linearizable read of the primary's record.
+
+        Sessions are reviewed even if the read fails, so that they notice a stale view.
+        """
         sent_at_s = self._clock.boottime_s()
         try:
             async with asyncio.timeout(within_s):
@@ -422,6 +438,10 @@ class Router:
             self._bound_lag(primary.revision)
 
     def _set_view(self, view: RouterView) -> None:
+        """Adopt `view`, and tell the sessions and tasks that depend on it.
+
+        Passing the current view again re-evaluates the state that depends on the time.
+        """
         for key in view.unreadable if view is not self._view else ():
             self._events(Event("router-record-unreadable", {"key": key}))
         open_epoch = self._view.open_epoch

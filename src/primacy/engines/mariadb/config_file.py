@@ -18,12 +18,19 @@ RELAY_LOG_BYTES_MAX = 64 * 1024 * 1024
 BINARY_LOG_BYTES_MAX = 256 * 1024 * 1024
 DAY_S = 86400
 APPLIED_BY_AGENT = frozenset({EVENT_SCHEDULER, "init_file"})
-"""The scheduler runs only on a primary, and a configured script follows the agent's own."""
+"""The configured variables that stay out of the option file.
+
+The scheduler runs only on a primary, and a configured script follows the agent's own.
+"""
 SQL_MODE = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER"
 """The server's default mode without NO_ENGINE_SUBSTITUTION."""
 LENIENT_APPLIER = f"SET@@{STRICT_MODE}=0"
-"""Only a serial applier runs `init_slave`, such as that of a link on a site's primary."""
+"""The value of `init_slave`, which turns `innodb_strict_mode` off for the applier.
+
+Only a serial applier runs `init_slave`, such as that of a link on a site's primary.
+"""
 PLAIN = re.compile(r"[\w.,:/+*%@=-]*")
+"""Matches a value that needs no quotes in an option file, such as `64M` or `/var/lib/x`."""
 ESCAPES = {"\\": "\\\\", '"': '\\"', "\r": "\\r", "\t": "\\t"}
 OWN_CONNECTIONS = 10
 """Connections reserved for the agent and MariaDB's tools."""
@@ -77,7 +84,9 @@ def common_options(settings: MariaDbSettings) -> list[Option]:
 def _identity(settings: MariaDbSettings) -> list[Option]:
     layout = settings.layout
     own = settings.peers[settings.node]
-    kept = known(settings.bind_host).addresses  # The servers differ in how they bind several.
+    # The host's last known IP address replaces its name, but only if there is exactly one,
+    # because MariaDB and MySQL differ in how they bind several.
+    kept = known(settings.bind_host).addresses
     return [
         ("datadir", str(layout.data), ""),
         ("socket", str(layout.socket), "used by the agent"),

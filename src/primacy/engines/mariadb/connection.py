@@ -50,6 +50,7 @@ _SESSION = (
     " sql_safe_updates = 0, completion_type = 'NO_CHAIN', wait_timeout = 31536000,"
     f" lock_wait_timeout = {LOCK_WAIT_S}, innodb_lock_wait_timeout = 50"
 )
+"""The session variables that primacy's own connections set, whatever the global ones are."""
 _MARIADB_SESSION = (
     f"max_statement_time = 0, max_session_mem_used = {_UNLIMITED // 2}, query_cache_type = OFF"
 )
@@ -62,6 +63,7 @@ class Target:
 
     login: Login
     where: Path | Address
+    """The path of a Unix socket, or a TCP address."""
     connect_s: float
     read_s: float
     tls: Tls | None = None
@@ -262,7 +264,8 @@ class _Worker:
 
     def ask(self, ask: Query[T], loop: asyncio.AbstractEventLoop) -> "asyncio.Future[T]":
         answer: asyncio.Future[object] = loop.create_future()
-        # The caller of `begin` may fail before it waits, for example because the server has died.
+        # This retrieves the exception, so that asyncio does not log it as unhandled. The caller of
+        # `begin` may fail before it waits, for example because the server has died.
         answer.add_done_callback(lambda it: it.cancelled() or it.exception())
         self._given_count += 1
         self._jobs.put(_Job(ask, answer, loop))

@@ -107,7 +107,7 @@ class Attached:
     """The primary's history. Empty if the node was already following it."""
 
     def still_published(self, published: Position) -> Position:
-        """Limit the published position to what is in the primary's history.
+        """Limit the position that this node has published to the primary's history.
 
         The rest is no longer needed. The node must reach the result again before it seals.
         """
@@ -268,7 +268,7 @@ class Follower:
             await clock.sleep(UNTIL_POLL_S)
 
     async def _wait_for_admission(self, primary: NodeId, deadline_s: float) -> None:
-        """Wait to be admitted. A former member is locked out until it reports no error."""
+        """Wait until a login works. A former member is locked out until it reports no error."""
         while True:
             try:
                 await self.history_of(primary)
@@ -291,6 +291,7 @@ class Follower:
         return await self._history_of(primary, other)
 
     def _version_for(self, peer: NodeId) -> int:
+        """Return the version of the replication password to try first with `peer`."""
         return self._accepted.get(peer) or password_versions(self._settings.state_dir)[0]
 
     def _login(self, version: int) -> Login:
@@ -328,7 +329,11 @@ class Follower:
         other_hosts = {each.host for each in self._settings.peers.values()} - {host}
 
         def checked(connection: Connection) -> T:
-            """A kept address may be another node's by now, and no certificate may show that."""
+            """Run `query`, unless another node's server has answered.
+
+            A cached IP address may be another node's by now, and there may be no certificate
+            to show that.
+            """
             found = host if is_literal(host) else value(connection, "SELECT @@global.report_host")
             if found in other_hosts:
                 raise Unavailable(f"{found} answers at the address of {host}", hint="Try again.")
@@ -340,6 +345,7 @@ class Follower:
             session.reset()
 
     async def _check(self, primary: NodeId, status: Status, epoch: Epoch | None = None) -> History:
+        """Return the primary's history, or raise if this node's log is not a prefix of it."""
         self._check_own(primary, status)
         theirs = await self.history_of(primary)
         if status.position_of(status.applied_sequence).epoch == epoch:
@@ -356,6 +362,7 @@ class Follower:
         return theirs
 
     def _read_history(self, connection: Connection) -> History:
+        """Read a peer's history. This is a method so that MySQL's subclass can override it."""
         return _read_history(connection)
 
     def _divergence(self, status: Status, theirs: History) -> str | None:
@@ -394,6 +401,7 @@ class Follower:
         return relay
 
     async def _log_in(self, peer: NodeId, via: Address | None) -> None:
+        """Raise unless a login to `peer` works. `bool` serves as a query that does nothing."""
         await self._ask(peer, self._version_for(peer), "relay", bool, via=via)
 
     def _connection_clauses(self, upstream: NodeId, address: Address) -> str:
@@ -411,11 +419,12 @@ class Follower:
         return self._login(self._version_for(upstream)).password
 
     def _start_options(self, upstream: NodeId) -> str:
-        """Return what follows a statement that starts the receiver."""
+        """Return the clauses that follow a statement that starts the receiver. MariaDB has none."""
         del upstream
         return ""
 
     def _check_own(self, primary: NodeId, status: Status) -> None:
+        """Raise `Conflict` if this node has an errant transaction."""
         if status.errant:
             reason = status.errant_message
             self.refusal = Refusal(primary, reason)
@@ -424,6 +433,10 @@ class Follower:
     async def _point(
         self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
+        """Point the server to its upstream, and start both threads.
+
+        With a GTID in `until`, they stop once they have reached it.
+        """
         is_own_ahead = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
         address = await self._route_to(primary)
         # Stopping both threads discards the relay log, which `settle` has already applied.
@@ -495,7 +508,11 @@ class Follower:
             await self._ask(source, self._version_for(source), "acknowledgement", query)
 
     def _acknowledging_id(self) -> int:
-        """MariaDB would end the receiver's connection if a second one had the same server ID."""
+        """Return the server ID for the connection that sends a late acknowledgement.
+
+        It is 0, for none, because MariaDB would end the receiver's connection if a second one had
+        the same server ID.
+        """
         return 0
 
 

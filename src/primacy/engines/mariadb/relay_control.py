@@ -58,6 +58,7 @@ class RelayControl:
         return running is not None and is_stopped(running.process)
 
     def _read(self, guard: ProcessName) -> tuple[RunningRelay | None, Address | None, str]:
+        """Return the relay of `guard`, its target and the target's IP address, as far as known."""
         running = target = None
         ip = ""
         with suppress(OSError, ValueError, msgspec.DecodeError):
@@ -72,7 +73,10 @@ class RelayControl:
 
     @property
     def _current_target(self) -> Address | None:
-        """An earlier release has given the relay the name itself."""
+        """The target, or None if there is none or its name no longer has the relay's IP address.
+
+        `_ip` may also be the name itself, which an earlier release has given to the relay.
+        """
         if (target := self._target) is None:
             return None
         return target if self._ip in (target.host, *known(target.host).addresses) else None
@@ -93,6 +97,7 @@ class RelayControl:
 
         The receiver must be stopped, or its next connection would go there unchecked.
         """
+        # The relay reads only the first `TARGET_BYTES`. The host's name comes after them.
         text = f"{ip} {target.port} {self._connect_s}".ljust(TARGET_BYTES)
         name = "" if ip == target.host else target.host
         self._target = None
@@ -100,6 +105,9 @@ class RelayControl:
         self._target, self._ip = target, ip
 
     def _overwrite(self, content: bytes) -> None:
-        """The relay holds the file open, because its user cannot read the directory."""
+        """Write the target file in place.
+
+        It cannot be replaced: the relay holds it open, because its user cannot read the directory.
+        """
         with (self._folder / TARGET_NAME).open("r+b") as file:
             file.write(content)
