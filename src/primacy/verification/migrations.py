@@ -41,6 +41,7 @@ class Due(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The rows of one table, one definition, or all definitions."""
 
     target: Range
+    """A whole table, or a range of `OBJECTS`, the pseudo-table whose rows are the definitions."""
     cause: str
     """The statement or the crash, in words that can follow "after"."""
     origin: NodeId | None = None
@@ -51,6 +52,7 @@ class Due(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The nodes that were equal up to the key `after`."""
     after: Key | None = None
     units: int = 0
+    """The size of the next range in rows, or 0 if none has been chosen yet."""
     found_at_s: float = 0.0
     """When the earliest of the changes that it stands for was found."""
     size_bytes_max: int | None = None
@@ -128,6 +130,7 @@ def _add(dues: dict[str, Due], change: SchemaChange, node: NodeId, now_s: float)
     if named.may_change_rows:
         size_bytes = change.took_s * REWRITE_BYTES_S if named.needs_rewrite else None
         _merge(dues, replace(due, target=rows, size_bytes_max=size_bytes))
+    # A renamed table takes over the comparison that was due under its former name.
     if named.rows_from and (former := dues.get(due_key(Range(TableName("", *named.rows_from))))):
         _merge(
             dues,
@@ -169,6 +172,7 @@ def _limit(dues: dict[str, Due]) -> int:
                 found_at_s=oldest.found_at_s,
             ),
         )
+    # Definitions sort first, so that only the newest comparisons of rows are given up.
     newest = sorted(
         dues, key=lambda key: (dues[key].target.table != OBJECTS, dues[key].found_at_s)
     )[WAITING_MAX:]

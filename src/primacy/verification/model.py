@@ -36,7 +36,7 @@ RowHashes: TypeAlias = frozenset[tuple[str, str]]
 
 
 class TableName(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """Only PostgreSQL has a database. MySQL's databases are schemas here."""
+    """A table's full name. `database` is empty except on PostgreSQL: MySQL's count as schemas."""
 
     database: str
     schema: str
@@ -70,7 +70,7 @@ class Table(msgspec.Struct, frozen=True):
     obstacle: str = ""
     """Why its rows cannot be compared, or an empty string."""
     is_sampled: bool = True
-    """False if a restore may change it, as it does statistics."""
+    """Whether a backup's sample may include it: not if a restore may change it, like statistics."""
     is_system: bool = False
     """Whether the server or primacy made it, rather than a user."""
 

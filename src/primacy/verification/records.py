@@ -1,4 +1,4 @@
-"""What the store holds about comparisons. All of it needs feature level 5.
+"""What the store holds about comparisons of the nodes' data. All of it needs feature level 5.
 
 key under cluster/verify/   value          written by
 order                       Request        the primary, for each step
@@ -10,7 +10,8 @@ migration                   Migration      an agent that finds a schema change, 
 due/HASH                    Due            the same; see `migrations.py`
 round                       (empty)        the primary, while it compares what is due
 
-Releases up to 0.6.0 ignore the last three.
+An *order* asks replicas for one step of a comparison, such as hashing some ranges of rows. Releases
+up to 0.6.0 ignore the last three keys.
 """
 
 from typing import Literal
@@ -44,6 +45,7 @@ class NodeResult(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
     """Why it is incomplete."""
     incarnation: Incarnation | None = None
+    """Identifies the node's data. It changes when that is replaced."""
     compared_at_s: float | None = None
     """When all of this incarnation was last compared, which may have been an earlier time."""
 

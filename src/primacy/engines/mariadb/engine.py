@@ -5,6 +5,9 @@ has received only a part of a `CREATE OR REPLACE TABLE ... SELECT` has dropped t
 getting the new one (`recovery/unfinished_table.py`). The loss ends in one of three ways: the whole
 transaction arrives; the primary turns out to lack it, and the node is marked as *torn*, to be
 cloned; or the node is promoted without the table.
+
+`_seals.notes` is the node's durable record of its epochs. Its `led_epoch` is the last epoch that
+this node began as the primary, and is 0 once it follows another.
 """
 
 import asyncio
@@ -126,6 +129,7 @@ class MariaDbEngine(BinlogEngine):
             history = await self._follower.history_of(primary)
             if history.begins(epoch) is None:
                 raise Unavailable(f"{primary} has not begun epoch {epoch} yet", hint="Try again.")
+            # The primary's log has the start of an epoch where that transaction would be.
             if any(row.sequence == sequence_of(loss.gtid) for row in history.epochs):
                 self._seals.note(is_torn=True)
                 raise Conflict(
@@ -161,6 +165,7 @@ class MariaDbEngine(BinlogEngine):
     async def _finish_links(self) -> None:
         """Let the links of a site continue with the statements that a crash has interrupted."""
         data = self._settings.layout.data
+        # Only a cluster that is a site has an identity.
         if read_identity(data) is None:
             return
         find = partial(site_recovery.interrupted_transactions, data=data)

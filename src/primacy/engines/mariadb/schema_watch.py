@@ -70,6 +70,7 @@ _CRASH = SchemaChange(None, "a crash of the primary")
 _FAILURE = SchemaChange(None, "a change of a table or an account that failed")
 _DEFINITION = re.compile(rb"\s*(CREATE|ALTER)\b", re.IGNORECASE)
 _MAY_BRING_ROWS = re.compile(rb"\b(SELECT|VALUES|RENAME|PARTITION|IMPORT)\b", re.IGNORECASE)
+"""The words with which a CREATE or an ALTER can put rows into a table."""
 
 
 class Cursor(msgspec.Struct, frozen=True):
@@ -80,7 +81,7 @@ class Cursor(msgspec.Struct, frozen=True):
     """The header of the file's first event, because a clone or a reset reuses the names."""
     offset: int = 0
     last_header: bytes = b""
-    """That of the event before `offset`, because a reset within a second keeps the identity."""
+    """The header of the event before `offset`. A reset within a second keeps the identity."""
     is_primary: bool = False
     """Whether the last transaction began on this node."""
     is_closed: bool = False
@@ -103,7 +104,7 @@ class LogScanner:
         The keys are in lower case, as row events may be with `lower_case_table_names`.
         """
         self._creations: list[SchemaChange] = []
-        """Those of the current transaction. Rows that follow are from CREATE TABLE ... SELECT."""
+        """The current transaction's CREATE. Rows that follow are from CREATE TABLE ... SELECT."""
         self.unrecorded: list[SchemaChange] = []
         self.inherited: deque[tuple[float, LoggedStatement]] = deque(maxlen=INHERITED_MAX)
         """Recent statements of another primary, each with the time at which it was read."""
@@ -168,6 +169,7 @@ class LogScanner:
             self.unrecorded += (each._replace(is_own=False) for each in changes)
 
     def _on_created_rows(self) -> None:
+        """Record that the rows of a table from CREATE TABLE ... SELECT need comparing too."""
         for change in self._creations:
             named = change.named and change.named._replace(may_change_rows=True)
             self.unrecorded.append(change._replace(named=named))
@@ -175,6 +177,7 @@ class LogScanner:
 
     def _on_event(self, kind: int, body: bytes, *, is_own: bool) -> None:
         if kind == events.TABLE_MAP:
+            # After the table's ID and flags, each name has a length byte and ends with a zero.
             schema, table, _ = body[8:].decode(errors="replace").split("\0", 2)
             self._new_tables.pop(f"{schema[1:]}.{table[1:]}".lower(), None)
         elif events.query_text(body) not in (b"BEGIN", b"COMMIT"):
@@ -222,7 +225,10 @@ def _identity(path: Path) -> bytes:
 
 
 def _is_same_file(path: Path, cursor: Cursor) -> bool:
-    """A file that ends before the cursor may have been truncated after a crash."""
+    """Whether this is still the file that the cursor refers to.
+
+    One that ends before the cursor counts, since it may have been truncated after a crash.
+    """
     if _identity(path) != cursor.identity:
         return False
     if not cursor.last_header or path.stat().st_size < cursor.offset:

@@ -58,12 +58,15 @@ OBSTACLES_SHOWN = 3
 
 @dataclass(slots=True)
 class _Entry:
+    """A `Due` record with its key and revision in the store, and its state in this round."""
+
     key: str
     mod: Revision
     due: Due
     table: Table
-    """As the primary spells it, which need not be how the statement or the record did."""
+    """The table as the primary lists it, whose name may differ in case from the record's."""
     has_ended: bool = False
+    """Whether the latest batch has reached the end of its target."""
     error: str = ""
 
     @property
@@ -82,7 +85,7 @@ class _Entry:
 
 
 class MigrationRound:
-    """Any error leaves what is due in the store."""
+    """One round of comparisons. Any error leaves what is due in the store."""
 
     def __init__(
         self, parts: Components, store: Store, primary: PrimaryRecord, fence: Compare
@@ -114,7 +117,7 @@ class MigrationRound:
         await self._store.txn(Txn((self._fence,), (Delete(ROUND_KEY),)))
 
     async def _compare_all(self) -> bool:
-        """Return False if further schema changes are to be taken in first."""
+        """Compare what is due. Return False to have further schema changes taken in first."""
         waiting_keys = {each.key for each in self._queue}
         self._migration, self._revision = await read(self._store, MIGRATION_KEY, Migration)
         self._obstacles, started_s, waiting_s = [], self._clock.now_s(), 0.0
@@ -215,7 +218,10 @@ class MigrationRound:
         return entries
 
     async def _let_renames_be_recorded(self, ended: Sequence[_Entry]) -> None:
-        """A table that is gone may have a new name, to which the agent copies its record."""
+        """Pause before the records of tables are removed, in case a table has been renamed.
+
+        The agent then has time to copy its record to the new name.
+        """
         if any(each.due.target.table != OBJECTS for each in ended):
             await self._clock.sleep(CONFIRM_AFTER_S)
 
@@ -326,6 +332,11 @@ class MigrationRound:
             )
 
     async def _report(self, entry: _Entry, difference: Difference) -> None:
+        """Record a difference as a write that did not replicate.
+
+        `difference.groups` are the sets of nodes that agree. The *origin* is the node whose version
+        clients have seen.
+        """
         due = entry.due
         seen_on = (each.seen_on for each in (await read_suspects(self._store)).values())
         sides = {node: group for group in difference.groups for node in group}
@@ -348,7 +359,10 @@ class MigrationRound:
             await self._store.txn(Txn((self._fence,), (Delete(rows),)))
 
     async def _save(self, entries: Sequence[_Entry]) -> None:
-        """An entry that a later schema change has overwritten waits until it is read again."""
+        """Store the entries' progress, or delete those that are done.
+
+        An entry that a later schema change has overwritten waits until it is read again.
+        """
         compares = (self._fence, *(unchanged(each.key, each.mod) for each in entries))
         changes = tuple(
             Delete(each.key)
@@ -367,6 +381,9 @@ class MigrationRound:
 
 
 def _go_together(first: Due, other: Due) -> bool:
-    """Whether a difference in one batch can be told to belong to either."""
+    """Whether both can share a batch: they need the same nodes, and are of the same kind.
+
+    Otherwise a difference could not be attributed to one of them.
+    """
     kinds = {(each.is_one_definition, each.target.table == OBJECTS) for each in (first, other)}
     return first.comparing == other.comparing and len(kinds) == 1

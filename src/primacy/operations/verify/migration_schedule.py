@@ -1,6 +1,8 @@
 """The agent task that starts a comparison once schema changes have stopped.
 
-The side processes are not started earlier, because they would slow the migration down.
+The comparison runs in a *side process* of each agent. Those are not started earlier, because they
+would slow the migration down. A *round* is one attempt to compare all that is due, and an
+*obstacle* is the reason why some of it had to wait.
 
 Once there has been no change for 2 s, the primary's agent writes `cluster/verify/round`, which
 starts them. If something remains due, another round starts when the set of replicating nodes
@@ -38,6 +40,7 @@ class MigrationSchedule:
         self._started_s = parts.clock.now_s()
         self._retry_s = RETRY_MIN_S
         self._tried: frozenset[Member] = frozenset()
+        """The nodes that were replicating when the last round was started."""
 
     async def run(self) -> None:
         while True:

@@ -78,6 +78,7 @@ def busy_pause_s(took_s: float) -> float:
 
 
 def _renamed(cursor: Range, old: TableName, new: TableName) -> Range:
+    """Replace the table `old` by `new` in a cursor. The definitions have several such names."""
     return replace(cursor, table=new) if cursor.table == old else cursor
 
 
@@ -98,12 +99,14 @@ class Runner:
         self._thread = COMPARING
         self._has_objects = parts.config.engine.capabilities.replicas_share_mistakes
         self._objects = OBJECTS
+        """With `_has_objects`, as on MySQL and MariaDB, the newer hash of the definitions."""
         self._progress = saved_progress(run, parts.clock.wall_s())
         self._counts: Counter[tuple[NodeId, TableName]] = Counter()
         self._versions: dict[NodeId, str] = {}
         self._answers: dict[NodeId, Answer] = {}
         self._failures: Counter[NodeId] = Counter()
         self._left_out: dict[NodeId, tuple[float, str]] = {}
+        """Until when each failing node is not asked, and why."""
         self._saved_s = self._judged_s = parts.clock.now_s()
 
     async def compare_all(self) -> None:
@@ -197,6 +200,7 @@ class Runner:
         progress.is_scanned = batch.cursor is None
         progress.table_count += batch.table_count
         progress.compared_bytes += batch.size_bytes
+        # The wait for a verdict counts from the first difference that has not been judged.
         if all(each.wrong is not None for each in progress.differences):
             self._judged_s = self._clock.now_s()
         for difference in findings.differences:
@@ -238,7 +242,7 @@ class Runner:
         return [node for node, reason in reasons.items() if not reason]
 
     async def _start_over(self) -> None:
-        """The primary's data has been replaced since the comparison began."""
+        """Begin anew, because the primary's data has been replaced since the comparison began."""
         await self._save(is_final=True)
         self._progress = Progress(started_at_s=self._clock.wall_s())
 
@@ -307,6 +311,7 @@ class Runner:
         await self._run.save(progress=msgspec.json.decode(msgspec.json.encode(self._progress)))
 
     async def _pause_s(self, batch: Batch, took_s: float) -> float:
+        """Return the pause that keeps to the job's rate, and spares a busy host."""
         params = self._run.job.params
         pause_s = batch.size_bytes / (params["mb_s"] * (1 << 20)) - took_s if params["mb_s"] else 0
         busy_s, nodes = busy_pause_s(took_s), compared_nodes(self._config)

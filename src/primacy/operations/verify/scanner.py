@@ -25,7 +25,7 @@ WHOLE_TABLES_PER_RANGE = 16
 tables, because SQLite reads all their definitions for each order."""
 LOOK_AHEAD = 50
 TINY_BYTES_MAX = 256 << 10
-"""Among so many tables, those up to this size are checked for rows together."""
+"""Among the next `LOOK_AHEAD` tables, those up to this size are checked for rows together."""
 SHORT_NAME_MAX = 256
 """A table with a name this long counts as a range with keys."""
 
@@ -37,13 +37,14 @@ class Batch:
     cursor: Range | None
     """None after the last table."""
     units: int
+    """The size of the next range, in rows or pages. 0 lets `scan` choose it."""
     hashed: list[tuple[Range, Outcome]] = field(default_factory=list)
     unchecked: list[Unchecked] = field(default_factory=list)
     size_bytes: int = 0
     room_used: float = 0
     """The size of the order, counted in ranges with keys."""
     until_s: float = math.inf
-    """The time counts from the first range, since connecting can take long with many tables."""
+    """When the batch ends. It counts from the first range, since connecting can take long."""
     table_count: int = 0
     """How many of the users' tables ended in this batch."""
 
@@ -114,6 +115,7 @@ def add_range(
         except (Corrupt, Unavailable) as error:
             failure = error
             reader.close()
+            # This reconnects, and raises if the server itself cannot be reached.
             reader.version()
             continue
         return True

@@ -8,6 +8,10 @@ On MariaDB, a view is hashed without its columns, because describing those can c
 To a comparison, the definitions look like one table with a row for each object, whose key is its
 `Name`. `hashes` lists the objects of a range, reads each one's rows from the `_SOURCES` of its
 kind, and hashes them.
+
+That table has three names, each for one way of hashing. `DEFINITIONS` takes the rows as they are,
+`OBJECTS` ignores harmless spellings, and `EXACT_OBJECTS` adds to that the literals which
+`information_schema` cannot show. In a `Name`, *outer* is the schema or host.
 """
 
 import re
@@ -34,6 +38,7 @@ from primacy.verification.mysql.session import Session, qualified, quoted
 Name = tuple[str, str, str]
 """The kind of an object, its schema or host, and its name."""
 Source = tuple[str, str, str]
+"""A view, its two columns that name an object, and the columns that are hashed."""
 Rows = list[list[object]]
 Parts = list[list[Any]]
 """The rows of each source that describe one object."""
@@ -145,7 +150,10 @@ _INEXACT_DEFAULT = {
     True: re.compile(r"'(?=.*\?)([^']|'')*'", re.S),
     False: re.compile(r"0x.*|.*\?.*", re.S),
 }
-"""By whether the server is MariaDB. MySQL's text of a binary default ends at a zero byte."""
+"""Matches a default whose text may have lost bytes. The key is whether the server is MariaDB.
+
+Both show `?` for some characters, and MySQL's text of a binary default ends at a zero byte.
+"""
 _SEQUENCE = "minimum_value, maximum_value, start_value, increment, cache_size, cycle_option"
 _GRANT_TABLES = ("user", "db", "tables_priv", "columns_priv", "procs_priv", "proxies_priv")
 _LOCAL_GRANT_COLUMNS = ("TIMESTAMP", "GRANTOR", "PASSWORD_LAST_CHANGED", "ACCOUNT_LOCKED")
@@ -223,7 +231,10 @@ def _described(
 
 
 def _read(session: Session, source: Source, outer: str, names: Sequence[str]) -> dict[str, Rows]:
-    """Ask only for the columns that are hashed. Others are slow, or would open a view."""
+    """Return the rows of one source for each of the objects `names`.
+
+    It asks only for the columns that are hashed. Others are slow, or would open a view.
+    """
     view, key, columns = source
     outer_column, name_column = key.split()
     available = session.columns_of(f"information_schema.{view}")
@@ -245,7 +256,7 @@ def _read(session: Session, source: Source, outer: str, names: Sequence[str]) ->
 def _columns_of_tables(
     session: Session, source: Source, schema: str, names: Sequence[str]
 ) -> dict[str, Rows]:
-    """On MariaDB, leave the views out, and let none take a table's name meanwhile."""
+    """Like `_read`, for MariaDB's `COLUMNS`: skip views, and let none take a table's name."""
     tables = session.base_tables(schema, names)
     if len(tables) > 1:
         with suppress(Corrupt, Unavailable), session.holding_all(schema, tables):
@@ -279,6 +290,8 @@ def _complete(session: Session, table: TableName, parts: Parts) -> None:
     On MySQL, that includes a default which is an expression, if the table was created as a copy.
     Such defaults are therefore always taken from the text of the table.
     """
+    # As in `_SOURCES`, part 0 is from TABLES and part 1 from COLUMNS, in whose rows field 0 is the
+    # name, 2 the default and 6 is EXTRA.
     columns = parts[1] if parts[0] and parts[0][0][0] != "VIEW" else []
     parts.append(_literals(session, table, columns))
     generated = (each for each in columns if "DEFAULT_GENERATED" in _text(each[6]))
@@ -313,7 +326,7 @@ def _literals(session: Session, table: TableName, columns: Sequence[Sequence[Any
 
 
 def _sequence(session: Session, sequence: TableName) -> list[object]:
-    """Return its settings. Its next value may be behind on a replica, because of the cache."""
+    """Return a sequence's settings, but not its next value, which may be behind on a replica."""
     with suppress(TableGone), session.holding(sequence):
         return list(session.rows(f"SELECT {_SEQUENCE} FROM {qualified(sequence)}"))
     return []

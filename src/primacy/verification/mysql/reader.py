@@ -6,6 +6,9 @@ rows do not cancel out. A table without a usable key is a single range.
 `model.Reader` describes the methods. To tell a real difference from a write that is on its way, the
 primary locks the range in `pin`. Each replica then catches up and opens a snapshot in `join`. Since
 the range cannot change meanwhile, all snapshots must have the same rows in it.
+
+`ALL_DEFINITIONS` are pseudo-tables with a row for each definition. A `Layout` has a real table's
+key, and the SQL that selects and hashes its rows. `held_layout` keeps DDL off the table meanwhile.
 """
 
 import re
@@ -43,6 +46,7 @@ IDLE_WITHIN_S = 5.0
 """How long to wait for a moment in which MySQL is not committing."""
 LEAF_ROWS = 32
 NO_WAIT_FOR_S = 0.3
+"""How long row locks are tried with NOWAIT before they are waited for."""
 LOCKED_ROWS_MAX = 50_000
 """For a larger range, locking the table is quicker."""
 LOCK_IDLE_S = 2
@@ -93,7 +97,10 @@ class MySqlReader:
         return sorted(tables, key=lambda each: each.name)
 
     def _obstacle(self, table: TableName, engine: str | None) -> str:
-        """A table that the server cannot open has no engine. Reading it then reports the error."""
+        """Return why the table cannot be compared, or an empty string.
+
+        A table that the server cannot open has no engine. Reading it then reports the error.
+        """
         if engine is None:  # It may only have been locked.
             engine = self._session.value(_ENGINE, table.schema, table.name)
         return "" if engine in (None, "InnoDB") else f"the storage engine {engine} has no snapshots"
@@ -111,6 +118,7 @@ class MySqlReader:
             f"SELECT {layout.key_values} {layout.source(within)}"
             f" ORDER BY {layout.order} LIMIT 2 OFFSET {units - 1:d}"
         )
+        # Without a second row, nothing is left after this key.
         return key_of(rows[0]) if len(rows) == 2 else None
 
     def leaf_units(self, table: TableName) -> int:
@@ -209,6 +217,7 @@ class MySqlReader:
         if self._session.is_mariadb:
             return str(self._session.value("SELECT @@gtid_binlog_pos"))
         committing = self._session.value("SELECT @@global.gtid_owned") if is_strict else ""
+        # Each GTID that is being committed is followed by `#` and the ID of its thread.
         owned = re.sub(r"#\d+|\s", "", committing)
         return ",".join(filter(None, (self._executed(), owned)))
 
@@ -266,7 +275,7 @@ class MySqlReader:
         self._begin_with(within.table)
 
     def _begin_with(self, table: TableName) -> None:
-        """Also keep DDL off the table, since a snapshot would show its effect."""
+        """Open a snapshot and keep DDL off the table, since the snapshot would show its effect."""
         self.begin()
         if table not in ALL_DEFINITIONS:
             with self._session.holding(table):

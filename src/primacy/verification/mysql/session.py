@@ -27,7 +27,7 @@ Connect = Callable[[], "pymysql.connections.Connection[Any]"]
 
 LOCK_WAIT_S = 1
 TABLES_AT_ONCE = 50
-"""A query can name at most 61."""
+"""A query can name at most 61 tables."""
 
 _SETTINGS = (
     "SET NAMES utf8mb4, SESSION time_zone = '+00:00', sql_mode = '', autocommit = 1,"
@@ -41,7 +41,10 @@ _DAMAGE_IN_ENGINE = re.compile(r"server error 1030: \D*(180|194)\b")
 
 
 class Session:
-    """Connects on first use. A lost connection is an error until `close`, like its snapshot."""
+    """Connects on first use.
+
+    A lost connection is not reopened until `close`, because its snapshot is lost with it.
+    """
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
@@ -111,7 +114,10 @@ class Session:
 
     @contextmanager
     def holding(self, table: TableName) -> Iterator[None]:
-        """Every statement on a table needs this. Raises `TableGone` if the name is a view's."""
+        """Keep DDL off a table, as every statement on it requires.
+
+        Raises `TableGone` if the name is a view's.
+        """
         with self._connected() as connection, held_table(connection, qualified(table)) as is_table:
             if not is_table:
                 raise TableGone(table)
@@ -119,13 +125,16 @@ class Session:
 
     @contextmanager
     def freezing(self, table: TableName) -> Iterator[None]:
-        """On MariaDB, keep a definition as it is. Another connection spares the snapshot."""
+        """On MariaDB, keep a definition as it is. The freezer does so, to spare the snapshot."""
         freezer = self._freezer = self._freezer or Session(self._connect)
         with freezer._connected() as connection, frozen_name(connection, qualified(table)):  # noqa: SLF001 - of this class.
             yield
 
     def probed(self, table: TableName, probe: Probe) -> list[tuple[Any, ...]]:
-        """Use another connection, since a snapshot is read-only. A missing table gives no rows."""
+        """Read a column's literals through the temporary table that `probe` creates and fills.
+
+        It uses another connection, since a snapshot is read-only. A missing table gives no rows.
+        """
         with closing(Session(self._connect)) as prober, suppress(TableGone):
             prober.rows("SET SESSION sql_log_bin = 0, autocommit = 0")
             prober.rows("START TRANSACTION")

@@ -28,7 +28,11 @@ CHANGE_BYTES_MAX = 256 << 10
 """How much of a schema change is searched for names."""
 
 _STATUS = re.compile(rb".{13}\x00.{4}\x01(.{8})(?:\x06\x03std)?(?:\x03.{4})?(?:\x04(..))?", re.S)
-"""The start of a query event, with the SQL mode and the collation of the client."""
+"""The start of a query event, whose groups are the SQL mode and the client's collation.
+
+After 13 fixed bytes come status variables, each with its code: 0 for flags, 1 for the SQL mode,
+6 for the catalog, 3 for auto-increment settings and 4 for character sets.
+"""
 _ANSI_QUOTES = 1 << 2
 _NO_BACKSLASH_ESCAPES = 1 << 20
 _NO_PAD = 1024
@@ -37,8 +41,12 @@ _DOUBLE_BYTE = {
     **dict.fromkeys((13, 88, 95, 96), re.compile(rb"[\x81-\x9f\xe0-\xfc][\x40-\xfc]")),
     **dict.fromkeys((1, 28, 84, 87, 248, 249, 250), re.compile(rb"[\x81-\xfe][\x40-\xfe]")),
 }
-"""The characters of Shift JIS, Big5 and GBK, whose second byte can be a backslash or a quote."""
+"""By collation number, the characters of Shift JIS, Big5 and GBK.
+
+Their second byte can be a backslash or a quote.
+"""
 _CODECS = {"ujis": "euc_jp", "eucjpms": "euc_jp", "latin7": "iso8859_13", "macce": "mac_latin2"}
+"""The Python codecs of the character sets whose names differ from MariaDB's."""
 
 
 class SchemaChange(NamedTuple):
@@ -84,6 +92,7 @@ class LoggedStatement:
             readings.insert(0, text.decode(_CODECS.get(codec, codec), errors="replace"))
             is_readable = True
         is_readable = (is_readable or "\ufffd" not in readings[-1]) and text == self.text
+        # The event's second field is the statement's duration in whole seconds.
         (whole_s,) = struct.unpack_from("<4xI", self.prefix)
         changes = []
         for sql in reversed(
@@ -108,7 +117,7 @@ class LoggedStatement:
 
 
 def logged_statement(kind: int, body: bytes, engine: str) -> LoggedStatement:
-    """Take the body of one of `QUERIES`, without its checksum."""
+    """Decode the body of an event of one of the kinds `QUERIES`, without its checksum."""
     text = events.query_text(body)
     prefix = body[: len(body) - len(text)]
     if kind == events.COMPRESSED_QUERY:

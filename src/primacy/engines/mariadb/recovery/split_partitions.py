@@ -40,6 +40,7 @@ WRITTEN_TOGETHER_S = 2.0
 _PARTITIONED, _INNODB = b"\x14", b"\x0c"
 """The numbers of the two storage engines. A definition has its own in the fourth byte."""
 _UNREADABLE = (1030, 1696, 1932)
+"""The error codes for a table whose files are missing or cannot be read."""
 _ASIDE = ".primacy-aside"
 _NAME = "SELECT CONVERT(CONVERT(BINARY %s USING filename) USING utf8mb4)"
 _REMEDY = (
@@ -54,6 +55,7 @@ def incomplete_tables(data: Path) -> list[Path]:
     _put_back(data)
     partitions = _partitions_by_stem(data)
     stems = (each.with_suffix("") for each in sorted(data.glob("*/[!#]*.frm")))
+    # A complete table has a list that is not empty, and a file for each partition in it.
     return [it for it in filter(_is_partitioned, stems) if not set() < listed(it) <= partitions[it]]
 
 
@@ -124,7 +126,10 @@ def _put_back(data: Path) -> None:
 
 
 def _table_at(connection: Connection, stem: Path) -> TableName:
-    """The server encodes the names of files, except for temporary ones, which need a prefix."""
+    """Return the name of the table at `stem`.
+
+    The server encodes the names of files, except for temporary ones, which need a prefix.
+    """
     schema, name = (str(value(connection, _NAME, each)) for each in stem.parts[-2:])
     return TableName(schema, f"#mysql50#{stem.name}" if stem.name.startswith("#") else name)
 
@@ -137,7 +142,7 @@ def _is_partitioned(stem: Path) -> bool:
 
 
 def _is_orphan(stem: Path) -> bool:
-    """A backup does not count, since it has the rows from before the change."""
+    """Whether a stem has no definition, and is not the backup of the rows before a change."""
     return not stem.with_suffix(".frm").exists() and not stem.name.startswith("#sql-backup")
 
 
@@ -154,13 +159,17 @@ def listed(stem: Path) -> set[str]:
     with suppress(FileNotFoundError, struct.error):
         content = stem.with_suffix(".par").read_bytes()
         (count,) = struct.unpack_from("<8xI", content)
+        # Skip four words and a byte for each partition's engine, padded to a whole word.
         names = content[16 + count + -count % 4 :].split(b"\0")[:count]
         return {each.decode(errors="replace") for each in names}
     return set()
 
 
 def list_of(partitions: set[str]) -> bytes:
-    """A list has its length in words, a checksum, the count, the engines and the names."""
+    """Return the content of a `.par` file that lists these partitions.
+
+    It has its length in words, a checksum, the count, the engines and the names.
+    """
     count, names = len(partitions), "".join(f"{each}\0" for each in sorted(partitions)).encode()
     parts = (struct.pack("<I", count) + _INNODB * count, struct.pack("<I", len(names)) + names)
     body = b"".join(each + bytes(-len(each) % 4) for each in parts)

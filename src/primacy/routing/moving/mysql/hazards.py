@@ -1,6 +1,6 @@
-"""Finds the statements whose effect may be another on a replica, from their text alone. No I/O.
+"""Finds the statements that may have a different effect on a replica, from their text. No I/O.
 
-A hazard says what would have to be true for that. `refusals/` asks the server whether it is.
+A *hazard* says what would have to be true for that. `refusals/` asks the server whether it is.
 Names keep the bytes that the client sent, as latin-1.
 
 Schema changes are logged as statements, which each replica runs by itself. `Kind` lists how that
@@ -51,7 +51,9 @@ class Kind(Enum):
     LITERALS = auto()
     """The log has `?` for an emoji or a byte that is not UTF-8 in a copied default or member."""
     DIRECTORY = auto()
+    """DATA DIRECTORY puts the table outside the directory that is cloned and backed up."""
     TABLESPACE = auto()
+    """A tablespace is discarded or imported, which stops the replicas."""
     OWN_ROLE = auto()
     """The log does not say whom a role is granted to, or revoked from."""
     DROPPED_KEY = auto()
@@ -93,6 +95,7 @@ class Use(NamedTuple):
 
 _ANY_CHANGE = r"^(?!\w+ USER )"
 _COMPUTING = r"^(ALTER (ONLINE |IGNORE )*TABLES?|OPTIMIZE|CREATE (OR REPLACE )?(\w+ )?INDEX) "
+"""The statements that may compute the generated columns or indexes of existing rows."""
 _VIEW = (
     r"(CREATE|ALTER) (OR REPLACE )?(ALGORITHM = \w+ )?(DEFINER (\S+ ){2,6})?"
     r"(SQL SECURITY \w+ )?VIEW "
@@ -101,6 +104,7 @@ _NEW_TABLE = r"CREATE TABLE (?!.* SELECT )"
 """CREATE TABLE ... SELECT is left out, because it is logged with the stored definition."""
 _WITH_WEEK = rf"^({_NEW_TABLE}|{_VIEW}).*\bWEEK \("
 _WITH_INDEXED_DIVISION = rf"^{_NEW_TABLE}(?>.*? [,(] (CONSTRAINT (\S+ )?)?(KEY|INDEX|UNIQUE) ).* / "
+"""A new table with an index and a later division, as in `KEY ((a / b))`."""
 _FULL_TEXT = Use(_ANY_CHANGE, r"\bFULLTEXT\b")
 _VECTORS = Use(r"\bVECTOR\b")
 _PARTITIONS = Use(r"^CREATE (?!.* ENGINE ).* PARTITION BY ")
@@ -119,6 +123,7 @@ UNLOGGED_SETTINGS = {
     b"default_storage_engine": _PARTITIONS,
     b"storage_engine": _PARTITIONS,
 }
+"""The session variables that the binary log does not carry, and where each matters."""
 
 _ONLY_ON_MARIADB = (Kind.NEEDS_KEY, Kind.WRITING_FUNCTION, Kind.OWN_ROLE)
 _DATA = re.compile(rb"\s*+(insert|replace|update|delete|select|show)\s", re.IGNORECASE)
@@ -138,10 +143,13 @@ _COLUMN_CHANGE = re.compile(
     r"(COLUMN )?(IF (NOT )?EXISTS )?"
 )
 _NUMBERED = re.compile(r" (AUTO_INCREMENT (?!= |0 )|SERIAL DEFAULT VALUE )")
+"""A column that numbers its rows, but not the table option `AUTO_INCREMENT = 5`."""
 _TABLESPACE = re.compile(r"ALTER (?=.* TABLESPACE $).* (DISCARD|IMPORT) (PARTITION|TABLESPACE) ")
 _KEY = re.compile(r" (PRIMARY|UNIQUE|SERIAL|AUTO_INCREMENT(?! = | 0 )) |(NULL|INT|\)) KEY ")
+"""Anything that may give a table a unique key, including the short form `id INT KEY`."""
 _SPATIAL = re.compile(r"(^|[(,] |ADD |CREATE |REPLACE )SPATIAL ")
 _OF_SESSION = re.compile(r" (CONNECTION_ID \(|(NOW|CURTIME|\w+_TIME(STAMP)?) \( 0 )")
+"""`CONNECTION_ID()`, or the time with a precision, as in `NOW(6)`. Any number is spelled 0."""
 _QUERY = re.compile(r"\b(SELECT|TABLE|WITH \S+ AS|VALUES \() ")
 _BEFORE_SOURCE = ("FROM", "JOIN", "STRAIGHT_JOIN", "TABLE", ",", "(")
 _HEXADECIMAL = re.compile(r"(?i)(?:0x|x')((?:[0-9a-f]{2})+)'?")
@@ -149,10 +157,15 @@ _BEFORE_PARENTHESIS = frozenset(
     b"select from join on using where having as in exists any all and or not by over when then else"
     b" union values char decimal".split()
 )
+"""The keywords that can precede a parenthesis without being the name of a function."""
 
 
 def spelled(code: Sequence[Token]) -> str:
-    """Return one word for each token, each followed by a space. No name in quotes is a keyword."""
+    """Return one word for each token, each followed by a space.
+
+    A number becomes `0`, and a string becomes `?` unless it names a UTF-8 character set. A quoted
+    or qualified name also becomes `?`, so that it cannot be mistaken for a keyword.
+    """
     befores = ("", *(each.text for each in code))
     return "".join(f"{_word(each, before)} " for each, before in zip(code, befores, strict=False))
 
@@ -172,7 +185,10 @@ def code_of(text: bytes, syntax: lexer.Syntax) -> list[Token]:
 
 
 def hazards_in(normalised: bytes, reader: Reader) -> tuple[Hazard, ...]:
-    """What follows the definition of stored code is left out, since it may be its body."""
+    """Return the hazards of a request, whose text has passed `Reader.normalised`.
+
+    What follows the definition of stored code is left out, since it may be its body.
+    """
     walk, hazards = _Walk(reader.syntax), list[Hazard]()
     for piece in reader.pieces(normalised):
         if _DATA.match(piece):
@@ -194,7 +210,9 @@ class _Walk:
     temporary: set[TableName] = field(default_factory=set)
     created: set[TableName] = field(default_factory=set)
     lasting: dict[bytes, Assignment] = field(default_factory=dict)
+    """What SET has assigned to members of `UNLOGGED_SETTINGS`."""
     for_statement: tuple[Assignment, ...] = ()
+    """The same for `SET STATEMENT ... FOR`, which applies only to the current statement."""
 
     def statement_in(self, piece: bytes) -> list[Token]:
         """Note a USE or SET, and skip whatever precedes the verb, such as `IF ... THEN`."""
@@ -241,7 +259,10 @@ class _Walk:
         )
 
     def _of_table(self, rest: Sequence[Token], head: str, words: str) -> Iterator[Hazard]:
-        """`rest` begins with the table's name."""
+        """Yield the hazards of a statement on a table.
+
+        `head` has its words before the table's name, and `rest` has its tokens from that name on.
+        """
         names = self._names(rest)
         table, is_creation = names[0], head.startswith("CREATE") and head.endswith("TABLE ")
         if head.startswith("RENAME"):
@@ -285,7 +306,10 @@ class _Walk:
 
 
 def _of_copied_columns(code: Sequence[Token], database: str) -> Iterator[Hazard]:
-    """A name that is taken for a table's by mistake only costs a question."""
+    """Yield the hazards of the columns that CREATE TABLE ... SELECT copies from its query.
+
+    A name that is mistaken for a table's only costs a question to the server.
+    """
     selected, sources = set[bytes](), dict[TableName, None]()
     clauses = [""]  # The keyword of the current clause, for each open parenthesis.
     for at, token in enumerate(code):
@@ -307,7 +331,10 @@ def _of_copied_columns(code: Sequence[Token], database: str) -> Iterator[Hazard]
 
 
 def _of_own_columns(code: Sequence[Token], engine: str) -> Iterator[Hazard]:
-    """Take what precedes the query. A comment loses the same characters on all nodes."""
+    """Yield the hazards of the definitions before the query of CREATE TABLE ... SELECT.
+
+    A column's comment is no hazard of `LITERALS`, as it loses the same characters on all nodes.
+    """
     if not all(each.text.isascii() for each in code):
         yield Hazard(Kind.CHARACTER_SET)
     is_kept = ("COMMENT", "DEFAULT") if engine == "mysql" else ("COMMENT",)
@@ -315,12 +342,16 @@ def _of_own_columns(code: Sequence[Token], engine: str) -> Iterator[Hazard]:
         text = before.text + token.text if before.keyword == "X" else token.text
         digits = _HEXADECIMAL.fullmatch(text) if engine == "mariadb" else None
         value = bytes.fromhex(digits[1]) if digits else text.encode("latin-1")
+        # Invalid bytes are decoded as U+FFFD, and emoji lie above it.
         if before.keyword not in is_kept and max(value.decode(errors="replace")) >= "\ufffd":
             yield Hazard(Kind.LITERALS, is_certain=True)
 
 
 def _of_query(code: Sequence[Token], database: str) -> Iterator[Hazard]:
-    """Only a call of a function that is not built in makes it worth reading the stored code."""
+    """Yield a hazard if the query of CREATE TABLE ... SELECT may call a stored function.
+
+    Only a call of a function that is not built in makes it worth reading the stored code.
+    """
     names = [folded(leading_name([each]).name.encode("latin-1")) for each in code]
     pairs = zip(code, names, code[1:], strict=False)
     called = {n for it, n, after in pairs if after.text == "(" and it.kind in ("word", "quoted")}
@@ -349,6 +380,7 @@ def _hides_rows(rest: Sequence[Token], words: str, *, is_creation: bool) -> bool
     """Whether it adds a spatial index, or a virtual column whose value is not repeatable."""
     if _SPATIAL.search(words):
         return True
+    # The list of columns opens within seven tokens: `IF NOT EXISTS db . t (`.
     opening = next((i for i, each in enumerate(rest[:7]) if each.text == "("), None)
     if is_creation and (opening is None or rest[opening - 1].keyword == "AS"):
         return False

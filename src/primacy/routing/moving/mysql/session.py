@@ -11,6 +11,9 @@ This class implements the hooks of `../hooks.py` with these parts:
 - A *reading* (`reading.py`) asks the server for the state, and `restoring.py` recreates it.
 - A session is *recalled* if its state comes from `journal.py` instead of a reading.
 - An *errand* is work that the router does before it lets a held request pass.
+- `_commands.previous` (`previous.py`) follows the values that the last statement has left, such as
+  ROW_COUNT(). A *follow-up* is a request that asks for one of them.
+- An *obstacle* is an `Unmovable`: a reason why the session cannot continue on another server.
 """
 
 import asyncio
@@ -95,7 +98,7 @@ class MySqlMovableSession(Connection):
         self._recorded_s: dict[str, float] = {}
         """When each of the latest unlogged writes was recorded, by its description."""
         self._activity = (0, 0.0)
-        """The position of the latest request that has been noticed, and when that was."""
+        """The last noticed value of `_saved.position`, which grows with each request, and when."""
 
     # ---- before a planned stop
 
@@ -116,6 +119,7 @@ class MySqlMovableSession(Connection):
         return wait_s > 0
 
     async def _follow_up_wait_s(self) -> float:
+        """Return how much longer to wait for a follow-up. Zero or less means not at all."""
         self.note_idle()
         previous, idle_s = self._commands.previous, self._now_s() - self._activity[1]
         expected = previous.expected(has_sequences=False)
@@ -135,7 +139,7 @@ class MySqlMovableSession(Connection):
         return await self._inventory(self._destination, age_s=age_s)
 
     async def _may_leave_early(self) -> bool:
-        """Allow it only if a reading cannot find an obstacle, which would end the session."""
+        """Allow an early move only if a reading cannot find an obstacle, which ends a session."""
         facts, previous = self._commands.facts, self._commands.previous
         if previous.asks_follow_ups or facts.lock_names or await self._follow_up_wait_s() > 0:
             return False
@@ -144,7 +148,10 @@ class MySqlMovableSession(Connection):
         return False
 
     async def _check_without_reading(self) -> Reach:
-        """Raises `Unmovable` or `ConnectionError`."""
+        """Return the session's reach, or raise `Unmovable` for an obstacle that is known.
+
+        Raises `ConnectionError` if the inventory cannot be read.
+        """
         reach = (await self._recent_inventory()).reach(self._commands.facts.possible)
         self._check_known(reach)
         for table in sorted(self._commands.facts.temporary):
@@ -184,7 +191,7 @@ class MySqlMovableSession(Connection):
         return await self._has_no_locks(found, reach) and self._is_certain(reach)
 
     async def _has_no_locks(self, found: Destination, reach: Reach) -> bool:
-        """Raise `Unmovable` if it has some, and return False if that cannot be known."""
+        """Whether the session certainly has no GET_LOCK lock. Raises `Unmovable` if it has one."""
         names = self._commands.facts.lock_names
         if not names and Trait.LOCKS not in reach.possible.traits:
             return True
@@ -253,7 +260,10 @@ class MySqlMovableSession(Connection):
     # ---- after a crash
 
     def _recall(self) -> bool:
-        """A reader is not recalled, because it is not known how recent its data was."""
+        """Decide whether the session can continue from its journal after a crash.
+
+        A read-only session cannot, because it is not known how recent its data was.
+        """
         facts, previous = self._commands.facts, self._commands.previous
         if self.intent is Intent.RO:
             return False
@@ -286,7 +296,10 @@ class MySqlMovableSession(Connection):
     # ---- on a new server
 
     def _first_database(self) -> bytes:
-        """A saved database is chosen after the role, which may be needed to use it."""
+        """Return the database to log in to, which is none if a state has been saved.
+
+        A saved database is chosen after the role, which may be needed to use it.
+        """
         return b"" if self._state is not None else self._login.response.database
 
     async def _restore(self, found: Destination) -> None:
@@ -413,7 +426,11 @@ class MySqlMovableSession(Connection):
         return None
 
     async def _hazard_in(self, request: Request, checks: HazardChecks) -> str:
-        """An agent below feature level 9 would report a volatile default in an empty table."""
+        """Return why a hazard or a volatile default refuses the request, or an empty string.
+
+        A volatile default passes for an empty table only from feature level 9, because an earlier
+        agent would report it.
+        """
         watch = self._guard.watch
         if (
             watch is not None
@@ -487,7 +504,10 @@ class MySqlMovableSession(Connection):
         return True
 
     async def _become(self, payload: bytes) -> None:
-        """MariaDB resets a session even if it refuses the change, and MySQL closes it."""
+        """Run the client's COM_CHANGE_USER, which discards the session's state.
+
+        If the change is refused, MariaDB still resets the session, and MySQL closes it.
+        """
         has_unlogged_writes = self._commands.facts.has_unlogged_writes
         if await self._change_user(payload):
             self._state = None
@@ -508,7 +528,10 @@ class MySqlMovableSession(Connection):
         return head + await self._client.read(packets.HEADER_BYTES + length - len(head))
 
     async def _prepare_again(self, errand: commands.PrepareAgain) -> None:
-        """The client gets any error, as it does when a server prepares a statement again."""
+        """Prepare the statements that the held request needs on this server.
+
+        The client gets any error, as it does when a server prepares a statement again.
+        """
         statements = self._commands.facts.statements
         for statement in errand.statements:
             try:
@@ -522,7 +545,10 @@ class MySqlMovableSession(Connection):
                 self._client.write(packets.packet(1, error.payload))
 
     async def _confirm_sequences(self, errand: commands.ConfirmSequences) -> None:
-        """A column's default or stored code may have drawn a value on this server."""
+        """Raise `Unmovable` unless each sequence has a LASTVAL on this server.
+
+        A column's default or stored code may have drawn a value here without the router seeing it.
+        """
         previous = self._commands.previous
         for sequence in sorted(errand.sequences):
             with suppress(ServerError):  # The client's statement will fail in the same way.

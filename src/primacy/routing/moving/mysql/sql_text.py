@@ -7,6 +7,9 @@ control that leave no state behind.
 This runs for every request, so results are cached by the request's *code*, which is its text
 without strings, numbers and comments. Where those matter, as in SET, the whole text is the key.
 
+A `Reader` splits text as the session's server would: into *pieces*, one for each statement, and
+into *terms*, which are the names, keywords and variables.
+
 `with_soft_kills` and `with_unique_checks` rewrite two kinds of statement that are unsafe on
 MariaDB.
 """
@@ -46,6 +49,7 @@ REMEMBERED_BYTES_MAX = 16 * 1024
 CACHE_BYTES_MAX = 512 * 1024
 """For the keys. The results take about thirty times as much."""
 HEAD_TERMS = 12
+"""The kind of object that a statement defines is sought among this many terms."""
 LOG_SWITCH = b"sql_log_bin"
 
 _QUERIES = frozenset(b"select with values table".split())
@@ -56,9 +60,10 @@ _BLOCKS = frozenset(b"if case loop while repeat for declare".split())
 _STORED = frozenset(b"function procedure trigger event view package".split())
 _WITH_TEXT = frozenset(b"set prepare execute kill".split())
 _WITH_FROM = frozenset(b"extract trim substring substr mid dual".split())
-"""Functions that have FROM among their arguments, and the table that is none."""
+"""The words that explain a FROM without a table: `DUAL`, and functions such as `TRIM(a FROM b)`."""
 _LOG_ON = re.compile(rb"sql_log_bin\s*=\s*'?(1|on|true)'?\s*(,|for\b)", re.IGNORECASE)
 _CHECKS_OFF = re.compile(rb"""(?i)unique_checks`?\s*:?=\s*((?:0+|off|false)\b|'off'|"off")""")
+"""Matches `unique_checks = 0` and its other spellings. The group is the value."""
 _BEFORE_TARGET = _WRITES | frozenset(
     b"low_priority high_priority delayed quick ignore into from table data xml concurrent local"
     b" infile".split()
@@ -137,6 +142,7 @@ class _Cache:
                 self.requests.clear()
                 self._size = 0
             self.requests[reader, key] = request
+            # The constant is an allowance for the entry itself.
             self._size += len(key) + 100
 
 
@@ -171,7 +177,10 @@ def read(text: bytes, reader: Reader) -> Request:
 
 
 def _replaces_table_from_query(sql: str, syntax: lexer.Syntax) -> bool:
-    """In the definition of a partition, VALUES is never followed by a parenthesis."""
+    """Whether a CREATE OR REPLACE TABLE takes its rows from SELECT or VALUES.
+
+    In the definition of a partition, VALUES is never followed by a parenthesis.
+    """
     code = (each for each in lexer.tokens(sql, syntax) if not each.is_blank)
     words = " ".join(it.text if it.text in ("(", ";") else it.keyword or "?" for it in code)
     definitions = (each.partition("CREATE OR REPLACE TABLE")[2] for each in words.split(";"))
@@ -186,7 +195,10 @@ def read_beginning(text: bytes, reader: Reader) -> Request:
 
 
 def _bulk(code: bytes, reader: Reader) -> Request | None:
-    """A long statement repeats few terms, and an ordinary one can be judged from those alone."""
+    """Read a long, ordinary statement from its distinct terms. Return None for any other.
+
+    Such a statement, for example a large INSERT, repeats few terms.
+    """
     if len(code) <= REMEMBERED_BYTES_MAX or b";" in code.rstrip(b"; \t\r\n"):
         return None
     terms = reader.terms(code, is_distinct=True)
@@ -319,6 +331,7 @@ def _literal(text: bytes, reader: Reader, *, at: int) -> bytes | None:
 
 def _unquoted(literal: str, reader: Reader) -> bytes:
     quote = literal[0]
+    # The second pattern never matches, but still provides group 1.
     escape = r"\\(.)" if reader.has_escapes else r"(?!)()"
 
     def character(match: re.Match[str]) -> str:
@@ -330,7 +343,7 @@ def _unquoted(literal: str, reader: Reader) -> bytes:
 
 
 def _kill_number(text: bytes, terms: list[Term], reader: Reader) -> re.Match[bytes] | None:
-    """The number is not a connection's in MariaDB's `KILL QUERY ID`."""
+    """Find the literal connection ID of a KILL. MariaDB's `KILL QUERY ID` names none."""
     last = code_of(text, reader.syntax)[len(terms) :]
     if len(last) != 1 or any(term.keyword == b"id" for term in terms):
         return None
@@ -394,6 +407,7 @@ def _values_turning_checks_off(statement: bytes, reader: Reader) -> Iterator[tup
 
 
 def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
+    """Return the argument of each GET_LOCK, with None for a name that is not known."""
     if len(text) > REMEMBERED_BYTES_MAX:
         return (None,)
     tokens = code_of(text, reader.syntax)

@@ -1,5 +1,8 @@
 """Decides whether a request's hazards are real, and words the refusal.
 
+A *hazard* (`../hazards.py`) is a condition under which a statement would have another effect on a
+replica. The `HazardWatch` rules some out from what the session has done before.
+
 The questions go to the session's own server connection, so they see its temporary tables and have
 its rights. If the server cannot answer, as for a table that does not exist, the request passes.
 
@@ -145,6 +148,7 @@ class HazardChecks:
 
     @asynccontextmanager
     async def _asking(self) -> AsyncIterator[None]:
+        """Roll back afterwards if the questions in this context have begun a transaction."""
         would_begin = await self._would_begin_transaction()
         try:
             yield
@@ -153,7 +157,10 @@ class HazardChecks:
                 await self._rows(b"ROLLBACK AND NO CHAIN NO RELEASE")
 
     async def _would_begin_transaction(self) -> bool:
-        """After an error, the router only assumes that a transaction is open. A ping tells."""
+        """Whether autocommit is off and no transaction is open.
+
+        This takes a ping, because after an error the router only assumes that one is open.
+        """
         if self._commands.status & packets.AUTOCOMMIT:
             return False
         (answer,) = await self._server.run_all([bytes([packets.Command.PING])])
@@ -185,6 +192,7 @@ class HazardChecks:
                 return b""
         stored = b"SHOW COLUMNS FROM %b WHERE `Extra` NOT LIKE 'VIRTUAL%%'" % table
         types = {quoted(it[0] or b""): it[1] or b"" for it in await self._rows(stored) or ()}
+        # A fingerprint of the whole row. Rows that sort as equal must all have the same one.
         row = b"CONCAT(%b)" % b", ".join(
             b"IFNULL(SHA2(CAST(%b AS BINARY), 224), 'N')" % each for each in types
         )
@@ -223,7 +231,11 @@ class HazardChecks:
                 assert_never(hazard.kind)
 
     async def _of_xa(self, request: Request) -> str:
-        """The server answers no question between XA END and XA PREPARE, so the watch remembers."""
+        """Return why an XA PREPARE is refused, or an empty string.
+
+        The server answers no question between XA END and XA PREPARE, so the tables are examined
+        before XA END, and the watch remembers the result.
+        """
         watch = self._watch
         for table in watch.unexamined_tables(request):
             if await self._lacks_key(bytes(table)):
@@ -246,6 +258,7 @@ class HazardChecks:
         return len(await self._rows(b"SHOW INDEX FROM %b WHERE Seq_in_index = 1" % table) or ()) > 1
 
     async def _rows(self, text: bytes) -> list[list[bytes | None]] | None:
+        """Return a query's rows, or None if it fails. Callers tell that from an empty list."""
         try:
             return (await self._server.run_all([query(text)]))[0].rows
         except ServerError as error:
@@ -258,12 +271,18 @@ class HazardChecks:
         return (rows and rows[0][1]) or b""
 
     async def _lacks_key(self, table: bytes) -> bool:
-        """The server also shows a unique key on NOT NULL columns as PRI, and stores rows by it."""
+        """Whether this is a permanent table without a primary key.
+
+        The server also shows a unique key on NOT NULL columns as PRI, and stores rows by it.
+        """
         columns = await self._rows(b"SHOW COLUMNS FROM %b WHERE `Key` = 'PRI'" % table)
         return columns == [] and (await self._definition(table)).startswith(b"CREATE TABLE")
 
     async def _has_order(self, table: bytes, column: str) -> bool:
-        """An account that may not read the table cannot show that it has fewer than two rows."""
+        """Whether the order of the rows matters: there are several, and some need a number.
+
+        An account that may not read the table cannot show otherwise, so the answer is then True.
+        """
         if await self._rows(b"SELECT 1 FROM %b LIMIT 1, 1" % table) == []:
             return False
         name = quoted(column.encode("latin-1"))
@@ -277,7 +296,10 @@ class HazardChecks:
         return [each for each in columns if hazard.names & {b"*", folded(each[0])}]
 
     async def _misreading_character_set(self, hazard: Hazard) -> str:
-        """A hazard without a table stands for the statement's own text."""
+        """Return the session's character set if replicas would misread a definition, or "".
+
+        A hazard without a table stands for the statement's own text.
+        """
         answer = await self._rows(state.select([b"@@character_set_client"]))
         name = ((answer and answer[0][0]) or b"utf8").decode()
         if name.startswith("utf8"):
@@ -303,6 +325,7 @@ class HazardChecks:
             create, *others = (each.encode("latin-1") for each in probe)
             if await self._rows(create) is None:
                 return True
+            # The server counts the probe's table, which must not be taken for the client's.
             self._facts.explained[b"create_temporary_table"] += 1
             _, values, _ = [await self._rows(each) for each in others]
             if sum((it[0] or b"").count(b"?") for it in values or ()) < (declared + default).count(
@@ -312,6 +335,7 @@ class HazardChecks:
         return False
 
     async def _differing_setting(self, hazard: Hazard) -> str:
+        """Return an unlogged variable whose session value would change the result, or ""."""
         assigned = {each.name: each for each in hazard.assignments}
         for name in self._watch.settings_for(hazard):
             if not await self._differs(name, assigned.get(name)):
@@ -326,7 +350,10 @@ class HazardChecks:
         return ""
 
     async def _differs(self, name: bytes, assignment: Assignment | None) -> bool:
-        """A value that the same request computes cannot be known, and counts as another."""
+        """Whether a variable's value in the session, after `assignment`, is not the global one.
+
+        A value that the same request computes cannot be known, and counts as different.
+        """
         rows = await self._rows(state.select([b"@@global." + name, b"@@session." + name]))
         if not rows or (assignment and assignment.word == b"default"):
             return False

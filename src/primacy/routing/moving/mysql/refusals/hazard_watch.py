@@ -14,17 +14,21 @@ from primacy.sqlwire.volatile_defaults import TableName
 
 
 class HazardWatch:
-    """Tables are known by the names that the session has written."""
+    """The history of one session. Tables are known by the names that it has written."""
 
     def __init__(self) -> None:
         self._assigned: set[bytes] = set()
-        """The members of `UNLOGGED_SETTINGS` that it may have assigned."""
+        """The variables that the binary log does not carry and the session may have assigned."""
         self._ordered: set[TableName | None] = set()
-        """The tables whose primary key it has dropped, presumably to add another."""
+        """The tables whose primary key the session has dropped, presumably to add another.
+
+        Their rows are still in the same order on all nodes.
+        """
         self.xa_tables: set[Name] | None = None
         """The tables that an open XA transaction has written, unless they have keys."""
         self._keyed: set[Name] = set()
         self._keyless: set[Name] = set()
+        """The tables without a key for which XA PREPARE is refused."""
 
     def needs_review(self, request: Request) -> bool:
         is_xa_open = self.unexamined_tables(request) or self.keyless_in_prepared(request)
@@ -57,7 +61,7 @@ class HazardWatch:
             self._keyless.clear()
 
     def on_failure(self, request: Request) -> None:
-        """A migration may try to drop a key that the table has never had."""
+        """Forget the keys that a failed request has tried to drop, which may never have existed."""
         self._ordered -= {it.table for it in _hazards_of(request) if it.kind is Kind.DROPPED_KEY}
 
     def on_reset(self) -> None:
@@ -87,7 +91,7 @@ class HazardWatch:
         return written
 
     def unexamined_tables(self, request: Request) -> list[Name]:
-        """Return the tables of an XA transaction that the request ends."""
+        """Return the tables to ask about because the request has their transaction's XA END."""
         return sorted(self._xa_tables_at(request, b"end") - self._keyed)
 
     def on_keyless(self, table: Name, *, is_risky: bool) -> None:

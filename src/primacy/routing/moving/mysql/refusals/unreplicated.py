@@ -50,11 +50,13 @@ _BEFORE_TABLE = ("INTO", "TABLE", "UPDATE", "FROM")
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """An errand: the router refuses or records the request, unless it turns out to be logged."""
+    """A held request, which the router refuses or records unless it turns out to be logged."""
 
     request: Request
     statement: Statement | None
+    """The prepared statement that the request executes, if any."""
     payload: bytes
+    """The client's packet, which begins with the byte of its command."""
 
 
 class ReplicationGuard:
@@ -85,6 +87,7 @@ class ReplicationGuard:
         return True
 
     def on_reset(self) -> None:
+        """Note a reset of the session, after which a `sql_log_bin` that was off is unknown."""
         self.is_logged = self.is_logged or None
         if self.watch is not None:
             self.watch.on_reset()
@@ -113,6 +116,7 @@ def replaces_table(request: Request) -> bool:
 
 def _may_write(step: Step) -> bool:
     if step.kind in _QUERIES:
+        # SET PASSWORD and SET DEFAULT ROLE write to the grant tables.
         return Trait.WRITES in step.effects.traits or step.word(1) in (b"password", b"default")
     if step.kind == b"analyze":  # MariaDB's ANALYZE UPDATE runs the statement.
         return Trait.WRITES in step.effects.traits
@@ -120,7 +124,10 @@ def _may_write(step: Step) -> bool:
 
 
 def describe_write(review: Review, syntax: lexer.Syntax, database: bytes) -> str:
-    """Name the table if the request is a single statement that begins by naming one."""
+    """Describe an unlogged write.
+
+    The table is named if the request is a single statement that begins by naming one.
+    """
     text = review.payload[1:] if review.statement is None else review.statement.text or b""
     head = text[:HEAD_BYTES].decode(errors="replace")
     code = [each for each in lexer.tokens(head, syntax) if not each.is_blank]
